@@ -7,6 +7,7 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 
 import zmesh
+from zmesh._api.connection import init_with_worker
 from zmesh.exceptions import ConfigError, NodeDiedError
 
 from .jobs.task import INSIDE
@@ -30,7 +31,10 @@ def run(words: Sequence[str], settings: Settings) -> int:
     # so that it does not wait for that same CPU.
     is_nested = INSIDE in os.environb and not settings.on
     # --on requires an existing mesh, because a mesh started just for this run would have no other nodes to select.
-    return _connected(lambda: _run(words, settings), "local" if is_nested else "auto" if settings.on else None)
+    address = "local" if is_nested else "auto" if settings.on else None
+    # With --on, the jobs may not run on this node. With --py and --call, workers may have modules to preload.
+    worker_ahead = not settings.on and settings.py is None and settings.call is None
+    return _connected(lambda: _run(words, settings), address, worker_ahead=worker_ahead)
 
 
 def once(command: str, on: Sequence[str]) -> int:
@@ -58,14 +62,17 @@ def _run(words: Sequence[str], settings: Settings) -> int:
     return run_commands(words, settings, submitter)
 
 
-def _connected(action: Callable[[], int], address: str | None = None) -> int:
+def _connected(action: Callable[[], int], address: str | None = None, *, worker_ahead: bool = False) -> int:
     """Call `action` while connected to the mesh, and return the exit code that `action` returns.
 
     After Ctrl-C or a broken pipe, return the corresponding exit code instead.
     """
     gc.disable()  # this speeds up startup, because imports create many objects but no garbage
     try:
-        zmesh.init(address)
+        if worker_ahead:
+            init_with_worker(address)
+        else:
+            zmesh.init(address)
     finally:
         gc.freeze()
         gc.enable()

@@ -217,8 +217,24 @@ def init_for_any_python(address: str) -> None:
             _start_session({"address": address}, None, False, any_python=True)
 
 
+def init_with_worker(address: str | None) -> None:
+    """Connect as `init(address)` does, for a command that is about to submit tasks.
+
+    A worker starts while this process imports the modules of its session. The worker gets the directory and environment
+    that this process has before those imports, so no other thread may change them during the call.
+    """
+    with _lock:
+        if not is_initialized():
+            _start_session({"address": address} if address else {}, None, False, worker_ahead=True)
+
+
 def _start_session(
-    arguments: dict[str, Any], logging_level: int | str | None, ignore_reinit_error: bool, *, any_python: bool = False
+    arguments: dict[str, Any],
+    logging_level: int | str | None,
+    ignore_reinit_error: bool,
+    *,
+    any_python: bool = False,
+    worker_ahead: bool = False,
 ) -> None:
     """Start the session from the non-default arguments of `init`. The caller holds the lock."""
     global _session, _pid, _init_site, _init_arguments, _is_for_jobs
@@ -241,7 +257,8 @@ def _start_session(
     _set_ray_semantics(arguments.get("ray_semantics"))
     with contextlib.ExitStack() as on_error:
         on_error.callback(_restore_hooks)
-        session = _connect(arguments, init_settings.node_settings(arguments) | {"any_python": any_python}, parent_node)
+        settings = init_settings.node_settings(arguments) | {"any_python": any_python, "worker_ahead": worker_ahead}
+        session = _connect(arguments, settings, parent_node)
         on_error.callback(session.shutdown)
         if environment:
             session.environments.enter(environment)

@@ -48,7 +48,7 @@ def connect(
 
     Args:
         settings: the options for a node that this call starts; see _runtime/host/machine.py. "preload" applies only to
-            this job's workers.
+            this job's workers. "worker_ahead" requests a worker before the session's modules are imported.
         parent_node: in a forked child, the run directory of the parent's node. That node is used if it is still
             running.
 
@@ -56,7 +56,7 @@ def connect(
         NotRunningError: no node with this name is running.
         ConfigError: a setting is invalid.
     """
-    preload = settings.pop("preload", ())
+    preload, worker_ahead = settings.pop("preload", ()), settings.pop("worker_ahead", False)
     remote = parse_remote_address(name)
     node = None
     record = rundir.running(parent_node) if parent_node else None
@@ -72,21 +72,25 @@ def connect(
         record = node.record
     if problem := rundir.mismatch(record, "this program"):
         raise MeshError(problem)
-    _import_session(functions=False)
+    if not worker_ahead:
+        _import_session(functions=False)
     from zmesh._options.actors import DEFAULT_NAMESPACE
+    from zmesh._runtime.connect.node_link import NodeLink
+
+    namespace = namespace or DEFAULT_NAMESPACE
+    link = NodeLink(record, "driver", is_private=node is not None, namespace=namespace, preload=preload)
+    if worker_ahead:
+        link.request_worker()
     from zmesh._runtime.connect.driver import DriverSession
     from zmesh._runtime.session.session import set_current
 
-    run_dir = rundir.RunDir(record["path"])
-    session = DriverSession(
-        record, run_dir, node, "driver", log_to_driver=log_to_driver, namespace=namespace or DEFAULT_NAMESPACE
-    )
+    session = DriverSession(link, node, log_to_driver=log_to_driver)
     if remote is not None:
         from zmesh._runtime.host import machine
 
         session.information["address"] = machine.format_address(*remote)
     try:
-        session.greet(preload)
+        session.greet()
     except BaseException:
         session.shutdown()
         raise
@@ -121,9 +125,13 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
         raise NotRunningError(_not_running_message(name))
     if not any_release and (problem := rundir.mismatch(record, "this command")):
         raise MeshError(problem)
+    from zmesh._options.actors import DEFAULT_NAMESPACE
     from zmesh._runtime.connect.driver import DriverSession
+    from zmesh._runtime.connect.node_link import NodeLink
 
-    session = DriverSession(record, rundir.RunDir(record["path"]), node, "observer")
+    session = DriverSession(
+        NodeLink(record, "observer", is_private=node is not None, namespace=DEFAULT_NAMESPACE), node
+    )
     try:
         session.greet()
     except BaseException:

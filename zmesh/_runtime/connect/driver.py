@@ -3,7 +3,7 @@
 import os
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
@@ -11,21 +11,16 @@ from zmesh._base.log import Log
 from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
-from zmesh._options.actors import DEFAULT_NAMESPACE
+from zmesh._runtime.connect.node_link import NodeLink
 from zmesh._runtime.connect.shutdown import end_work
-from zmesh._runtime.host import machine, processes, rundir, time_slices, trace
+from zmesh._runtime.host import machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
-from zmesh._runtime.network.local_sockets import ClientSockets
-from zmesh._runtime.program import state
-from zmesh._runtime.program.files import job_config
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session, unset_current
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import change_detection
-from zmesh._version import __version__
-from zmesh._wire.ids import TOKEN_BYTES, local_peer, node_peer
-from zmesh._wire.messages import Goodbye, Hello
+from zmesh._wire.messages import Goodbye
 from zmesh.exceptions import MeshError, NotRunningError
 
 HELLO_TIMEOUT_S = 10.0
@@ -58,40 +53,22 @@ class DriverSession(Session):
     """The session of a driver that called `init`, or of a command that observes a node.
 
     Args:
-        record: the record of the node, see _runtime/host/rundir.py.
-        run_dir: the run directory of the node.
+        link: the connection to the node.
         node: the node's process if the node is private, and None otherwise.
-        kind: "driver" or "observer". An observer submits no tasks.
     """
 
-    def __init__(
-        self,
-        record: dict[str, Any],
-        run_dir: rundir.RunDir,
-        node: processes.NodeProcess | None,
-        kind: str,
-        *,
-        log_to_driver: bool = False,
-        namespace: str = DEFAULT_NAMESPACE,
-    ) -> None:
-        node_id = bytes.fromhex(record["node"])
-        me = local_peer(node_id, os.urandom(TOKEN_BYTES))
+    def __init__(self, link: NodeLink, node: processes.NodeProcess | None, *, log_to_driver: bool = False) -> None:
+        record, run_dir, me, kind = link.record, link.run_dir, link.me, link.kind
         self._kind = kind
-        self._protocol = rundir.protocol_of(record)
-        # If the program is connected to a remote mesh, this is the ID of the first member that it reached.
+        self._first_message = link.first_message
         relay: str = record.get("relay", "")
         self._observed_node = relay if kind == "observer" else ""
         self._node = node
         self._keyring: str | None = record.get("keyring")  # path of the key file, or None if the node is not in a mesh
-        self._pidfd = processes.open_pidfd(record["pid"])
-        if self._pidfd is None:
-            raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
+        self._pidfd = link.pidfd
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
         # Request short CPU time slices before ZeroMQ starts its I/O thread, so that the thread inherits the setting.
-        time_slices.shorten()
-        sockets = ClientSockets(node_peer(node_id), run_dir.socket_of)
-        sockets.open(me)
         handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Recycle: self.recycle,
             fx.UnmapSegments: lambda effect: self.store.unmap(effect.segments),
@@ -102,11 +79,9 @@ class DriverSession(Session):
         }
         if kind == "driver":
             change_detection.wrap_os_functions()
-            if node is None:
-                state.compare_with(record["pid"])
         super().__init__(
             core,
-            Reactor(core, sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
+            Reactor(core, link.sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
             # Do not connect to the object store yet. If the node is unresponsive, connecting would block for longer
             # than the timeout in `greet`, which is meant to report that.
             Store(run_dir.segments_socket(), me, lazy=True),
@@ -118,8 +93,8 @@ class DriverSession(Session):
                 "relay": relay,
                 "run_dir": run_dir.path,
             },
-            namespace=namespace,
-            began=job_config(),
+            namespace=link.namespace,
+            began=link.began,
             remote_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
             log_to_driver=log_to_driver,
         )
@@ -137,24 +112,20 @@ class DriverSession(Session):
             reactor.handlers.update(direct.handlers)
             reactor.handlers[fx.DialNode](effect)
 
-    def greet(self, preload: Sequence[str] = ()) -> None:
-        """Send Hello to the node, and wait up to HELLO_TIMEOUT_S for its Welcome.
-
-        Args:
-            preload: modules that the workers of this job import when they start.
+    def greet(self) -> None:
+        """Register with the node, and wait up to HELLO_TIMEOUT_S for its Welcome.
 
         Raises:
             NotRunningError: the node does not respond.
             MeshError: the node has another version of the protocol or of Python.
         """
         is_driver = self._kind == "driver"
-        config = {**self.environments.began, "namespace": self.actors.namespace, "preload": list(preload)}
         if is_driver:
             self.reactor.sockets.listen()
         self.reactor.start(handle_sigint=is_driver)
-        core, hello = self.core, Hello(self._kind, os.getpid(), config, self._protocol, __version__)
+        core = self.core
         with self.reactor.lock:
-            core.effects.append(fx.Send(core.node, hello))
+            core.effects.append(fx.Send(core.node, self._first_message))
         waiter = Waiter(1, condition=lambda: core.welcome is not None or core.lost is not None)
         self.reactor.wait(waiter, monotonic() + HELLO_TIMEOUT_S)
         if core.welcome is None:

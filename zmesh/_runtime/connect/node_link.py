@@ -1,0 +1,69 @@
+"""A client's connection to its node, before the client has a session.
+
+Keep imports light here, so that a worker can start while the client imports the modules of its session.
+"""
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+from zmesh._runtime.host import processes, rundir, time_slices
+from zmesh._runtime.network.local_sockets import ClientSockets
+from zmesh._runtime.program import state
+from zmesh._runtime.program.files import job_config
+from zmesh._version import __version__
+from zmesh._wire.codec import encode
+from zmesh._wire.ids import TOKEN_BYTES, local_peer, node_peer
+from zmesh._wire.messages import UNIT, Demand, Hello
+from zmesh.exceptions import NotRunningError
+
+
+class NodeLink:
+    """The identity and sockets of a new client. A DriverSession takes them over, and closes them.
+
+    Args:
+        record: The record of the node; see _runtime/host/rundir.py.
+        kind: "driver" or "observer". An observer submits no tasks.
+        is_private: Whether this process has started the node.
+        namespace: The namespace of the job's named actors.
+        preload: Modules that the workers of this job import when they start.
+
+    Attributes:
+        first_message: The message that the session must send to the node first.
+
+    Raises:
+        NotRunningError: The node's process has exited.
+    """
+
+    def __init__(
+        self, record: dict[str, Any], kind: str, *, is_private: bool, namespace: str, preload: Sequence[str] = ()
+    ) -> None:
+        node_id = bytes.fromhex(record["node"])
+        self.record, self.kind, self.namespace = record, kind, namespace
+        self.run_dir = rundir.RunDir(record["path"])
+        self.me = local_peer(node_id, os.urandom(TOKEN_BYTES))
+        self._node = node_peer(node_id)
+        self.pidfd = processes.open_pidfd(record["pid"])
+        if self.pidfd is None:
+            raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
+        time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
+        self.sockets = ClientSockets(self._node, self.run_dir.socket_of)
+        self.sockets.open(self.me)
+        if kind == "driver" and not is_private:
+            state.compare_with(record["pid"])
+        self.began = job_config()
+        config = {**self.began, "namespace": namespace, "preload": list(preload)}
+        self.first_message: Hello | Demand = Hello(kind, os.getpid(), config, rundir.protocol_of(record), __version__)
+
+    def request_worker(self) -> None:
+        """Register with the node now, and request one worker for tasks that need one CPU. Does not block.
+
+        The responses wait in the sockets until the session reads them. The session's state machine does not know about
+        the request, so the session's first message withdraws it. The worker is then like any that a client no longer
+        needs: it stays attached for a short time, unless another client needs the CPU.
+        """
+        self.sockets.listen()
+        shape = {"CPU": UNIT}
+        for message in (self.first_message, Demand(self.me, shape, workers=1)):
+            self.sockets.send(self._node, encode(message))
+        self.first_message = Demand(self.me, shape, workers=0)
