@@ -6,6 +6,7 @@ the text does not depend on how the bytes were split, and one damaged line does 
 """
 
 import codecs
+import functools
 import io
 import os
 import re
@@ -30,8 +31,6 @@ _NARROW_TEXT = {
     "utf-16-be": "[\u2800-\u7e7e]\u0d0a",
 }
 _TAIL_CHARS = 64  # of decoded UTF-16, kept for those patterns
-# Python's codec rejects five unassigned bytes; Windows maps them to the control characters of the same number.
-_CP1252 = "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256))
 
 
 def detect_encoding(head: bytes) -> str | None:
@@ -222,10 +221,16 @@ def _decode_line(line: bytes) -> str:
 
 
 def _decode_cp1252(data: bytes) -> str:
-    return codecs.charmap_decode(data, "strict", _CP1252)[0]
+    return codecs.charmap_decode(data, "strict", _cp1252_table())[0]
 
 
 def _log_warning(message: str) -> None:
     import logging  # slow to import, and rarely needed
 
     logging.getLogger("zmesh").warning("%s", message)
+
+
+@functools.cache
+def _cp1252_table() -> str:
+    # Python's codec rejects five unassigned bytes; Windows maps them to the control characters of the same number.
+    return "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256))

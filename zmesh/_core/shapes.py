@@ -4,7 +4,7 @@ from typing import Any
 
 from zmesh._wire.constraints import ENVIRONMENT, NODE, is_constraint, is_label
 from zmesh._wire.ids import NodeID
-from zmesh._wire.messages import Shape
+from zmesh._wire.messages import UNIT, Shape
 
 # "CPU@<group>:<index>" names the CPUs of one bundle, and "CPU@<group>" names the CPUs of all the group's bundles on a
 # node. BUNDLE is a pseudo-resource that every task of a placement group requests. It ensures that even a task that
@@ -97,3 +97,8 @@ ShapeKey = tuple[tuple[str, int], ...]
 def shape_key(shape: Shape) -> ShapeKey:
     """Return a resource shape as a hashable key, sorted and without zero amounts."""
     return tuple(sorted((name, amount) for name, amount in shape.items() if amount))
+
+
+def amount_text(name: str, amount: int) -> str:
+    """Format a resource amount for a message to the user, as in `CPU 0.5`."""
+    return f"memory {amount / UNIT / 1e9:.4g} GB" if name == "memory" else f"{name} {amount / UNIT:g}"

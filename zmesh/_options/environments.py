@@ -15,9 +15,7 @@ from typing import Any, NamedTuple
 
 from zmesh._base import pickling
 from zmesh._base.urls import redacted_errors
-from zmesh._options import archives
 from zmesh._options.limits import is_text
-from zmesh._options.requirements import local_path, read_requirements, resolve
 from zmesh._wire.constraints import ENVIRONMENT, START_VARIABLES
 from zmesh.exceptions import ConfigError
 
@@ -186,6 +184,8 @@ def _module(value: Any) -> Any:
 
 
 def _requirements(value: Any) -> Any:
+    from zmesh._options.requirements import read_requirements, resolve
+
     if isinstance(value, Requirements):
         return value
     if isinstance(value, Mapping) and "packages" in value:
@@ -258,6 +258,8 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
         to the digest in "id", because the ID is all that a node knows of an environment when it starts a worker.
         "job_directory": [digest, file view, path] says where a submitted job has the original of that `working_dir`.
     """
+    from zmesh._options import archives
+
     merged = merge(base or {}, packed)
     named = dict(merged)
     for key in ("working_dir", "py_modules"):
@@ -312,11 +314,16 @@ def packages_in(options: Mapping[str, Any]) -> list[Any]:
 
 def requirements(lines: list[str]) -> Requirements:
     """Return requirements with a digest of those that are local files."""
+    from zmesh._options import archives
+    from zmesh._options.requirements import local_path
+
     contents = "".join(map(_digest_of_path, filter(None, map(local_path, lines))))
     return Requirements(lines, archives.digest_of(contents.encode()))
 
 
 def _digest_of_path(path: str) -> str:
+    from zmesh._options import archives
+
     try:
         return archives.pack(archives.files_of(path, module=True))[0]
     except ConfigError:  # too large or unreadable to pack, which pip does not need

@@ -1,17 +1,19 @@
 """Finds out who holds the resources that a pending task needs, and summarizes the replies from all nodes."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.records import Client, Executing
 from zmesh._core.scheduling.labels import amount_of
-from zmesh._core.scheduling.resources import Bundle
-from zmesh._core.scheduling.workers import SERVING, Worker
 from zmesh._core.shapes import add_to, in_group
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import UNIT, Shape
+
+if TYPE_CHECKING:  # clients import this module too, and need none of the node's scheduler
+    from zmesh._core.scheduling.resources import Bundle
+    from zmesh._core.scheduling.workers import Worker
 
 ACTOR, TASK, PARENT, GROUP = "actor", "task", "parent", "group"  # PARENT is a task that waits for other tasks
 LONG_S = 5.0  # a task that has run for longer than this is not expected to finish soon
@@ -43,8 +45,8 @@ class ResourceUser:
 
 def rows(
     needs: Shape,
-    workers: Iterable[Worker],
-    bundles: Iterable[Bundle],
+    workers: "Iterable[Worker]",
+    bundles: "Iterable[Bundle]",
     executing: Callable[[int], Executing | None],
     label: Callable[[int], str],
     clients: Mapping[PeerID, Client],
@@ -69,7 +71,7 @@ def rows(
         waits = worker.allocation.blocked  # a blocked task releases all of its resources except GPUs
         shape = {key: amount for key, amount in worker.allocation.shape.items() if not waits or key.startswith("GPU")}
         box = executing(worker.slot)
-        if worker.state is SERVING:
+        if worker.hosts_actor:
             add(ACTOR, label(worker.slot), worker.job, shape, 0.0)
         elif box is not None:
             add(PARENT if waits else TASK, label(worker.slot), worker.job, shape, now - box.start_s)

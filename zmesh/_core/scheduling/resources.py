@@ -14,7 +14,7 @@ from dataclasses import field
 from zmesh._base.dataclass import dataclass
 from zmesh._core.records import BUNDLE_TASKS_MAX
 from zmesh._core.scheduling.labels import amount_of, is_label_selector, label_text
-from zmesh._core.shapes import BUNDLE, bundle_names, group_of, in_group
+from zmesh._core.shapes import BUNDLE, amount_text, bundle_names, group_of, in_group
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.messages import UNIT, Shape
 
@@ -365,11 +365,6 @@ class Resources:
 
     def _open(self) -> list[Bundle]:
         return [bundle for bundle in self.bundles.values() if bundle.open]
-
-
-def amount_text(name: str, amount: int) -> str:
-    """Format a resource amount for a message to the user, as in `CPU 0.5`."""
-    return f"memory {amount / UNIT / 1e9:.4g} GB" if name == "memory" else f"{name} {amount / UNIT:g}"
 
 
 def _advice_for_more(name: str, amount: int) -> str:

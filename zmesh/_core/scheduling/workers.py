@@ -76,6 +76,11 @@ class Worker:
         assert self.allocation is not None
         return self.allocation
 
+    @property
+    def hosts_actor(self) -> bool:
+        """Whether the worker is dedicated to an actor."""
+        return self.state is SERVING
+
 
 @dataclass(slots=True)
 class ClientDemand:

@@ -24,8 +24,7 @@ from zmesh._core.object_values import split_arguments
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, Creation, Spec, Task, TaskQueue, Thief
 from zmesh._core.scheduling.labels import amount_of, label_text
-from zmesh._core.scheduling.resources import amount_text
-from zmesh._core.shapes import ShapeKey, group_of, host_of, outside_group, without_environment
+from zmesh._core.shapes import ShapeKey, amount_text, group_of, host_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
 from zmesh._core.tasks.waiting_shapes import WaitingShapes
 from zmesh._core.timers import Timers

@@ -169,13 +169,14 @@ def _import_session(*, functions: bool = True) -> None:
     Garbage collection is paused, because it would only slow the imports.
 
     Args:
-        functions: also import cloudpickle, which is needed only to send functions defined in the driver's script.
+        functions: also import the modules that are needed only to send functions defined in the driver's script.
     """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         if functions:
             importlib.import_module("cloudpickle")
+            importlib.import_module("zmesh._runtime.values.by_value")
         from zmesh._runtime.connect import driver  # noqa: F401
     finally:
         if was_enabled:

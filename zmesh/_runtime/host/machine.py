@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
-from zmesh._core.scheduling.memory_monitor import KILL_AT, STEADY_AT
 from zmesh._options.limits import AMOUNT_MAX, is_amount, is_text
 from zmesh._options.tasks import ACCELERATOR
 from zmesh._runtime.host import gpus
@@ -330,6 +329,8 @@ def memory_shares(settings: dict[str, Any]) -> tuple[float, float]:
     Raises:
         ConfigError: a threshold is not a positive number, or the first exceeds the second.
     """
+    from zmesh._core.scheduling.memory_monitor import KILL_AT, STEADY_AT
+
     steady, kill = settings.get("memory_steady_at", STEADY_AT), settings.get("memory_kill_at", KILL_AT)
     if not (isinstance(steady, int | float) and isinstance(kill, int | float) and 0 < steady <= kill):
         raise ConfigError(

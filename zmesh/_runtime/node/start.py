@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from zmesh._runtime.node.main import Node
 
 BOX_SLOTS = 4096
-# Modules that workers preload, because many pickles refer to them.
-PICKLED = ("cloudpickle", "zmesh.actor", "zmesh.runtime_context")
+# Modules that workers preload, because many pickles need them.
+PICKLED = ("cloudpickle", "zmesh._runtime.values.by_value", "zmesh.actor", "zmesh.runtime_context")
 
 
 def main(ready: int) -> None:

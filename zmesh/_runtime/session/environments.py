@@ -10,16 +10,15 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
-from zmesh._options import archives, job_directories
 from zmesh._options import environments as envs
-from zmesh._runtime.program import outdated_modules, ray_mode
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context, program_root
-from zmesh._runtime.program.outdated_files import fingerprint
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
 
 if TYPE_CHECKING:
+    from zmesh._options.archives import File
     from zmesh._runtime.session.interface import SessionInterface
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
@@ -51,12 +50,14 @@ class Environments:
             None,
         )
         # The latest file list and zip package of each directory, by (path, whether it is a module).
-        self._packages: dict[Any, tuple[list[archives.File], envs.Package]] = {}
+        self._packages: dict[Any, tuple[list[File], envs.Package]] = {}
         # Each stored package and the ref that keeps its zip data alive, by digest.
         self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}
 
     def enter(self, runtime_env: dict[str, Any]) -> None:
         """Use this runtime_env for all tasks that the driver submits from now on."""
+        from zmesh._options import job_directories
+
         self._for_workers = self.of_task(runtime_env)
         if (directory := runtime_env.get("working_dir")) and directory == job_directories.of_this_job():
             # Workers on this host share the job's directory with the driver, instead of using a copy.
@@ -109,6 +110,8 @@ class Environments:
         return packed
 
     def _package(self, path: Any, excludes: Sequence[str], *, module: bool) -> envs.Package:
+        from zmesh._options import archives
+
         if isinstance(path, envs.Package):
             return path
         with _packing:
@@ -150,6 +153,9 @@ class Environments:
         """
         if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
             return self._program
+        from zmesh._options import archives
+        from zmesh._runtime.program import outdated_files, outdated_modules
+
         paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         with _packing:
             root = program_root()
@@ -157,11 +163,13 @@ class Environments:
             others = {"modules": outdated_modules.summary(root)}
             if not files:
                 return others
-            summary = fingerprint(root, [file.name for file in files])
+            summary = outdated_files.fingerprint(root, [file.name for file in files])
             return others | {"program": (*self._packed(root, files), root), "fingerprint": tuple(summary)}
 
-    def _packed(self, key: Any, files: list[archives.File]) -> envs.Package:
+    def _packed(self, key: Any, files: "list[File]") -> envs.Package:
         """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""
+        from zmesh._options import archives
+
         known, package = self._packages.get(key, (None, None))
         if package is None or known != files:
             digest, data = archives.pack(files)

@@ -23,7 +23,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.steps import in_steps
-from zmesh._runtime.values import by_value, change_detection, importability, reducers
+from zmesh._runtime.values import change_detection, importability, reducers
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
 from zmesh._runtime.values.state import THREAD
@@ -116,6 +116,8 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
 
 def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: Callable[[Any], Any]) -> Packed:
     """Like `pack`, but try `reducer` first on each object. See `by_value.dumps`."""
+    from zmesh._runtime.values import by_value
+
     pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
     THREAD.ref_lists.append(refs)
@@ -131,6 +133,8 @@ def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: 
 
 def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
     """Like `pack`, but return the by-value functions and classes separately. See `by_value.split`."""
+    from zmesh._runtime.values import by_value
+
     pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
     THREAD.ref_lists.append(refs)
@@ -180,6 +184,8 @@ def _dump(
     refs.clear()
     if pickle_buffers is not None:
         pickle_buffers.clear()
+    from zmesh._runtime.values import by_value  # like cloudpickle, it is imported only if it is needed
+
     return by_value.dumps(value, buffer_callback, known, captured)
 
 
@@ -468,6 +474,8 @@ def find_unpicklable(value: Any, what: str) -> tuple[str, str]:
 
 
 def _why_unpicklable(value: Any) -> str | None:
+    from zmesh._runtime.values import by_value
+
     THREAD.ref_lists.append([])
     try:
         by_value.dumps(value, lambda _: None)
