@@ -7,7 +7,7 @@ import click
 
 from .completion import files
 from .run import run
-from .settings import Settings, options, topics
+from .settings import FLAGS, Flag, Settings, topics
 
 EXAMPLES = """\
   ls *.gz | zmesh map 'zcat {} | wc -l'            one job per file
@@ -32,6 +32,23 @@ class MapCommand(click.Command):
         for topic, names in topics().items():
             with formatter.section(topic):
                 formatter.write_dl([record for name in names if (record := help_records[name]) is not None])
+
+
+def options(function: Any) -> Any:
+    """Add all flags to a click command. Each value is passed as a keyword argument named after its setting."""
+    for name, flag in reversed(FLAGS.items()):
+        function = click.option(*flag.names, name, help=flag.help, default=flag.default, **_value_options(flag))(
+            function
+        )
+    return function
+
+
+def _value_options(flag: Flag) -> dict[str, Any]:
+    """Return the keyword arguments of `click.option` that describe the value of a flag."""
+    if not flag.takes_value:
+        return {"is_flag": True}
+    kind = click.IntRange(*flag.bounds) if flag.bounds else click.Choice(flag.choices) if flag.choices else None
+    return {"type": kind, "metavar": flag.metavar, "multiple": flag.multiple, "shell_complete": flag.shell_complete}
 
 
 @click.command(

@@ -5,13 +5,12 @@ import importlib
 import sys
 from typing import TYPE_CHECKING
 
-import click
+if TYPE_CHECKING:  # click is needed only during shell completion
+    from click import Context, Parameter
+    from click.shell_completion import CompletionItem
 
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem  # only needed during shell completion
 
-
-def members(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+def members(ctx: "Context", parameter: "Parameter", incomplete: str) -> "list[CompletionItem]":
     """Complete the last name in a comma-separated list of nodes."""
     from click.shell_completion import CompletionItem
 
@@ -25,14 +24,14 @@ def members(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> 
     return []
 
 
-def files(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+def files(ctx: "Context", parameter: "Parameter", incomplete: str) -> "list[CompletionItem]":
     """Ask the shell to complete file names."""
     from click.shell_completion import CompletionItem
 
     return [CompletionItem(incomplete, type="file")]
 
 
-def functions(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+def functions(ctx: "Context", parameter: "Parameter", incomplete: str) -> "list[CompletionItem]":
     """Complete MODULE:FUNCTION with the modules in the current directory, or the functions of a module."""
     import pkgutil
 

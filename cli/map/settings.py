@@ -1,8 +1,7 @@
 """Declares the flags of `zmesh map`. Flags that also exist in GNU parallel have the same name and meaning."""
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
-
-import click
 
 from .completion import files, functions, members
 
@@ -16,27 +15,41 @@ HOSTS = "Hosts and file transfer"
 PYTHON = "Python instead of a command"
 
 
+class Bounds(NamedTuple):
+    """The inclusive limits of an integer value."""
+
+    minimum: int
+    maximum: int | None = None
+
+
 class Flag(NamedTuple):
     """The declaration of one flag."""
 
     topic: str
     names: tuple[str, ...]
     default: Any
-    click_options: dict[str, Any]  # keyword arguments for click.option
+    help: str
+    metavar: str | None = None
+    bounds: Bounds | None = None  # if set, the value is an integer
+    choices: tuple[str, ...] = ()  # if not empty, the value must be one of these
+    multiple: bool = False  # whether the flag is repeatable; the setting is then a tuple of values
+    shell_complete: Callable[..., Any] | None = None
+
+    @property
+    def takes_value(self) -> bool:
+        """Whether the flag has a value. If not, its setting is True when the flag is given."""
+        return bool(self.metavar or self.choices)
 
 
-def flag(topic: str, *names: str, help: str, default: Any = None, **click_options: Any) -> Any:  # noqa: A002
-    """Declare a flag. The flag takes a value only if `metavar` or `type` is given."""
-    if click_options.get("metavar") in ("FILE", "DIR", "WHERE"):
-        click_options["shell_complete"] = files
-    if "metavar" not in click_options and "type" not in click_options:
-        click_options["is_flag"], default = True, default or False
-    elif click_options.get("multiple"):
-        default = ()
-    return Flag(topic, names, default, {"help": help, "default": default, **click_options})
+def flag(topic: str, *names: str, default: Any = None, **fields: Any) -> Any:
+    """Declare a flag. `fields` are the other fields of `Flag`."""
+    if fields.get("metavar") in ("FILE", "DIR", "WHERE"):
+        fields["shell_complete"] = files
+    declaration = Flag(topic, names, () if fields.get("multiple") else default, **fields)
+    return declaration if declaration.takes_value else declaration._replace(default=False)
 
 
-COUNT = click.IntRange(min=0)
+COUNT = Bounds(0)
 
 
 class Settings:
@@ -70,7 +83,7 @@ class Settings:
     trim: str | None = flag(
         INPUT,
         "--trim",
-        type=click.Choice(["n", "l", "r", "lr", "rl"]),
+        choices=("n", "l", "r", "lr", "rl"),
         help="Trim whitespace from the left or right of arguments, or neither (n). Default: lr with -C, otherwise n.",
     )
     header: str | None = flag(
@@ -97,7 +110,7 @@ class Settings:
         "-n",
         "--max-args",
         metavar="N",
-        type=COUNT,
+        bounds=COUNT,
         help="Pass up to N arguments per job. 0 reads one argument but does not insert it.",
     )
     max_replace_args: int | None = flag(
@@ -105,11 +118,11 @@ class Settings:
         "-N",
         "--max-replace-args",
         metavar="N",
-        type=COUNT,
+        bounds=COUNT,
         help="Like -n, with the arguments as {1}, {2} and so on. With --pipe, pass N records per job.",
     )
     max_lines: int | None = flag(
-        COMMAND, "-L", "-l", "--max-lines", metavar="N", type=COUNT, help="Like -N, but count input lines."
+        COMMAND, "-L", "-l", "--max-lines", metavar="N", bounds=COUNT, help="Like -N, but count input lines."
     )
     context: bool = flag(COMMAND, "-X", help="Pass as many arguments as fit, repeating the word around {} for each.")
     several: bool = flag(COMMAND, "-m", help="Pass as many arguments as fit, in place of {}.")
@@ -119,7 +132,7 @@ class Settings:
         "-s",
         "--max-chars",
         metavar="N",
-        type=COUNT,
+        bounds=COUNT,
         help="Limit each command to N characters, with -n, -X and -m. Default: 131071.",
     )
     dry_run: bool = flag(COMMAND, "--dry-run", "--dryrun", help="Print the commands without running them.")
@@ -148,7 +161,7 @@ class Settings:
         RUNNING,
         "--retries",
         metavar="N",
-        type=COUNT,
+        bounds=COUNT,
         default=1,
         help="Run a failing job up to N times in total. 0 retries until it succeeds. Default: 1.",
     )
@@ -160,9 +173,7 @@ class Settings:
         default="never",
         help="Stop early, e.g. now,fail=1 or soon,fail=10% or now,success=1. Default: never.",
     )
-    nice: int | None = flag(
-        RUNNING, "--nice", metavar="N", type=click.IntRange(-20, 19), help="Run jobs with niceness N."
-    )
+    nice: int | None = flag(RUNNING, "--nice", metavar="N", bounds=Bounds(-20, 19), help="Run jobs with niceness N.")
     load: str | None = flag(
         RUNNING,
         "--load",
@@ -297,7 +308,7 @@ class Settings:
         PYTHON,
         "--batch",
         metavar="N",
-        type=click.IntRange(min=1),
+        bounds=Bounds(1),
         help="Pass lists of N lines as x. A list result is printed as one line per item.",
     )
 
@@ -330,13 +341,6 @@ WITH_PYTHON = (
 def changed(settings: Settings) -> list[str]:
     """Return the names of the settings that differ from their defaults."""
     return [name for name, declaration in FLAGS.items() if getattr(settings, name) != declaration.default]
-
-
-def options(function: Any) -> Any:
-    """Add all flags to a click command. Each value is passed as a keyword argument named after its setting."""
-    for name, declaration in reversed(FLAGS.items()):
-        function = click.option(*declaration.names, name, **declaration.click_options)(function)
-    return function
 
 
 def topics() -> dict[str, list[str]]:

@@ -81,6 +81,30 @@ def test_worker_preloads_the_job_modules_but_not_the_click_library() -> None:
     assert result.stdout == "[True, False]\n"
 
 
+def test_a_shell_job_imports_nothing_heavy() -> None:
+    """The time until the first output is almost all spent on imports."""
+    profiled = os.environ | {"PYTHONPROFILEIMPORTTIME": "1"}
+    result = zmesh("map", "-k", "echo", text="a\n", env=profiled)
+    imported = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
+    assert result.stdout == "a\n"
+    assert "zmesh._runtime.session.session" in imported
+    heavy = {"asyncio", "click", "cloudpickle", "concurrent", "logging", "numpy", "subprocess", "tempfile", "traceback"}
+    unneeded = {"zmesh._core.scheduling.workers", "zmesh._options.requirements", "zmesh._runtime.values.by_value"}
+    assert imported & (heavy | unneeded) == set()
+
+
+def test_a_worker_starts_before_the_first_job_and_is_not_held_without_input() -> None:
+    def is_released() -> bool:
+        status = json.loads(zmesh("status", "--json").stdout)
+        drivers = [client["peer"] for client in status["clients"] if client["pid"] == process.pid]
+        has_worker = any(worker["job"] in drivers for worker in status["workers"])
+        return has_worker and status["resources"]["available"]["CPU"] == 2
+
+    with subprocess.Popen([ZMESH, "map", "-j2", "echo"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        until(is_released)
+        assert process.communicate(b"a\n", timeout=60) == (b"a\n", None)
+
+
 def test_map_does_not_lose_data_on_nonblocking_pipes() -> None:
     """Node.js hands such pipes to its children."""
     (source, input_writer), (output_reader, target) = os.pipe(), os.pipe()
