@@ -276,7 +276,7 @@ class ActorServer:
     def _start(self, group: ConcurrencyGroup, entry: QueuedCall, now: float) -> Running:
         peer, record = entry
         running = Running(peer, self._callers[peer].specs, record, now)
-        if self._outbox.due and self._outbox.cannot_wait(running.spec.peak_s, now):
+        if self._outbox.due and self._outbox.cannot_wait(running.spec.expected_s, now):
             self.flush()
         self.running[peer, running.seq] = running
         group.busy += 1
@@ -320,7 +320,7 @@ class ActorServer:
         The delay is allowed if the next call's method has returned quickly so far. If the call turns out to be slow, a
         timer sends the results.
         """
-        if not self._outbox.due or self._outbox.cannot_wait(following.spec.peak_s, now):
+        if not self._outbox.due or self._outbox.cannot_wait(following.spec.expected_s, now):
             return False
         if not self._flush_timer:
             self._flush_timer = timers.set(now + FLUSH_AGE_S, self._flush_held)

@@ -27,7 +27,7 @@ from zmesh._wire.messages import (
     seq_of,
 )
 
-RUN_DECAY = 0.9  # on each run, the estimate of a function's peak run time is multiplied by this factor
+RUN_WEIGHT = 0.125  # the weight of the latest run in the moving average of a function's run time
 # The error for a task that was cancelled while queued in a worker. A task that had already started is reported with the
 # status CANCELLED instead.
 NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {})
@@ -36,13 +36,26 @@ NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it starte
 class WorkSpec:
     """A function with its options, as the task's owner sent it."""
 
-    __slots__ = ("blob", "calls", "digest", "index", "job", "longest_s", "name", "num_returns", "options", "peak_s")
+    __slots__ = (
+        "blob",
+        "calls",
+        "digest",
+        "expected_s",
+        "index",
+        "job",
+        "name",
+        "num_returns",
+        "options",
+        "reported_calls",
+        "unreported_s",
+    )
 
     def __init__(self, record: Any) -> None:
         self.index, self.job, self.name, self.num_returns, self.options, self.digest, self.blob = record
-        self.peak_s: float | None = None  # the function's longest recent run in this worker; see RUN_DECAY
-        self.longest_s = 0.0  # the longest run time since results were last sent to the owner
+        self.expected_s: float | None = None  # the moving average of the function's run time in this worker
         self.calls = 0
+        self.reported_calls = 0  # the value of `calls` when the run time was last reported to the owner
+        self.unreported_s = 0.0  # the total run time of the calls since then
 
     def renamed(self, index: int, name: str) -> "WorkSpec":
         """Return a copy with a new index and name, and without run time statistics."""
@@ -51,10 +64,18 @@ class WorkSpec:
     def ran(self, seconds: float) -> None:
         """Record the duration of one run."""
         self.calls += 1
-        peak_s = self.peak_s
-        self.peak_s = seconds if peak_s is None or seconds > peak_s else max(seconds, peak_s * RUN_DECAY)
-        if seconds > self.longest_s:
-            self.longest_s = seconds
+        self.unreported_s += seconds
+        expected_s = self.expected_s
+        self.expected_s = seconds if expected_s is None else expected_s + (seconds - expected_s) * RUN_WEIGHT
+
+    def take_mean_s(self) -> float:
+        """Return the mean duration of the runs since the last call of this method. There must have been one.
+
+        The longest run would be a poor estimate. On a busy host, it measures how long this process was descheduled.
+        """
+        mean_s = self.unreported_s / (self.calls - self.reported_calls)
+        self.reported_calls, self.unreported_s = self.calls, 0.0
+        return mean_s
 
 
 class Running:

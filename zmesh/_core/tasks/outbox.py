@@ -46,11 +46,11 @@ class Outbox:
         self._count += 1
         self._bytes += size
 
-    def cannot_wait(self, peak_s: float | None, now: float) -> bool:
-        """Return whether to flush before starting a task that may take `peak_s` seconds (None if unknown)."""
+    def cannot_wait(self, expected_s: float | None, now: float) -> bool:
+        """Return whether to flush before starting a task that may take `expected_s` seconds (None if unknown)."""
         return (
-            peak_s is None
-            or now - self._oldest_s + peak_s >= FLUSH_AGE_S
+            expected_s is None
+            or now - self._oldest_s + expected_s >= FLUSH_AGE_S
             or self._count >= FLUSH_RESULTS_MAX
             or self._bytes >= FLUSH_BYTES_MAX
         )

@@ -272,12 +272,12 @@ class Attachment:
             return None
         running = Running(self.victim, self._specs, record, now)
         spec = running.spec
-        if spec.peak_s is None and self._ran:
+        if spec.expected_s is None and self._ran:
             # There is no run time estimate yet. Reuse the previous task's estimate if that task ran the same function
             # with different options.
             last = next(reversed(self._ran.values()))
-            spec.peak_s = last.peak_s if last.digest == spec.digest else None
-        if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
+            spec.expected_s = last.expected_s if last.digest == spec.digest else None
+        if self._outbox.due and self._outbox.cannot_wait(spec.expected_s, now):
             self.flush()
         self._has_run = True
         self.running = running
@@ -332,10 +332,7 @@ class Attachment:
         """Send the buffered results."""
         if not self._outbox.due:
             return
-        timings = []
-        for spec in self._ran.values():
-            timings.append((spec.index, spec.longest_s))
-            spec.longest_s = 0.0
+        timings = [(index, spec.take_mean_s()) for index, spec in self._ran.items()]
         self._ran.clear()
         self._outbox.flush(timings)
 
@@ -391,7 +388,7 @@ class Attachment:
         timeout_s = STALL_S
         # A remote owner deliberately sends tasks early to hide latency, so allow them to wait longer.
         if self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]:
-            timeout_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), REMOTE_STALL_MAX_S)
+            timeout_s = min(max(STALL_S, 2 * (self.running.spec.expected_s or 0.0)), REMOTE_STALL_MAX_S)
         due = self.running.started + timeout_s
         if now < due:
             return due

@@ -1,11 +1,11 @@
 """The owner's side of work stealing: the task queues, which worker gets which task, and how many workers to request.
 
 The code calls the task owner the *victim*, and each of its workers a *thief*. Batches are sized by time: a worker gets
-about `credit_s` seconds of work, as estimated from the decayed maximum of each function's run time. Short tasks are
-therefore sent in large batches, and few tasks wait behind a long one. Calls of a function whose run time is unknown are
-sent one at a time. In a long run of very short tasks, batches also have a minimum size, because each task would
-otherwise be sent to an idle worker in its own message. A remote worker gets enough tasks to stay busy for a network
-round trip.
+about `credit_s` seconds of work, as estimated from the decayed maximum of the mean run times that workers report. Short
+tasks are therefore sent in large batches, and few tasks wait behind a long one. Calls of a function whose run time is
+unknown are sent one at a time. In a long run of very short tasks, batches also have a minimum size, because each task
+would otherwise be sent to an idle worker in its own message. A remote worker gets enough tasks to stay busy for a
+network round trip.
 
 This module knows nothing of results, retries or references (_core/tasks/lifecycle.py, _core/objects/references.py).
 
@@ -264,13 +264,13 @@ class Victim:
         self._renew(thief.queue, now)
 
     def timed(self, specs: Mapping[int, Spec], timings: list[tuple[int, float]]) -> None:
-        """Update the run time estimates. `timings` is a list of (function spec index, longest run in seconds) pairs."""
-        for index, longest_s in timings:
+        """Update the run time estimates. `timings` holds (function spec index, mean run time in seconds) pairs."""
+        for index, mean_s in timings:
             spec = specs.get(index)
             if spec is not None:  # the function spec is gone if the function can no longer be called
                 peak_s = spec.peak_s
-                spec.peak_s = longest_s if peak_s is None else max(longest_s, peak_s * PEAK_DECAY)
-                spec.least_s = min(longest_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)
+                spec.peak_s = mean_s if peak_s is None else max(mean_s, peak_s * PEAK_DECAY)
+                spec.least_s = min(mean_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)
                 if spec.siblings is not None:
                     spec.siblings.peak_s, spec.siblings.least_s = spec.peak_s, spec.least_s
 
@@ -279,7 +279,7 @@ class Victim:
         """Count a worker's results. If the worker was idle when the tasks were sent, also measure the round trip."""
         thief.queue.streak += len(done.results)
         if thief.sent_s is not None:
-            ran_s = len(done.results) * max((longest_s for _, longest_s in done.timings), default=now - thief.sent_s)
+            ran_s = len(done.results) * max((mean_s for _, mean_s in done.timings), default=now - thief.sent_s)
             shortest_s = ROUND_TRIP_MAX_S if thief.round_trip_s is None else thief.round_trip_s
             thief.round_trip_s = min(shortest_s, max(0.0, now - thief.sent_s - ran_s))
             thief.sent_s = None

@@ -140,7 +140,7 @@ class Done:
     """Worker to client: task results. Each finished task makes room for the client to send more work.
 
     Each item of `results` is `[seq, attempt, status, value, nested ObjectIDs?]`. Each item of `timings` is
-    `[spec index, longest run in seconds]`, and covers the runs since the last Done. `kept` lists the objects that the
+    `[spec index, mean run in seconds]`, and covers the runs since the last Done. `kept` lists the objects that the
     worker still holds after a task has finished: dependencies by key, and references by ObjectID. The worker holds
     these objects until it sends Unpin or Release.
     """
