@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
+from zmesh._api.connection import auto_init
 from zmesh._api.registration import register_function
 from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
@@ -84,13 +85,30 @@ class RemoteFunction(Generic[P, T]):
         """
         if "max_calls" in given:
             raise ConfigError("max_calls can only be set in the decorator: @zmesh.remote(max_calls=...)")
+        # Programs often call this method for each task. The copy therefore gets a base whose spec it can reuse.
+        others: dict[str, Any] = {**given}
+        renaming = {"name": others.pop("name")} if "name" in others else None
+        variant = self._variant(others) if others else self
+        copy = self._copy(variant._options if renaming is None else opts.parse(renaming, variant._options))
+        # Without a __qualname__, the base would be named by its repr, and reveal data.
+        is_base_safe = renaming is None or (copy._options.name and hasattr(self._function, "__qualname__"))
+        if is_base_safe and _is_static(copy._options):
+            copy._base = variant._base or variant
+        return copy
+
+    def _copy(self, options: TaskOptions) -> "RemoteFunction[P, T]":
         copy: RemoteFunction[P, T] = RemoteFunction.__new__(RemoteFunction)
         vars(copy).update(vars(self), _call_signature=self._call_signature, _pickles=self._pickles)
-        copy._set_options(opts.parse(given, self._options))
-        # Programs often name each task. Without a __qualname__, the base would be named by its repr, and reveal data.
-        if given.get("name") and hasattr(self._function, "__qualname__") and _is_static(copy._options):
-            copy._base = (self._base or self) if len(given) == 1 else copy.options(name="")
+        copy._set_options(options)
         return copy
+
+    def _variant(self, given: dict[str, Any]) -> "RemoteFunction[P, T]":
+        """Return a copy with these options. Later calls with equal options may return the same copy."""
+        variant: RemoteFunction[P, T] | None = self._pickles.variant(self._options, given)
+        if variant is None:
+            variant = self._copy(opts.parse(given, self._options))
+            self._pickles.add_variant(self._options, given, variant)
+        return variant
 
     # Any argument may be a ref to a value of its type. The overloads express this for the first three.
     @overload
@@ -133,9 +151,7 @@ class RemoteFunction(Generic[P, T]):
                 or session.group is not self._group
                 or (captured is not None and captured.since.expired and captured.outdated())
             ):
-                from zmesh._api import functions as api
-
-                session = api.auto_init()
+                session = auto_init()
                 if self._options.memo:  # then `_session` is never set
                     return self._call_memoized(session, args, kwargs)
                 self._register(session)
@@ -196,7 +212,9 @@ class RemoteFunction(Generic[P, T]):
                 self._pickles.name = self._pickles.name or self._options.name
                 base._register(session)
             captured = base._captured_globals  # first: if another thread replaces both, this one is outdated
-            self._spec, self._captured_globals = session.tasks.renamed(base._spec, self._options.name), captured
+            name = self._options.name
+            self._spec = base._spec if name == base._options.name else session.tasks.renamed(base._spec, name)
+            self._captured_globals = captured
         self._captured_refs = session.tasks.captured(self._spec)
         self._session = session
         self._group = group
@@ -216,9 +234,7 @@ class RemoteFunction(Generic[P, T]):
             options = replace(options, memo=opts.memo_folder_of(options))
         if options.runtime_env:
             # Its paths exist only on this machine, so the files themselves must be sent.
-            from zmesh._api import functions as api
-
-            options = replace(options, runtime_env=api.auto_init().environments.packed(options.runtime_env))
+            options = replace(options, runtime_env=auto_init().environments.packed(options.runtime_env))
         return RemoteFunction, (self._function, options)
 
     def __repr__(self) -> str:
@@ -228,7 +244,8 @@ class RemoteFunction(Generic[P, T]):
 def _is_static(options: TaskOptions) -> bool:
     """Return whether a spec with these options depends neither on files nor on the current members of the mesh."""
     is_placed = options.fallback_strategy or options.scheduling_strategy not in (None, "DEFAULT", "SPREAD")
-    return not (is_placed or options.runtime_env or any(map(is_address_resource, options.resources or ())))
+    resources = options.resources
+    return not (is_placed or options.runtime_env or (resources and any(map(is_address_resource, resources))))
 
 
 def _number_of_returns(options: TaskOptions, *, is_generator: bool) -> int:

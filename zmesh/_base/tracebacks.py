@@ -117,8 +117,11 @@ def is_called_at_module_level() -> bool:
 
 
 def _caller() -> FrameType | None:
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and (_is_ours(frame) or frame.f_globals.get("__name__") == "contextlib"):
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if module[:6] != "zmesh." and module != "contextlib":
+            break
         frame = frame.f_back
     return frame
 

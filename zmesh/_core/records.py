@@ -173,11 +173,16 @@ class Spec:
         return spec
 
     def _copy(self, index: int) -> "Spec":
+        # This runs for each named task. A loop over `__slots__` would take ten times as long.
         spec = Spec.__new__(Spec)
-        for name in Spec.__slots__:
-            if name != "__weakref__":
-                setattr(spec, name, getattr(self, name))
-        spec.index = index
+        spec.index, spec.job, spec.name, spec.base = index, self.job, self.name, self.base
+        spec.digest, spec.blob, spec.held, spec.defined = self.digest, self.blob, self.held, self.defined
+        spec.modules, spec.options, spec.call_site = self.modules, self.options, self.call_site
+        spec.shape, spec.shape_key, spec.fallbacks, spec.host = self.shape, self.shape_key, self.fallbacks, self.host
+        spec.num_returns, spec.max_retries, spec.oom_retries = self.num_returns, self.max_retries, self.oom_retries
+        spec.timeout_s, spec.priority, spec.round_robin = self.timeout_s, self.priority, self.round_robin
+        spec.alone, spec.plain, spec.stores = self.alone, self.plain, self.stores
+        spec.peak_s, spec.least_s, spec.siblings = self.peak_s, self.least_s, self.siblings
         return spec
 
 

@@ -38,10 +38,8 @@ class CallSignature:
         Raises:
             ArgumentError: They do not match the signature.
         """
-        try:
-            _signature(self.parameters).bind(*args, **kwargs)
-        except TypeError as error:
-            raise ArgumentError(f"{name}.remote(): {error}") from None
+        if mismatch := _mismatch(self.parameters, len(args), *kwargs):
+            raise ArgumentError(f"{name}.remote(): {mismatch}")
 
 
 Takes = CallSignature  # its name in pickles of earlier releases
@@ -91,6 +89,16 @@ def _of(parameters: list[inspect.Parameter]) -> CallSignature:
     return CallSignature(
         min_positional, max_positional, tuple((one.name, int(one.kind), one.default is not empty) for one in parameters)
     )
+
+
+@functools.lru_cache(maxsize=1024)
+def _mismatch(parameters: tuple[tuple[str, int, bool], ...], positional: int, *keywords: str) -> str:
+    """Return why a call with this many positional arguments and these keywords is invalid, or "" if it is valid."""
+    try:
+        _signature(parameters).bind(*[None] * positional, **dict.fromkeys(keywords))
+    except TypeError as error:
+        return str(error)
+    return ""
 
 
 @functools.lru_cache(maxsize=1024)

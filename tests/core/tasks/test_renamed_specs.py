@@ -5,6 +5,7 @@ import gc
 import pytest
 
 from tests.core.roles.client_harness import CPU, D, Driver, W, Worker
+from zmesh._core.records import Spec
 from zmesh._wire import messages as m
 
 
@@ -52,3 +53,12 @@ def test_evicting_an_unused_task_name_does_not_unload_its_function():
     assert pair.run("c") == ("c", b"code")
     assert (pair.base.index + 1,) in pair.records
     assert pair.worker.core.thief.take_forgotten() == []
+
+
+def test_a_copy_of_a_spec_has_all_of_its_attributes():
+    names = [name for name in Spec.__slots__ if name not in ("__weakref__", "index")]
+    spec = Spec(0, D, "base", CPU)
+    for name in names:
+        setattr(spec, name, object())
+    copy = spec._copy(1)
+    assert [getattr(copy, name) for name in names] == [getattr(spec, name) for name in names]

@@ -1,6 +1,7 @@
 """Caches a function's pickle across `.options()` variants, until a value that the function captures changes."""
 
 import sys
+from collections.abc import Hashable
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
@@ -10,6 +11,8 @@ from zmesh._runtime.program import preload
 from zmesh._runtime.values import change_detection, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 
+VARIANTS_MAX = 16  # the number of option sets for which a copy of the remote function is cached
+_SCALARS = frozenset((type(None), bool, int, float, str))
 CACHED_BYTES_MAX = 1 << 20  # larger pickles are not cached, because the cache keeps captured values alive
 
 
@@ -29,13 +32,27 @@ class PickledFunction:
 
 
 class FunctionCache:
-    """The latest pickle of one function. Thread-safe."""
+    """The latest pickle of one function, and the variants that `.options()` has made of it. Thread-safe."""
 
     def __init__(self) -> None:
         self._latest: PickledFunction | None = None
+        self._variants: dict[Hashable, tuple[object, Any]] = {}
         # The task name under which the function was first pickled. Failures of the function on each host are tracked
         # under this name, even if later tasks are renamed.
         self.name = ""
+
+    def variant(self, options: object, given: dict[str, Any]) -> Any:
+        """Return the copy of the remote function in which `given` overrides `options`, or None if it is not cached."""
+        _, variant = self._variants.get(_variant_key(options, given), (None, None))
+        return variant
+
+    def add_variant(self, options: object, given: dict[str, Any], variant: Any) -> None:
+        """Cache a copy of the remote function until the function is pickled again, if its options allow that."""
+        key = _variant_key(options, given)
+        if key is not None:
+            if len(self._variants) >= VARIANTS_MAX:
+                self._variants.clear()
+            self._variants[key] = options, variant  # holding `options` keeps its id() from being reused
 
     def is_current(self, captured: CapturedGlobals | None) -> bool:
         """Return whether `captured` belongs to the cached pickle, and that pickle is still up to date."""
@@ -49,6 +66,7 @@ class FunctionCache:
         latest = self._latest
         if latest is not None and latest.retry_classes == retry_classes and self.is_current(latest.captured):
             return latest
+        self._variants.clear()  # they would keep old captured values, or the refs of the new pickle, alive
         context, captured = _context(), CapturedGlobals(previous)
         blob, captured.refs = serialization.dumps_function((function, retry_classes), name, captured)
         # An actor definition is a tuple that holds its class and a description.
@@ -66,6 +84,12 @@ class FunctionCache:
         )
         self._latest = None if captured.refs or len(blob) > CACHED_BYTES_MAX else pickled
         return pickled
+
+
+def _variant_key(options: object, given: dict[str, Any]) -> Hashable:
+    """Return a cache key for the given options, or None if they are mutable or depend on the working directory."""
+    types = tuple(map(type, given.values()))  # True equals 1, but only one of them may be a valid option
+    return (id(options), types, *given.items()) if _SCALARS.issuperset(types) and "memo" not in given else None
 
 
 def _context() -> tuple[Any, ...]:
