@@ -188,7 +188,9 @@ def _traceback_of(error: BaseException) -> str:
     import traceback
 
     try:
-        summary = traceback.TracebackException.from_exception(error, compact=True)
+        # Skip the worker's own frames at once, because looking up their source positions is slow.
+        trace = _first_user_frame(error) or error.__traceback__
+        summary = traceback.TracebackException(type(error), error, trace, compact=True)
         todo = [summary]
         while todo:
             part = todo.pop()
@@ -201,11 +203,17 @@ def _traceback_of(error: BaseException) -> str:
         return f"{type(error).__qualname__} (its traceback cannot be formatted)\n"
 
 
-def _arguments_of(error: BaseException) -> str:
-    """Describe the failed function's arguments by type and size, as in `rows: list of 3`. Values are never shown."""
+def _first_user_frame(error: BaseException) -> types.TracebackType | None:
+    """Return the outermost traceback entry that is not in zmesh, if there is one."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_ZMESH_DIRECTORY):
         trace = trace.tb_next
+    return trace
+
+
+def _arguments_of(error: BaseException) -> str:
+    """Describe the failed function's arguments by type and size, as in `rows: list of 3`. Values are never shown."""
+    trace = _first_user_frame(error)
     if trace is None:
         return ""
     code, values = trace.tb_frame.f_code, trace.tb_frame.f_locals
