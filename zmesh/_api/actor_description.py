@@ -48,6 +48,11 @@ def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
         method_options: MethodOptions = getattr(function, OPTIONS_ATTRIBUTE, MethodOptions())
         check_group(method_options, groups, f"{cls.__name__}.{name}")
         methods[name] = (method_options, streams, signatures.of_method(cls, name))
+    # Make equal entries identical. A pickle stores each object once, so handles of large classes stay cheap to send.
+    distinct: dict[Any, Any] = {}
+    for name, (method_options, streams, signature) in methods.items():
+        entry = distinct.setdefault(method_options, method_options), streams, distinct.setdefault(signature, signature)
+        methods[name] = distinct.setdefault(entry, entry)
     concurrency = options.max_concurrency or (ASYNC_CONCURRENCY if is_async else 1)
     ordered = concurrency == 1 and not groups
     description = Description(

@@ -12,6 +12,7 @@ import dataclasses
 import functools
 import inspect
 import operator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar
 
 _MISSING = dataclasses.MISSING
@@ -215,11 +216,12 @@ def _repr(self: Any) -> str:
 def _eq(self: Any, other: Any) -> Any:
     if type(other) is not type(self):
         return NotImplemented
-    return _values(self) == _values(other)
+    getter = _getter(self.__class__)
+    return getter(self) == getter(other)
 
 
 def _values(self: Any) -> tuple[Any, ...]:
-    return tuple([getattr(self, name) for name in _names(self.__class__)])
+    return _getter(self.__class__)(self)
 
 
 @functools.cache
@@ -234,9 +236,11 @@ def _hash(self: Any) -> int:
 
 
 @functools.cache
-def _getter(cls: Any) -> Any:
+def _getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
     names = _names(cls)
-    return operator.attrgetter(*names) if len(names) > 1 else _values
+    if len(names) > 1:  # for one name, `attrgetter` does not return a tuple
+        return operator.attrgetter(*names)
+    return lambda self: tuple([getattr(self, name) for name in names])
 
 
 def _raise_frozen(self: Any, name: str, *value: Any) -> None:
