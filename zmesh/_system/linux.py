@@ -51,7 +51,10 @@ _NO_RESERVE, _FIXED = getattr(mmap, "MAP_NORESERVE", 0x4000), 0x10
 _POPULATE_WRITE = 23  # of madvise, from Linux 5.14
 _COPY_ON_WRITE = mmap.MAP_PRIVATE | _NO_RESERVE  # only written pages count as memory
 _PAGES_AT_ONCE = 65_536
-_SWAPPED, _OF_FILE = 1 << 62, 5 << 61  # the smallest entries of /proc/self/pagemap for such pages
+# The three highest bits of an entry of /proc/self/pagemap mean: in memory, swapped, of a file. These are the values of
+# the entry's highest byte for a page that is not mapped yet (00x) or is still shared with the file (101).
+_NOT_WRITTEN = bytes([*range(0b01000000), *range(0b10100000, 0b11000000)])
+_HIGHEST_BYTE = 7 if sys.byteorder == "little" else 0
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 # A limit without effect since Linux 2.4.25, see getrlimit(2). Descendants inherit it, whatever they execute and
@@ -220,9 +223,8 @@ def has_private_pages(memory: Any, size: int) -> bool:
         with open("/proc/self/pagemap", "rb", buffering=0) as file:
             for start in range(0, count, _PAGES_AT_ONCE):
                 pages = min(_PAGES_AT_ONCE, count - start)
-                entries = numpy.frombuffer(os.pread(file.fileno(), 8 * pages, 8 * (page + start)), numpy.uint64)
-                # The highest bits mean: in memory, swapped, of a file. Written pages are 100 or 010, shared ones 101.
-                if len(entries) < pages or ((entries - _SWAPPED) < _OF_FILE - _SWAPPED).any():
+                entries = os.pread(file.fileno(), 8 * pages, 8 * (page + start))
+                if len(entries) < 8 * pages or entries[_HIGHEST_BYTE::8].translate(None, _NOT_WRITTEN):
                     return True
     except OSError:
         return True
@@ -292,7 +294,9 @@ def enlarge_pipe(fd: int, nbytes: int) -> None:
 
 def unread_bytes(fd: int) -> int:
     """Return the number of bytes in a pipe; `fd` may be either end."""
-    return int.from_bytes(fcntl.ioctl(fd, _fionread(), bytes(4)), sys.byteorder)
+    count = bytearray(4)
+    fcntl.ioctl(fd, _fionread(), count)
+    return int.from_bytes(count, sys.byteorder)
 
 
 @functools.cache

@@ -230,6 +230,20 @@ def test_check_for_modified_pages_is_skipped_if_no_page_fault_occurred(
     assert bool(checks) is expects_check
 
 
+@pytest.mark.parametrize("size", [70_000, 300_000])
+def test_a_small_object_stays_mapped_unless_a_reader_modifies_it(
+    alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    location, resets, reset_mapping = put(alice, np.ones(size, np.uint8)), [], _system.reset_mapping
+    monkeypatch.setattr(_system, "reset_mapping", lambda *arguments: resets.append(reset_mapping(*arguments)))
+    assert get(bob, location).all()
+    assert not resets
+    for position in (0, size // 2, size - 1):
+        get(bob, location)[position] = 0
+        assert get(bob, location).all()
+    assert len(resets) == 3
+
+
 def test_reading_falls_back_to_a_read_only_mapping_when_private_memory_is_limited(alice: Store) -> None:
     """Simulates vm.overcommit_memory=2, with a limit just above what the process already uses."""
     location = put(alice, np.ones(1_000_000))

@@ -556,7 +556,8 @@ class Store:
             on_unpin()
 
     def _check(self) -> None:
-        self._unpin_inherited()
+        if self._inherited:
+            self._unpin_inherited()
         if self._error is not None:
             error_type, message = self._error
             raise error_type(message)

@@ -19,7 +19,6 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.store.arenas import MappedArena
 
-CHECK_BYTES_MIN = 512 * 1024  # below this size, checking for written pages takes longer than mapping them again
 # A reader that held a mapping for less than this many seconds per byte cannot have touched many pages, so they are all
 # dropped without checking which were written. The value is half of what the check costs.
 CHECK_S_PER_BYTE = 3e-12
@@ -65,7 +64,7 @@ class Mapping:
         # The first write to a page causes a page fault, so an unchanged fault count proves that nothing was written. A
         # count of zero proves nothing, because it means that the system does not count faults.
         if self.is_reused and (not self.faults or self.faults != page_faults()):
-            skip_check = self.size < CHECK_BYTES_MIN or monotonic() - self.since < CHECK_S_PER_BYTE * self.size
+            skip_check = monotonic() - self.since < CHECK_S_PER_BYTE * self.size
             if skip_check or _system.has_private_pages(memoryview(self.memory)[self.offset :], self.size):
                 _system.reset_mapping(self.memory, self.offset, self.size)
         if self.is_reused and self.arena is not None:
