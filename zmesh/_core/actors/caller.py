@@ -580,7 +580,7 @@ class ActorCalls:
                 self._call_rejected(actor, call, value, now)
             else:
                 del sent[seq]
-                if status == INLINE and len(result) == RESULT_FIELDS and not call.attempt and call.inputs is None:
+                if status == INLINE and len(result) == RESULT_FIELDS and not call.attempt:
                     tasks.resolve(call, INLINE, value)
                     if tasks.dependents:
                         tasks.entry_resolved(call, now)

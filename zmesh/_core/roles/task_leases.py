@@ -125,7 +125,7 @@ class TaskLeases:
             task = leased.get(seq)
             if task is None:
                 tasks.late(peer, result, now)
-            elif status == INLINE and len(result) == RESULT_FIELDS and not task.attempt and task.inputs is None:
+            elif status == INLINE and len(result) == RESULT_FIELDS and not task.attempt:
                 victim.returned(thief, task)
                 tasks.resolve(task, INLINE, value)
                 if tasks.dependents:

@@ -94,7 +94,7 @@ class Preemption:
             if worker not in chosen and self._frees_needed(worker, demand.needs, coming):
                 chosen.append(worker)
                 add_to(coming, worker.allocated.shape)
-        return chosen if self._fits_with(demand.needs, coming) else []
+        return chosen if chosen and self._fits_with(demand.needs, coming) else []
 
     def _fits_with(self, shape: Shape, coming: Shape) -> bool:
         free = self._resources.free

@@ -9,7 +9,7 @@ from zmesh._wire.messages.tasks import TaskRecord
 
 BATCH_TASKS_MAX = 256
 BATCH_BYTES_MAX = 256 * 1024
-SEARCHED_PER_SPEC, SMALL_BYTES_MAX = 32, 16 * 1024
+SEARCHED_PER_SPEC, SMALL_BYTES_MAX = 8, 16 * 1024
 
 # The function specs (functions with their options) sent to a worker, by index. The references are weak, so that unused
 # functions can be dropped.
@@ -44,7 +44,10 @@ class Batch:
         else:
             args, deps = references.arguments(task)
             self.tasks.append((task.seq, task.attempt, spec.index, task.depth, args, deps))
-            self.size += sum(len(value) for _, value, _ in deps if type(value) is bytes) + len(args) + 64
+            self.size += len(args) + 64
+            for _, value, _ in deps:
+                if type(value) is bytes:
+                    self.size += len(value)
 
     def _add_spec(self, spec: Spec, known: Known) -> None:
         """Add a function to the message, and tell the worker to drop the functions that are no longer referenced."""

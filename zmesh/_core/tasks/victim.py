@@ -50,6 +50,9 @@ ACTORS_COUNTED_MAX = 1000  # how many queued tasks are examined when counting pe
 BURST_S = 0.01
 MESSAGE_S = 0.0001  # the approximate time that this process spends on sending one batch and receiving its results
 BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
+# A task that needs another task's result is probably on the program's critical path. It waits to join a batch only if
+# it is shorter than this.
+BATCH_DEPENDENTS_S = 5 * MESSAGE_S
 HOLD_S = 0.005  # the longest that tasks are held back from an idle worker in order to form a larger batch
 # The minimum batch size is capped at the number of recent results (`TaskQueue.streak`) divided by this value. Batches
 # thus grow gradually, in case the next tasks turn out to be long.
@@ -139,7 +142,7 @@ class Victim:
         idle_thieves = queue.idle or queue.idle_remote
         if self.host_filter is not None and (front or queue.count <= LOOK_AHEAD_MAX):
             self._serve(queue, now)
-        elif idle_thieves and not self._defer_for_batch(queue, spec, now):
+        elif idle_thieves and not self._defer_for_batch(queue, task, now):
             self.fill(next(reversed(idle_thieves.values())), now)
             if queue.count:
                 self._serve(queue, now)
@@ -153,11 +156,13 @@ class Victim:
         if queue.count and not (queue.work_timer or queue.is_hidden):
             self._schedule_queue_report(queue, now)
 
-    def _defer_for_batch(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
+    def _defer_for_batch(self, queue: TaskQueue, task: Task, now: float) -> bool:
         """Return whether to delay the newly queued task until the next timer tick, so that it can join a batch."""
         if queue.count == 1 and len(queue.idle) + len(queue.idle_remote) == len(queue.thieves):
             queue.streak = 0
-        if queue.count >= _batch_min(queue, spec):
+        if task.spec.least_s > BATCH_DEPENDENTS_S and _is_dependent(task):
+            return False
+        if queue.count >= _batch_min(queue, task.spec):
             return False
         if not queue.gathering:
             queue.gathering = True
@@ -750,8 +755,12 @@ def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
 
     Without batching, this process could not send such calls fast enough to keep all workers busy.
     """
-    is_dependent = task.inputs is not None and any(isinstance(dep, Task) or dep.index for dep in task.inputs.deps)
-    return task.spec.least_s <= len(queue.thieves) * MESSAGE_S and not is_dependent
+    return task.spec.least_s <= len(queue.thieves) * MESSAGE_S and not _is_dependent(task)
+
+
+def _is_dependent(task: Task) -> bool:
+    """Return whether a task takes the result of another task as an argument."""
+    return task.inputs is not None and any(isinstance(dep, Task) or dep.index for dep in task.inputs.deps)
 
 
 def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:

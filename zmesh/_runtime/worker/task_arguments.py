@@ -60,15 +60,24 @@ class TaskArguments:
         if running.deps == () and type(running.args) is bytes:
             arguments: Arguments = serialization.unpack_inline(running.args)
             return arguments
+        uses_store = type(running.args) is not bytes
         for status, value, _ in running.deps:
-            if status not in (INLINE, STORED):
+            if status == STORED:
+                uses_store = True
+            elif status != INLINE:
                 raise build_error(value) if status == ERROR else task_errors.unpack_error(value)
         if isinstance(running.args, Copy):
             raise build_error(running.args.value)
-        return retry_while_full(lambda: self._deserialize(running))
+        return retry_while_full(lambda: self._deserialize(running)) if uses_store else self._deserialize(running)
 
     def _deserialize(self, running: Running) -> Arguments:
-        values = [self._read_dependency(running, status, value, key) for status, value, key in running.deps]
+        values = []
+        for status, value, key in running.deps:
+            if status == INLINE:
+                values.append(serialization.unpack_inline(value))
+            else:
+                segment, nbytes, producer = value
+                values.append(serialization.unpack_segment(self._view(running, segment, nbytes, producer, key)))
         if type(running.args) is bytes:
             args, kwargs = serialization.unpack_inline(running.args)
         else:
@@ -79,12 +88,6 @@ class TaskArguments:
             args = calls.fill(args, values)
             kwargs = kwargs and dict(zip(kwargs, calls.fill(tuple(kwargs.values()), values), strict=True))
         return args, kwargs
-
-    def _read_dependency(self, running: Running, status: int, value: Any, key: Any) -> Any:
-        if status == INLINE:
-            return serialization.unpack_inline(value)
-        segment, nbytes, producer = value
-        return serialization.unpack_segment(self._view(running, segment, nbytes, producer, key))
 
     def _view(self, running: Running, segment: int, nbytes: int, producer: PeerID, key: Key | Copy) -> memoryview:
         """Return a view of an argument in shared memory.

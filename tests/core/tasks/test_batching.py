@@ -1,0 +1,35 @@
+"""How run times decide which tasks and results share a message."""
+
+import pytest
+
+from tests.core.roles.client_harness import CPU, W2, D, Driver, W, Worker
+from zmesh._core.records import Inputs
+from zmesh._core.tasks.victim import BATCH_DEPENDENTS_S
+from zmesh._wire import messages as m
+
+
+def test_one_preempted_run_does_not_make_a_worker_send_the_next_results_alone():
+    worker = Worker()
+    worker.attach()
+    worker.work(40)
+    worker.take_sent()
+    for seconds in [0.00005] * 19 + [0.004] + [0.00005] * 20:
+        worker.run(seconds)
+    assert worker.core.next(worker.now) is None
+    first, second = worker.take_sent()
+    assert (len(first.results), len(second.results)) == (20, 20)
+    assert first.timings == [(0, pytest.approx((19 * 0.00005 + 0.004) / 20))]
+    assert second.timings == [(0, pytest.approx(0.00005))]
+
+
+@pytest.mark.parametrize(("seconds", "is_sent_at_once"), [(2 * BATCH_DEPENDENTS_S, True), (0.00001, False)])
+def test_a_dependent_task_waits_for_a_batch_only_if_it_is_very_short(seconds, is_sent_at_once):
+    driver = Driver()
+    parent = driver.submit(driver.core.new_spec(D, "parent", CPU))
+    driver.steal(W)
+    driver.steal(W2)
+    driver.spec.peak_s = driver.spec.least_s = seconds
+    driver.core.victim.queues[driver.spec.shape_key].streak = 1000
+    driver.submit(inputs=Inputs([parent]))
+    driver.receive(W, m.Done([(parent.seq, 0, m.INLINE, b"r")], [], []))
+    assert bool(driver.take_sent(W2)) is is_sent_at_once
