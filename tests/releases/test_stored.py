@@ -60,6 +60,7 @@ def test_every_loader_of_values_has_a_stable_name():
     never_stored = (
         "annotations",
         "arguments",
+        "arrays",
         "code_names",
         "definitions",
         "importability",

@@ -56,6 +56,8 @@ def test_reducer_added_to_copyreg_later_still_applies(monkeypatch, path):
     ROUND_TRIPS[path](1)
     monkeypatch.setitem(copyreg.dispatch_table, Locked, reduce_locked)
     assert ROUND_TRIPS[path](Locked(7)).number == 7
+    monkeypatch.setitem(copyreg.dispatch_table, Locked, lambda _: (Locked, (8,)))
+    assert ROUND_TRIPS[path](Locked(7)).number == 8
 
 
 def test_change_detection_and_memoization_keys_use_registered_reducers(monkeypatch):

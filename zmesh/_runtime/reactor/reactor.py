@@ -179,12 +179,15 @@ class Reactor:
     # Driving the state machine.
 
     @contextmanager
-    def turn(self) -> Iterator[float]:
+    def turn(self, *, poll: bool = True) -> Iterator[float]:
         """Hold the lock while the caller updates the state machine, then execute the resulting effects.
 
         Use it as `with reactor.turn() as now: ...`.
 
         Calls on the fast path, such as `submit`, do the same without this context manager.
+
+        Args:
+            poll: also read all sockets. Otherwise they are read only when that is due; see `send_out`.
 
         Raises:
             MeshError: the reactor was closed, or belongs to the parent of this forked process.
@@ -196,7 +199,7 @@ class Reactor:
                 self.holder = threading.get_ident()
                 try:
                     yield monotonic()
-                    self.pump(monotonic())
+                    (self.pump if poll else self.send_out)(monotonic())
                 finally:
                     self.holder = 0
         finally:

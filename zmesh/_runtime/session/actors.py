@@ -16,7 +16,6 @@ from zmesh._runtime.session.detached import Detached, records_of
 from zmesh._runtime.session.names import NameHolder
 from zmesh._runtime.session.object_ref import ObjectRef, handles_of
 from zmesh._runtime.session.tasks import with_captured
-from zmesh._runtime.session.values import INLINE_BYTES_MAX
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization
 from zmesh._wire.ids import actor_identity, is_durable
@@ -306,7 +305,7 @@ class Actors:
         """Serialize constructor or method arguments. Also return the objects that they depend on, or None."""
         payload: Any = None if kwargs else calls.pack_plain(args)
         inputs = None
-        if payload is None or len(payload) > INLINE_BYTES_MAX:
+        if payload is None:
             payload, inputs = self._session.values.pack_call(spec, args, kwargs)
         return payload, with_captured(spec, inputs) if spec.held else inputs
 

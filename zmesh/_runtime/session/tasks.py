@@ -3,14 +3,14 @@
 import sys
 import threading
 import weakref
-from collections.abc import Sequence
+from collections import OrderedDict
+from collections.abc import Hashable, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.session.function_cache import FunctionCache
 from zmesh._runtime.session.object_ref import ObjectRef, handles_of
-from zmesh._runtime.session.values import INLINE_BYTES_MAX
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection
 from zmesh.exceptions import LocalProtocolError
@@ -34,7 +34,9 @@ class Tasks:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
         self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
-        self._recent: dict[Spec, None] = {}  # the most recently registered task specs, oldest first
+        # The most recently registered task specs, oldest first. The key is the spec's index, or (index of the base,
+        # name) for a renamed spec.
+        self._recent: OrderedDict[Hashable, Spec] = OrderedDict()
         self._recent_bytes = 0
         # Whether a function or class of the user has been registered. Those of zmesh._jobs do not count.
         self.has_user_code = False
@@ -106,7 +108,7 @@ class Tasks:
             spec.held = tuple(held)
             spec.defined = captured.defined
             spec.modules = pickled.modules
-            self._mark_recent(spec)
+            self._mark_recent(spec.index, spec)
         return spec, captured
 
     def has_current_context(self, spec: Spec) -> bool:
@@ -122,24 +124,22 @@ class Tasks:
         """Return a copy of the task spec `base` with a new name. Workers receive the function once for all names."""
         self._session.check_open()
         with self._reactor.lock:
-            spec = self._specs.get((base.index, name))
-            if spec is None:
-                spec = self._specs[base.index, name] = self._core.rename_spec(base, name, calls.call_site())
+            key = base.index, name
+            spec = self._recent.get(key) or self._core.rename_spec(base, name, calls.call_site())
             spec.held, spec.defined = base.held, base.defined
-            self._mark_recent(spec)
+            self._mark_recent(key, spec)
         return spec
 
-    def _mark_recent(self, spec: Spec) -> None:
+    def _mark_recent(self, key: Hashable, spec: Spec) -> None:
         """Mark a task spec as most recently used, and evict the oldest if the cache is full. Requires the lock."""
         recent = self._recent
-        if spec in recent:
-            del recent[spec]
-        else:
-            self._recent_bytes += len(spec.blob)
-        recent[spec] = None
+        if key in recent:
+            recent.move_to_end(key)
+            return
+        recent[key] = spec
+        self._recent_bytes += len(spec.blob)
         while len(recent) > RECENT_MAX or (self._recent_bytes > RECENT_BYTES_MAX and len(recent) > 1):
-            oldest = next(iter(recent))
-            del recent[oldest]
+            _, oldest = recent.popitem(last=False)
             self._recent_bytes -= len(oldest.blob)
 
     def captured(self, spec: Spec) -> list[ObjectRef[Any]]:
@@ -163,7 +163,7 @@ class Tasks:
         session, reactor, core = self._session, self._reactor, self._core
         payload: Any = None if kwargs else calls.pack_plain(args)
         inputs = None
-        if payload is None or len(payload) > INLINE_BYTES_MAX:
+        if payload is None:
             payload, inputs = session.values.pack_call(spec, args, kwargs)
         if spec.held:
             inputs = with_captured(spec, inputs)

@@ -27,10 +27,6 @@ from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError,
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-# Values larger than this go to shared memory. The limit is based on the cost of a `put`, as measured by
-# perf/benchmarks/arrays.py.
-INLINE_BYTES_MAX = 64 * 1024
-
 
 class _Reading(threading.local):
     """Collects the nested ObjectRefs that a thread finds while deserializing a value that another process owns."""
@@ -53,7 +49,7 @@ class _Entries(list[Entry]):
 class Values:
     """The values of one session. Thread-safe."""
 
-    inline_bytes_max = INLINE_BYTES_MAX
+    inline_bytes_max = calls.INLINE_BYTES_MAX
 
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
@@ -133,6 +129,9 @@ class Values:
             inline: whether small values may be sent in messages. If False, they go to shared memory too.
             known: the functions and classes that the reader already has in `__main__`, by name.
         """
+        plain = calls.pack_plain_value(value) if inline else None
+        if plain is not None:
+            return INLINE, plain, [], len(plain)
         packed = serialization.pack(value, what, known)
         inside: list[Entry] = []
         if packed.refs:
@@ -165,7 +164,7 @@ class Values:
             positional = tuple(map(substitute, args))
             call = (positional, {name: substitute(value) for name, value in kwargs.items()})
             plain = None if kwargs else calls.pack_plain(positional)
-            if plain is not None and len(plain) <= self.inline_bytes_max:
+            if plain is not None:
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
         try:
             packed = serialization.pack(call, f"arguments of {spec.name}", spec.defined)

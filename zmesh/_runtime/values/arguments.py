@@ -2,12 +2,17 @@
 
 import _thread
 import signal
+import sys
 import threading
 from types import FrameType
 from typing import Any
 
 from zmesh._base.tracebacks import call_site as call_site
 from zmesh._runtime.values import serialization
+
+# Values larger than this go to shared memory. The limit is based on the cost of a `put`, as measured by
+# perf/benchmarks/arrays.py.
+INLINE_BYTES_MAX = 64 * 1024
 
 _NO_KEYWORDS: dict[str, Any] = {}
 _dumps = serialization.dumps_plain
@@ -27,20 +32,29 @@ class Placeholder:
         return Placeholder, (self.index,)
 
 
-_PLAIN = frozenset((int, float, str, bool, bytes, type(None), Placeholder))
+_SMALL = frozenset((int, float, bool, type(None), Placeholder))
+_PLAIN = _SMALL | {str, bytes}
 
 
 def pack_plain(args: tuple[Any, ...]) -> bytes | None:
-    """Pickle arguments that are all built-in scalars or placeholders. Return None if there is any other type.
+    """Pickle arguments that are all built-in scalars or placeholders. Return None unless they can be sent inline.
 
     Other types need full serialization, because they may contain refs, buffers or user-defined classes.
     """
-    return _dumps((args, _NO_KEYWORDS)) if _PLAIN.issuperset(map(type, args)) else None
+    if not _SMALL.issuperset(map(type, args)) and (
+        not _PLAIN.issuperset(map(type, args)) or sum(map(sys.getsizeof, args)) > INLINE_BYTES_MAX
+    ):
+        return None
+    data = _dumps((args, _NO_KEYWORDS))
+    return data if len(data) <= INLINE_BYTES_MAX else None
 
 
 def pack_plain_value(value: Any) -> bytes | None:
-    """Pickle a result that is a built-in scalar. Return None for other types, which need full serialization."""
-    return _dumps(value) if type(value) in _PLAIN else None
+    """Pickle a result that is a built-in scalar. Return None for other types, and unless it can be sent inline."""
+    if type(value) not in _SMALL and (type(value) not in _PLAIN or sys.getsizeof(value) > INLINE_BYTES_MAX):
+        return None
+    data = _dumps(value)
+    return data if len(data) <= INLINE_BYTES_MAX else None
 
 
 def defer_signal(number: int, frame: FrameType | None) -> bool:

@@ -9,6 +9,7 @@ from zmesh import exceptions
 
 HEAP_TYPE = 1 << 9  # the flag in `type.__flags__` that marks a class created at run time, as by a class statement
 DEPTH_MAX = 4  # how many levels of nested containers are searched for exceptions
+_C_DESCRIPTORS = (types.MemberDescriptorType, types.GetSetDescriptorType)
 _CONTAINERS = {dict, frozenset, list, set, tuple}
 
 
@@ -58,14 +59,15 @@ def holds_errors(value: Any) -> bool:
     layer = [value]
     for _ in range(DEPTH_MAX):
         kinds = set(map(type, layer))
-        if any(map(_has_custom_constructor, kinds)):
-            return True
-        if not kinds & _CONTAINERS:
+        for kind in kinds:
+            if issubclass(kind, BaseException) and _has_custom_constructor(kind):
+                return True
+        if kinds.isdisjoint(_CONTAINERS):
             return False
-        containers = [container for container in layer if type(container) in _CONTAINERS]
-        layer = [
-            item for container in containers for item in (container.values() if type(container) is dict else container)
-        ]
+        outer, layer = layer, []
+        for item in outer:
+            if type(item) in _CONTAINERS:
+                layer += item.values() if type(item) is dict else item
     return False
 
 
@@ -85,7 +87,7 @@ def attributes_of(error: BaseException) -> dict[str, Any]:
     for base in type(error).__mro__:
         for name, field in vars(base).items():
             # Slots of the class, and attributes that the interpreter stores in C, such as args and errno.
-            if isinstance(field, types.MemberDescriptorType | types.GetSetDescriptorType) and name[:2] != "__":
+            if type(field) in _C_DESCRIPTORS and name[:2] != "__":
                 value = getattr(error, name, None)
                 if value is not None:
                     attributes[name] = value

@@ -23,6 +23,7 @@ _GENERATORS = {
     ("numpy.random.mtrand", "RandomState"): ("numpy.random.mtrand", "_rand"),
     ("torch._C", "Generator"): ("torch", "default_generator"),
 }
+_GENERATOR_MARKS = (b"\x06Random\x94", b"__randomstate_ctor", b"torch._C\x94\x8c\x09Generator")  # in their pickles
 _SINGLETONS = _GENERATORS | {
     ("dataclasses", "_MISSING_TYPE"): ("dataclasses", "MISSING"),
     ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
@@ -37,7 +38,14 @@ def plain_table() -> DispatchTable | None:
     slices.py.
     """
     for_slices = slices.reducers()
-    return {**for_slices, **copyreg.dispatch_table, **REDUCERS} if for_slices or REDUCERS else None
+    if not (for_slices or REDUCERS):
+        return None
+    sources, merged = PROCESS.merged_reducers
+    if sources != (for_slices, copyreg.dispatch_table, REDUCERS):  # the large first table is compared by identity
+        sources = for_slices, dict(copyreg.dispatch_table), dict(REDUCERS)
+        merged = sources[0] | sources[1] | sources[2]
+        PROCESS.merged_reducers = sources, merged
+    return merged
 
 
 def table() -> DispatchTable:
@@ -93,7 +101,7 @@ def is_singleton(value: Any) -> bool:
 
 def may_hold_global_generator(data: bytes) -> bool:
     """Return whether a plain pickle names the class of a global random generator."""
-    return b"\x06Random\x94" in data or b"__randomstate_ctor" in data or b"torch._C\x94\x8c\x09Generator" in data
+    return max(map(data.find, _GENERATOR_MARKS)) >= 0
 
 
 def reduce_singleton(value: Any, *, stored: bool) -> Any:

@@ -106,12 +106,12 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
         data = _dump(value, refs, pickle_buffers, known=known)
         if not pickle_buffers:
             return Packed(data, [], refs, len(data))
-        buffers = [buffer.raw() for buffer in pickle_buffers]
+        buffers = list(map(pickle.PickleBuffer.raw, pickle_buffers))
     except Exception as error:
         raise _unpicklable(value, what, error) from error
     finally:
         stack.pop()
-    return Packed(data, buffers, refs, len(data) + sum([view.nbytes for view in buffers]))
+    return Packed(data, buffers, refs, sum(map(len, buffers), len(data)))
 
 
 def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: Callable[[Any], Any]) -> Packed:
@@ -165,16 +165,18 @@ def _dump(
     buffer_callback = None if pickle_buffers is None else pickle_buffers.append
     try:
         data = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, buffer_callback)
-        if not is_error and _CLASS in data and holds_errors(value):
+        # `find` is several times faster than `in`, which first tries to convert its operand to an integer.
+        has_classes = data.find(_CLASS) >= 0
+        if has_classes and not is_error and holds_errors(value):
             refs.clear()
             if pickle_buffers is not None:
                 pickle_buffers.clear()
             data = _dump_by_name(_ErrorPickler, value, buffer_callback)
         unimportable = importability.unimportable()
         if not (
-            b"__main__" in data
-            or (unimportable and any(name in data for name in unimportable))
-            or (_CLASS in data and reducers.may_hold_global_generator(data))
+            data.find(b"__main__") >= 0
+            or (unimportable and max(map(data.find, unimportable)) >= 0)
+            or (has_classes and reducers.may_hold_global_generator(data))
         ):
             return data
     except (RecursionError, MemoryError):
@@ -340,10 +342,10 @@ def write_segment(packed: Packed, target: memoryview) -> None:
         packed: the pickled value. Its buffers must not have changed since the value was pickled.
         target: a writable, 64-byte aligned buffer of at least `segment_bytes(packed)` bytes.
     """
-    offset = 0
-    for part in (_head(packed), packed.data):
-        _copy(target[offset : offset + len(part)], part)
-        offset += len(part)
+    head = _head(packed)
+    offset = len(head) + len(packed.data)
+    target[: len(head)] = head
+    _copy(target[len(head) : offset], packed.data)
     for view in packed.buffers:
         offset += -offset % _SEGMENT_ALIGN
         _copy(target[offset : offset + view.nbytes], view)
@@ -351,9 +353,11 @@ def write_segment(packed: Packed, target: memoryview) -> None:
 
 
 def _head(packed: Packed) -> bytes:
-    sizes = [view.nbytes for view in packed.buffers]
-    frozen = any(view.readonly for view in packed.buffers)
-    return _HEAD.pack(0, frozen, len(sizes), len(packed.data)) + struct.pack(f"<{len(sizes)}Q", *sizes)
+    frozen, sizes = False, bytearray()
+    for view in packed.buffers:
+        frozen |= view.readonly
+        sizes += view.nbytes.to_bytes(8, "little")
+    return _HEAD.pack(0, frozen, len(packed.buffers), len(packed.data)) + sizes
 
 
 def unpack_segment(view: memoryview) -> Any:

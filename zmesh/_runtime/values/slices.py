@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._base.pickling import DispatchTable
-from zmesh._runtime.values import tensors
+from zmesh._runtime.values import arrays, tensors
 from zmesh._runtime.values.state import PROCESS, THREAD
 
 # A slice is copied before pickling if its underlying buffers are larger than SLACK times the size of its elements, plus
@@ -20,7 +20,7 @@ SLACK_BYTES = 1024  # unused buffer bytes that are always tolerated
 
 
 def reducers() -> DispatchTable:
-    """Return pickle reducers for Arrow arrays and torch tensors, if those libraries have been imported."""
+    """Return pickle reducers for NumPy arrays, Arrow arrays and torch tensors, if those libraries have been imported."""
     module_count = len(sys.modules)
     if module_count != PROCESS.slice_module_count:
         PROCESS.slice_reducers = PROCESS.slice_reducers | _find_reducers()
@@ -31,6 +31,9 @@ def reducers() -> DispatchTable:
 
 def _find_reducers() -> DispatchTable:
     table: DispatchTable = {}
+    ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
+    if isinstance(ndarray, type):
+        table[ndarray] = arrays.reduce_array
     arrow_array = getattr(sys.modules.get("pyarrow"), "Array", None)
     if isinstance(arrow_array, type):
         classes = [arrow_array]

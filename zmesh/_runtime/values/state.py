@@ -103,6 +103,8 @@ class ProcessState:
         self.slice_reducers: DispatchTable = {}
 
         # reducers.py
+        # Copies of the tables that `plain_table` last merged, and the result.
+        self.merged_reducers: tuple[tuple[DispatchTable, ...], DispatchTable] = (), {}
         # The (module, attribute) that holds each sentinel `object()`, by the sentinel's id().
         self.sentinels: dict[int, tuple[str, str]] = {}
         self.searched_for_sentinels = {"__main__", "__mp_main__"}

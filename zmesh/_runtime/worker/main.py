@@ -46,7 +46,6 @@ from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session import numpy_versions, session
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
-from zmesh._runtime.session.values import INLINE_BYTES_MAX
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
@@ -313,7 +312,7 @@ class Worker:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
-            if plain is not None and len(plain) <= INLINE_BYTES_MAX:
+            if plain is not None:
                 return INLINE, plain, [], len(plain)
             known = pool_globals.known_to_caller()
             status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
@@ -441,7 +440,7 @@ class Worker:
         """Serialize an item that a generator task has yielded, and send it to the task's owner."""
         status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
-        with self.reactor.turn() as now:
+        with self.reactor.turn(poll=False) as now:
             self.core.item(running, status, packed, oids, now)
 
     def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
