@@ -333,17 +333,27 @@ def measure(title: str, run: Callable[[], Any], expected: Any) -> list[float]:
     return times
 
 
+def figures_of(title: str, setup: Callable[[Any], Program], api: Any) -> dict[str, float]:
+    """Run one program, and return {measure: value}."""
+    figures = {}
+    for run, expected in setup(api):
+        first, *later = measure(title, run, expected)
+        figures[f"{title}, ms"] = 1000 * statistics.median(later)
+        if setup is _large_put:
+            figures[f"The first {title}, ms"] = 1000 * first
+    return figures
+
+
 def main(system: str, hosts: str, *only: str) -> None:
     """Print {measure: value} for the programs whose titles contain one of the given texts."""
     figures = {}
     with program_systems.start(system, int(hosts)) as api:
         for title, (setup, suits_dask) in PROGRAMS.items():
             if any(text in title for text in only) and (suits_dask or system != "dask"):
-                for run, expected in setup(api):
-                    first, *later = measure(title, run, expected)
-                    figures[f"{title}, ms"] = 1000 * statistics.median(later)
-                    if setup is _large_put:
-                        figures[f"The first {title}, ms"] = 1000 * first
+                try:
+                    figures |= figures_of(title, setup, api)
+                except TimeoutError if system == "ray" else () as error:  # its compiled graphs hang now and then
+                    print(f"{title}: no figure for Ray in this round: {error}", file=sys.stderr)
         for pattern in task_bench.PATTERNS:
             title = f"{task_bench.METG} of {pattern}, µs"
             if any(text in title for text in only):
