@@ -62,6 +62,27 @@ def test_unused_objects_are_spilled_and_restored(node: SpillingNode, alice: Stor
             assert (get(reader, location) == number).all()
 
 
+def test_a_small_spilled_object_is_restored_only_when_it_is_read_again(
+    node: SpillingNode, alice: Store, bob: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A scan would otherwise push each object out of memory just before reading it."""
+    monkeypatch.setattr("zmesh._runtime.store.server.SMALL_SHARE", 2)
+    locations = put_many(alice, 11)
+
+    def states() -> list[Any]:
+        return node.call(lambda: [node.server.accounting.state(segment) for segment, _ in locations])
+
+    until(lambda: node.server.used_bytes <= CAPACITY * spilling.SPILL_ABOVE)
+    before = states()
+    assert before[0] is SPILLED
+    for number, location in enumerate(locations):
+        assert (get(bob, location) == number).all()
+    assert states() == before
+    array = get(bob, locations[0])
+    assert (array == 0).all()
+    assert states()[0] is RESIDENT
+
+
 def test_incompressible_data_is_restored(node: SpillingNode, alice: Store) -> None:
     values = [np.random.default_rng(number).bytes(MIB + number) for number in range(40)]
     locations = [put(alice, value) for value in values]

@@ -17,6 +17,7 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.store.spilling import (
     RESIDENT,
+    SPILL_ABOVE,
     SPILLED,
     AskUnmap,
     DropFile,
@@ -63,6 +64,7 @@ class _Segment:
     size: int
     producer: PeerID
     file: Spilled | None = None
+    was_copied: bool = False  # whether a reader has received a private copy
 
 
 @dataclass(slots=True, eq=False)
@@ -579,13 +581,18 @@ class SegmentServer:
         Freeing space is slow for a small segment, because the store may hold thousands of such segments, and their
         readers must be asked to unmap them. Freeing space is also likely to fail if every segment in memory was
         recently found to be in use.
+
+        The first read of a small segment does not make others spill either. Otherwise a reader that goes through many
+        segments in order would push out each one just before it is needed.
         """
         accounting = self.accounting
         if accounting.state(segment) != SPILLED:
             return False
-        free_bytes, size = accounting.capacity_bytes - accounting.used_bytes, self._segments[segment].size
-        is_slow = size < accounting.capacity_bytes // SMALL_SHARE or monotonic() < self._copies_until_s
-        return free_bytes < size and is_slow and self._has_memory()
+        record, capacity = self._segments[segment], accounting.capacity_bytes
+        is_small = record.size < capacity // SMALL_SHARE
+        limit = capacity * SPILL_ABOVE if is_small and not record.was_copied else capacity
+        is_slow = is_small or monotonic() < self._copies_until_s
+        return accounting.used_bytes + record.size > limit and is_slow and self._has_memory()
 
     def _send_file(self, connection: _Connection, number: int, extent: Extent) -> None:
         try:
@@ -614,7 +621,7 @@ class SegmentServer:
             else:
                 self._reply(connection, number, protocol.FileReply(copy.size, is_copy=True), [copy.fd])
 
-        source = record.extent or record.file
+        source, record.was_copied = record.extent or record.file, True
         assert source is not None
         if self._disk is None:
             copied(*restore(source, copy, ""))
