@@ -352,7 +352,9 @@ def main(system: str, hosts: str, *only: str) -> None:
             if any(text in title for text in only) and (suits_dask or system != "dask"):
                 try:
                     figures |= figures_of(title, setup, api)
-                except TimeoutError if system == "ray" else () as error:  # its compiled graphs hang now and then
+                except TimeoutError as error:
+                    if (system, setup) != ("ray", _compiled):  # Ray's compiled graphs hang now and then
+                        raise
                     print(f"{title}: no figure for Ray in this round: {error}", file=sys.stderr)
         for pattern in task_bench.PATTERNS:
             title = f"{task_bench.METG} of {pattern}, µs"

@@ -53,14 +53,14 @@ def has_ray_attributes(*names: str) -> Callable[[Class], Class]:
     """
 
     def declare(cls: Class) -> Class:
-        all_names = cls.__dir__
+        all_names: Any = cls.__dir__
 
         def existing_names(instance: Any) -> list[str]:
             return [name for name in all_names(instance) if name not in names or hasattr(type(instance), name)]
 
         for name in names:
             setattr(cls, name, _RayAttribute(cls, name))
-        cls.__dir__ = existing_names
+        cls.__dir__ = existing_names  # type: ignore[assignment]  # mypy sees the bound method of the metaclass
         return cls
 
     return declare

@@ -21,5 +21,4 @@ def reduce_array(array: Any) -> Any:
 def _loader() -> Any:
     import numpy
 
-    loader, *_ = numpy.zeros(1).__reduce_ex__(5)
-    return loader
+    return numpy.zeros(1).__reduce_ex__(5)[0]

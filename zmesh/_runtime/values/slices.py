@@ -20,7 +20,7 @@ SLACK_BYTES = 1024  # unused buffer bytes that are always tolerated
 
 
 def reducers() -> DispatchTable:
-    """Return pickle reducers for NumPy arrays, Arrow arrays and torch tensors, if those libraries have been imported."""
+    """Return pickle reducers for the arrays of NumPy, Arrow and torch, if those libraries have been imported."""
     module_count = len(sys.modules)
     if module_count != PROCESS.slice_module_count:
         PROCESS.slice_reducers = PROCESS.slice_reducers | _find_reducers()
