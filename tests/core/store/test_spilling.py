@@ -132,7 +132,7 @@ def test_segment_is_spilled_only_when_no_process_maps_it() -> None:
     assert harness.replies[-1] == ("new", "", "")
 
 
-def test_spilling_starts_above_the_threshold_without_a_waiting_request() -> None:
+def test_spilling_starts_above_the_threshold_even_if_no_allocation_is_waiting() -> None:
     harness = full()
     harness.store.reserve(20, 0.0)
     assert harness.take_orders() == [AskUnmap(A, [1])]

@@ -170,7 +170,7 @@ def test_waiting_for_a_missing_stream_item_times_out_if_its_node_is_still_alive(
     assert driver.core.tasks.streams._missed == {}
 
 
-def test_result_of_an_ordinary_task_is_not_awaited_as_a_stream_item(driver: Driver) -> None:
+def test_await_item_returns_false_for_a_task_that_is_not_a_generator(driver: Driver) -> None:
     assert not driver.core.tasks.streams.await_item(driver.submit(), (1, 1, THERE), 0.0, lambda made, now: None)
 
 

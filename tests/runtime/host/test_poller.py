@@ -58,7 +58,7 @@ def test_a_reader_can_remove_another_ready_descriptor() -> None:
     second.close()
 
 
-def test_poller_reads_only_the_new_descriptors_after_they_are_replaced() -> None:
+def test_poller_reads_only_the_descriptors_from_the_latest_replace_call() -> None:
     poller, pipes = Poller(), [Pipe() for _ in range(3)]
     seen: list[int] = []
     poller.replace({pipe.fd: pipe for pipe in pipes[:2]}, seen.append)

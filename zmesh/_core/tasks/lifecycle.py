@@ -56,7 +56,7 @@ class TaskOwner(Protocol):
         """Remove a task or call from its queue."""
 
     def actor_task_resolved(self, task: Task) -> None:
-        """Handle the resolution of an actor's creation task or method call."""
+        """Handle an actor's creation task or method call that has finished, or has failed permanently."""
 
     def record_lineage(self, task: Task, results: list[Entry]) -> None:
         """Record how to recompute a task's stored results. Called before the task's arguments are released."""

@@ -37,9 +37,10 @@ _PLAIN = _SMALL | {str, bytes}
 
 
 def pack_plain(args: tuple[Any, ...]) -> bytes | None:
-    """Pickle arguments that are all built-in scalars or placeholders. Return None unless they can be sent inline.
+    """Pickle arguments that are all built-in scalars or placeholders. Return None if they are too large to be inline.
 
-    Other types need full serialization, because they may contain refs, buffers or user-defined classes.
+    Also return None for other types. They need full serialization, because they may contain refs, buffers or
+    user-defined classes.
     """
     if not _SMALL.issuperset(map(type, args)) and (
         not _PLAIN.issuperset(map(type, args)) or sum(map(sys.getsizeof, args)) > INLINE_BYTES_MAX
@@ -50,7 +51,7 @@ def pack_plain(args: tuple[Any, ...]) -> bytes | None:
 
 
 def pack_plain_value(value: Any) -> bytes | None:
-    """Pickle a result that is a built-in scalar. Return None for other types, and unless it can be sent inline."""
+    """Pickle a result that is a built-in scalar. Return None if it has another type or is too large to be inline."""
     if type(value) not in _SMALL and (type(value) not in _PLAIN or sys.getsizeof(value) > INLINE_BYTES_MAX):
         return None
     data = _dumps(value)
