@@ -27,6 +27,10 @@ from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError,
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
+# Before a value of this size is stored, the objects whose refs or arrays were just deleted are freed. The value can then
+# reuse their memory, which is several times faster than filling new pages.
+REUSE_BYTES_MIN = 1 << 20
+
 
 class _Reading(threading.local):
     """Collects the nested ObjectRefs that a thread finds while deserializing a value that another process owns."""
@@ -191,6 +195,9 @@ class Values:
     def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
         """Copy a serialized value into shared memory, and return (segment ID, size, this process's ID)."""
         nbytes = serialization.segment_bytes(packed)
+        if nbytes >= REUSE_BYTES_MIN and (self._reactor.dropped or self._reactor.unpinned):
+            with self._reactor.turn():
+                self._reactor.drop_finalized()
         slab = self._store.allocate(nbytes)
         try:
             serialization.write_segment(packed, slab.view)
