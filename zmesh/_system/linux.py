@@ -213,21 +213,22 @@ def reset_mapping(memory: Any, start: int, size: int) -> None:
     memory.madvise(mmap.MADV_DONTNEED, start, size)
 
 
-def has_private_pages(memory: Any, size: int) -> bool:
-    """Return whether any page of a private mapping was written; True if the system does not say."""
+def open_page_table() -> int:
+    """Return a descriptor for `has_private_pages`. It describes only the process that opened it. May raise OSError."""
+    return os.open("/proc/self/pagemap", os.O_RDONLY)
+
+
+def has_private_pages(page_table: int, memory: Any, size: int) -> bool:
+    """Return whether any page of a private mapping was written; True if the system does not say. May raise OSError."""
     import numpy
 
     page = numpy.frombuffer(memory, numpy.uint8).__array_interface__["data"][0] // mmap.PAGESIZE
     count = size // mmap.PAGESIZE
-    try:
-        with open("/proc/self/pagemap", "rb", buffering=0) as file:
-            for start in range(0, count, _PAGES_AT_ONCE):
-                pages = min(_PAGES_AT_ONCE, count - start)
-                entries = os.pread(file.fileno(), 8 * pages, 8 * (page + start))
-                if len(entries) < 8 * pages or entries[_HIGHEST_BYTE::8].translate(None, _NOT_WRITTEN):
-                    return True
-    except OSError:
-        return True
+    for start in range(0, count, _PAGES_AT_ONCE):
+        pages = min(_PAGES_AT_ONCE, count - start)
+        entries = os.pread(page_table, 8 * pages, 8 * (page + start))
+        if len(entries) < 8 * pages or entries[_HIGHEST_BYTE::8].translate(None, _NOT_WRITTEN):
+            return True
     return False
 
 

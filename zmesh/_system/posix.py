@@ -140,7 +140,12 @@ def reset_mapping(memory: Any, start: int, size: int) -> None:
     raise NotImplementedError
 
 
-def has_private_pages(memory: Any, size: int) -> bool:
+def open_page_table() -> int:
+    """The system has no such file."""
+    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+
+def has_private_pages(page_table: int, memory: Any, size: int) -> bool:
     """The system does not say."""
     return True
 

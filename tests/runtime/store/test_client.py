@@ -31,6 +31,7 @@ from zmesh._runtime.store import mappings, protocol, slabs
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._runtime.store.slabs import class_bytes
+from zmesh._runtime.values import serialization
 from zmesh.exceptions import LocalProtocolError, NodeDiedError, NotRunningError, ObjectLostError, StoreFullError
 
 
@@ -225,7 +226,7 @@ def test_check_for_modified_pages_is_skipped_if_no_page_fault_occurred(
     checks: list[int] = []
     monkeypatch.setattr(mappings, "CHECK_S_PER_BYTE", 0.0)
     monkeypatch.setattr(mappings, "page_faults", lambda: faults)
-    monkeypatch.setattr(_system, "has_private_pages", lambda memory, size: checks.append(size))
+    monkeypatch.setattr(_system, "has_private_pages", lambda table, memory, size: checks.append(size))
     assert get(bob, location).sum() == 500_000
     assert bool(checks) is expects_check
 
@@ -242,6 +243,19 @@ def test_a_small_object_stays_mapped_unless_a_reader_modifies_it(
         get(bob, location)[position] = 0
         assert get(bob, location).all()
     assert len(resets) == 3
+
+
+def test_a_copy_needs_a_lease_and_is_independent_of_its_segment(alice: Store, bob: Store) -> None:
+    segment, nbytes = location = put(alice, np.ones(10_000))
+    assert bob.copy(*location) is None
+    assert get(bob, location).all()
+    assert bob.copy(segment, 2 * nbytes) is None
+    array = serialization.unpack_segment(bob.copy(*location))
+    array[0] = 0
+    assert get(bob, location).all()
+    bob.unmap([segment])
+    assert bob.copy(*location) is None
+    assert array.sum() == 9_999
 
 
 def test_reading_falls_back_to_a_read_only_mapping_when_private_memory_is_limited(alice: Store) -> None:

@@ -50,6 +50,11 @@ class MappedArena:
             return None
         return None if memory is None or memoryview(memory).readonly else memory
 
+    @functools.cached_property
+    def page_table(self) -> Descriptor:
+        """The file that shows which pages were written. Opening it takes longer than checking a small segment."""
+        return Descriptor(_system.open_page_table())
+
 
 @dataclass(slots=True)
 class Slot:

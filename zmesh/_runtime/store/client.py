@@ -421,6 +421,19 @@ class Store:
         # NumPy's type stubs do not declare that an array supports the buffer protocol.
         return memoryview(base)[:nbytes]  # type: ignore[arg-type]
 
+    def copy(self, segment: int, nbytes: int) -> memoryview | None:
+        """Return a copy of the start of a small segment, or None if this process does not know where the segment is.
+
+        Unlike `view`, this pins nothing, and makes no request to the node.
+        """
+        with self._lock:  # `unmap` takes the lock too, so the lease lasts until the data is copied
+            self._check()
+            slot = self._arenas.leases.get(segment)
+            if slot is None or slot.size < nbytes:
+                return None
+            data = memoryview(bytearray(nbytes))
+            return data if os.preadv(slot.arena.file.fileno(), [data], slot.offset) == nbytes else None
+
     def _map(self, segment: int, nbytes: int) -> Mapping:
         """Return a mapping for a new reader of a pinned segment."""
         try:

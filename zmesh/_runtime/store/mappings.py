@@ -17,7 +17,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
-from zmesh._runtime.store.arenas import MappedArena
+from zmesh._runtime.store.arenas import Descriptor, MappedArena
 
 # A reader that held a mapping for less than this many seconds per byte cannot have touched many pages, so they are all
 # dropped without checking which were written. The value is half of what the check costs.
@@ -65,11 +65,18 @@ class Mapping:
         # count of zero proves nothing, because it means that the system does not count faults.
         if self.is_reused and (not self.faults or self.faults != page_faults()):
             skip_check = monotonic() - self.since < CHECK_S_PER_BYTE * self.size
-            if skip_check or _system.has_private_pages(memoryview(self.memory)[self.offset :], self.size):
+            if skip_check or self._may_be_modified():
                 _system.reset_mapping(self.memory, self.offset, self.size)
         if self.is_reused and self.arena is not None:
             self.arena.lent.discard(self.offset)
         self.used = False
+
+    def _may_be_modified(self) -> bool:
+        try:
+            file = Descriptor(_system.open_page_table()) if self.arena is None else self.arena.page_table
+            return _system.has_private_pages(file.fileno(), memoryview(self.memory)[self.offset :], self.size)
+        except OSError:
+            return True
 
 
 class OwnMappings:

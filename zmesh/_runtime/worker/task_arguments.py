@@ -28,6 +28,9 @@ from zmesh._wire.messages import ERROR, INLINE, STORED
 from zmesh._wire.messages.tasks import Key
 from zmesh.exceptions import ObjectLostError
 
+# Arguments that were passed by value are read only once. Up to this size, copying them is faster than mapping them.
+COPY_BYTES_MAX = 128 * 1024
+
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]  # (args, kwargs)
 
 
@@ -83,7 +86,8 @@ class TaskArguments:
         else:
             segment, nbytes, producer, source = running.args
             key = (source, 0) if isinstance(source, int) else source
-            args, kwargs = serialization.unpack_segment(self._view(running, segment, nbytes, producer, key))
+            view = self._store.copy(segment, nbytes) if nbytes <= COPY_BYTES_MAX else None
+            args, kwargs = serialization.unpack_segment(view or self._view(running, segment, nbytes, producer, key))
         if values:
             args = calls.fill(args, values)
             kwargs = kwargs and dict(zip(kwargs, calls.fill(tuple(kwargs.values()), values), strict=True))
