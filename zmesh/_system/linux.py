@@ -223,7 +223,7 @@ def has_private_pages(page_table: int, memory: Any, size: int) -> bool:
     import numpy
 
     page = numpy.frombuffer(memory, numpy.uint8).__array_interface__["data"][0] // mmap.PAGESIZE
-    count = size // mmap.PAGESIZE
+    count = -(-size // mmap.PAGESIZE)
     for start in range(0, count, _PAGES_AT_ONCE):
         pages = min(_PAGES_AT_ONCE, count - start)
         entries = os.pread(page_table, 8 * pages, 8 * (page + start))

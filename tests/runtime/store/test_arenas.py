@@ -19,9 +19,10 @@ from zmesh._core.store import spilling
 from zmesh._runtime.store import arenas, extents, leases, mappings, slabs
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.spill_files import SpillDisk
+from zmesh._runtime.values.serialization import unpack_segment
 from zmesh.exceptions import StoreFullError
 
-WEIGHTS = {"put": 30, "get": 30, "write": 8, "release": 25, "recycle": 12, "drop": 5, "trim": 1, "close": 1}
+WEIGHTS = {"put": 30, "get": 30, "copy": 15, "write": 8, "release": 25, "recycle": 12, "drop": 5, "trim": 1, "close": 1}
 SMALL_LIMITS = [
     (arenas, "LEASES_MAX", 2),
     (arenas, "OPEN_MAX", 1),
@@ -74,6 +75,8 @@ def run_random_operations(node, rng):
         elif action == "get" and location and len(views) < 10:
             location = rng.choice([location, *(view.location for view in views[:1] if view.location in values)])
             views.append(View(location, get(store, location), values[location]))
+        elif action == "copy" and location and (copy := store.copy(*location)) is not None:
+            assert (unpack_segment(copy) == values[location]).all()
         elif action == "write" and views:
             views[-1].array[:] = -step
             views[-1] = views[-1]._replace(expected=-step)
@@ -113,6 +116,21 @@ def test_arena_frees_all_memory_except_that_of_an_array_still_in_use(tmp_path, m
         node.call(lambda: node.server.drop_unused_of(ALICE, []))
         until(lambda: allocated_bytes(node) == 80 * 1024)
         assert (survivor == 20).all()
+
+
+def test_a_copy_needs_a_lease_and_is_independent_of_its_segment(tmp_path, monkeypatch):
+    with serving(tmp_path, monkeypatch) as node:
+        alice, bob = connect(node, ALICE), connect(node, BOB)
+        location = put(alice, np.ones(10_000))
+        assert bob.copy(*location) is None
+        assert get(bob, location).all()
+        assert bob.copy(location.segment, 1 << 20) is None
+        array = unpack_segment(bob.copy(*location))
+        array[0] = 0
+        assert get(bob, location).all()
+        bob.unmap([location.segment])
+        assert bob.copy(*location) is None
+        assert array.sum() == 9_999
 
 
 def test_arena_size_is_capped_by_the_file_size_limit():

@@ -31,7 +31,6 @@ from zmesh._runtime.store import mappings, protocol, slabs
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._runtime.store.slabs import class_bytes
-from zmesh._runtime.values import serialization
 from zmesh.exceptions import LocalProtocolError, NodeDiedError, NotRunningError, ObjectLostError, StoreFullError
 
 
@@ -245,17 +244,16 @@ def test_a_small_object_stays_mapped_unless_a_reader_modifies_it(
     assert len(resets) == 3
 
 
-def test_a_copy_needs_a_lease_and_is_independent_of_its_segment(alice: Store, bob: Store) -> None:
-    segment, nbytes = location = put(alice, np.ones(10_000))
-    assert bob.copy(*location) is None
-    assert get(bob, location).all()
-    assert bob.copy(segment, 2 * nbytes) is None
-    array = serialization.unpack_segment(bob.copy(*location))
-    array[0] = 0
-    assert get(bob, location).all()
-    bob.unmap([segment])
-    assert bob.copy(*location) is None
-    assert array.sum() == 9_999
+def test_a_write_to_the_last_partial_page_of_a_mapping_is_undone() -> None:
+    """Some size classes are not whole pages on systems with pages of 64 KiB."""
+    size = 5 * mmap.PAGESIZE // 4
+    with open(_system.memory_file("test"), "wb") as file:
+        file.truncate(size)
+        mapping = mappings.OwnMappings().map(file.fileno(), size)
+    mapping.lend()
+    mapping.memory[size - 1] = 1
+    mapping.restore()
+    assert mapping.memory[size - 1] == 0
 
 
 def test_reading_falls_back_to_a_read_only_mapping_when_private_memory_is_limited(alice: Store) -> None:
