@@ -5,7 +5,9 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy
@@ -13,6 +15,7 @@ import pytest
 
 import zmesh
 import zmesh.testing
+from zmesh._core.records import Specs
 from zmesh.exceptions import ActorDiedError, GetTimeoutError, LocalProtocolError, TaskCancelledError
 from zmesh.util.queue import Full, Queue
 
@@ -322,3 +325,19 @@ def test_put_on_a_full_queue_raises_the_full_exception() -> None:
     with pytest.raises(Full):
         queue.put("two", timeout=0.01)
     assert queue.get() == "one"
+
+
+def test_threads_that_register_functions_at_the_same_time_get_their_own_results(monkeypatch):
+    add_spec = Specs.add
+
+    def slow_add(specs, spec):
+        time.sleep(0.0005)
+        add_spec(specs, spec)
+
+    def results(thread):
+        task = zmesh.remote(lambda number: (thread, number))
+        return zmesh.get([task.options(num_cpus=0.5).remote(number) for number in range(100)], timeout=GET_S)
+
+    monkeypatch.setattr(Specs, "add", slow_add)
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(results, range(4))) == [[(thread, n) for n in range(100)] for thread in range(4)]

@@ -235,14 +235,16 @@ class LocalTasks(Tasks):
         cache: Any = None,
     ) -> tuple[Spec, None]:
         """Register a function without pickling it, so no globals are captured."""
-        digest = len(self.loaded).to_bytes(16, "big")
-        self.loaded[digest] = function, options.pop("retry_classes", ())
+        retry_classes, session = options.pop("retry_classes", ()), self._session
         worker_options = options.setdefault("options", {})
         if num_returns == STREAMING and "actor" not in worker_options:
             worker_options.setdefault("backpressure", AHEAD_MAX)
-        for candidate in (shape, *options.get("fallbacks", ())):
-            self._session.mesh.node.resources.grow(candidate)
-        spec = self._core.new_spec(self._session.job, name, shape, num_returns=num_returns, digest=digest, **options)
+        with session.mesh.lock, self._reactor.lock:
+            digest = len(self.loaded).to_bytes(16, "big")
+            self.loaded[digest] = function, retry_classes
+            for candidate in (shape, *options.get("fallbacks", ())):
+                session.mesh.node.resources.grow(candidate)
+            spec = self._core.new_spec(session.job, name, shape, num_returns=num_returns, digest=digest, **options)
         return spec, None
 
 

@@ -68,9 +68,10 @@ class LocalWorker(Worker):
             if running.may_yield():
                 self._streams.remove(stream)
                 return partial(self._run_step, running, partial(self._next_item, running, values))
-        if self.task is None:
-            task = self.task = core.next(now)
-            return None if task is None else lambda: self._run_step(task, lambda: self._run(task))
+        with self.reactor.lock:  # another thread may be reporting the previous task
+            if self.task is None:
+                task = self.task = core.next(now)
+                return None if task is None else lambda: self._run_step(task, lambda: self._run(task))
         actor = self.actor
         # The worker already has a task. If that task created an actor, the actor may have a call to run. Otherwise the
         # task is still executing further up the call stack, and there is nothing to start.
@@ -234,7 +235,8 @@ class LocalActor(ActorProcess):
             return self.creation, self.shut_down
         if isinstance(loop, LocalLoop):
             return (self.creation, loop.step) if loop.is_due() else None
-        call = self._core.next_call(now)
+        with self._worker.reactor.lock:
+            call = self._core.next_call(now)
         return None if call is None else (call, lambda: self.run(call))
 
     def crash(self, code: Any) -> None:
