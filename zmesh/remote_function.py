@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
@@ -107,6 +108,8 @@ class RemoteFunction(Generic[P, T]):
         variant: RemoteFunction[P, T] | None = self._pickles.variant(self._options, given)
         if variant is None:
             variant = self._copy(opts.parse(given, self._options))
+            # The cache holds the variant. A reference cycle would keep the refs and actors of a closure alive.
+            variant._pickles = weakref.proxy(self._pickles)
             self._pickles.add_variant(self._options, given, variant)
         return variant
 

@@ -95,3 +95,17 @@ def test_repeated_options_do_not_keep_a_captured_ref_alive():
         refs.clear()
         gc.collect()
         assert watched() is None
+
+
+def test_options_create_no_reference_cycle():
+    def function():
+        pass
+
+    watched = weakref.ref(function)
+    gc.disable()
+    try:
+        zmesh.remote(function).options(num_cpus=0.5, name="a").options(max_retries=1)
+        del function
+        assert watched() is None
+    finally:
+        gc.enable()
