@@ -96,6 +96,14 @@ def test_pending_tasks_are_listed_with_the_reason_why_they_are_waiting(tmp_path:
     assert Watch().now()["waits"] == []
 
 
+def test_an_actor_whose_argument_failed_is_listed_with_that_cause() -> None:
+    actor = zmesh.remote(dict).remote(zmesh.remote(lambda: int("x")).remote())
+    with pytest.raises(ValueError, match="invalid literal"):
+        zmesh.get(actor.keys.remote())
+    (row,) = list_actors(filters=[("class_name", "=", "dict")])
+    assert row["why"] == "an argument of its __init__ failed"
+
+
 def test_an_actor_reports_its_running_call(tmp_path: pathlib.Path) -> None:
     actor = zmesh.remote(Slow).options(name="zähler").remote()
     calls = [actor.wait.remote(tmp_path / "end") for _ in range(3)]

@@ -14,12 +14,14 @@ from zmesh._core.effects import Effect, Send
 from zmesh._core.monitoring.client_parts import ClientParts
 from zmesh._core.monitoring.own_failures import OwnFailure, OwnFailures
 from zmesh._core.monitoring.process_calls import ProcessCalls
+from zmesh._core.object_values import error_text
 from zmesh._core.records import LEASED, QUEUED, RESOLVED, WAITING, Actor, Creation, MethodCall, Task, TaskQueue
 from zmesh._core.tasks.execution import Running
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, ObjectID, PeerID, split_object_id
+from zmesh._wire.messages import ERROR
 from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.messages.waiting import WaitKind
 from zmesh._wire.rows import (
@@ -345,9 +347,8 @@ class ClientReports:
         if actor.failure is not None or creation.state == RESOLVED:
             state = "DEAD"
             if actor.failure is not None:
-                _, error = actor.failure
-                _, message = error[:2]
-                cause = str(message)
+                status, error = actor.failure
+                cause = error_text(error) if status == ERROR else "an argument of its __init__ failed"
         elif actor.peer:
             state = "ALIVE"
         else:
