@@ -1,5 +1,6 @@
 """Many distinct resource requests, and the division of ready tasks among idle workers."""
 
+import os
 import random
 
 import pytest
@@ -89,3 +90,30 @@ def test_tasks_finish_even_if_message_latency_exceeds_the_scheduling_time_slice(
     mesh.lags[NODE, NODE] = lag_s
     tasks = [submit(mesh, 9000 + number) for number in range(60)]
     mesh.run_until(lambda: is_done(tasks), 60 * 2 * lag_s + 1)
+    assert mesh.message_counts["Attach"] < 90
+
+
+def test_a_worker_moves_between_the_shapes_of_a_client_without_a_handshake():
+    mesh = Mesh(0, {}, 1)
+    tasks = [submit(mesh, 9000 + number) for number in range(100)]
+    mesh.run_until(lambda: is_done(tasks), 2)
+    assert mesh.message_counts.get("Unsteal", 0) < 10 < mesh.message_counts["Detach"]
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "8"))))
+def test_returned_workers_race_with_preemption_without_losing_tasks_or_resources(seed):
+    rng = random.Random(seed)
+    mesh, tasks = Mesh(seed, {}, rng.choice([1, 2])), []
+    mesh.lags[NODE, NODE] = rng.choice([0.0, 0.002, 0.006])
+    for _ in range(80):
+        cpus, seconds = rng.choice([3000, 9000, 9001, 15_000]) + rng.randrange(3), rng.choice([0.0001, 0.004, 0.06])
+        tasks.append(
+            submit(mesh, cpus, seconds, priority=rng.randrange(2), options={"max_calls": rng.choice([0] * 9 + [1])})
+        )
+        mesh.run(mesh.now + rng.choice([0.0, 0.0, 0.003, 0.03]))
+    mesh.run_until(lambda: is_done(tasks), 30)
+    assert {task.status for task in tasks} == {m.INLINE}
+    for task in tasks:
+        mesh.drop(mesh.program, task)
+    mesh.run(mesh.now + REST_S)
+    at_rest(mesh)

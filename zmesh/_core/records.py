@@ -458,6 +458,7 @@ class Thief:
         "epoch",
         "failures",
         "is_remote",
+        "is_returnable",
         "leased",
         "load_s",
         "paused",
@@ -475,6 +476,7 @@ class Thief:
         self.is_remote = is_remote  # whether the worker is on another host
         # Whether the worker understands the short form of a renamed function spec; see messages.Work.
         self.accepts_renamed = False
+        self.is_returnable = False  # whether the worker can be returned to the node in a Demand
         self.epoch = epoch
         self.queue = queue
         self.credit_s = credit_s

@@ -1,8 +1,8 @@
-"""How run times decide which tasks and results share a message."""
+"""Which tasks and results share a message, and which messages are saved."""
 
 import pytest
 
-from tests.core.roles.client_harness import CPU, W2, D, Driver, W, Worker
+from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, W, Worker
 from zmesh._core.records import Inputs
 from zmesh._core.tasks.victim import BATCH_DEPENDENTS_S
 from zmesh._wire import messages as m
@@ -33,3 +33,16 @@ def test_a_dependent_task_waits_for_a_batch_only_if_it_is_very_short(seconds, is
     driver.submit(inputs=Inputs([parent]))
     driver.receive(W, m.Done([(parent.seq, 0, m.INLINE, b"r")], [], []))
     assert bool(driver.take_sent(W2)) is is_sent_at_once
+
+
+@pytest.mark.parametrize("returnable", [True, False])
+def test_an_idle_worker_is_returned_only_if_its_release_supports_that(returnable):
+    driver = Driver()
+    task = driver.submit()
+    driver.submit(driver.core.new_spec(D, "other", {"CPU": 1}))
+    driver.receive(W, m.Steal(1, CPU, 0.005, returnable=returnable))
+    driver.take_sent()
+    driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
+    (demand,) = driver.take_sent(NODE)
+    assert (demand.workers, demand.returned) == (0, [(W, 1)] if returnable else [])
+    assert (W in driver.core.victim.thieves) is not returnable

@@ -96,7 +96,7 @@ class TaskLeases:
         if queue is None:
             queue = self._victim.queues[key] = TaskQueue(key, dict(message.shape))
         thief = self._victim.steal(peer, message.epoch, queue, message.credit_s)
-        thief.accepts_renamed = message.accepts_renamed
+        thief.accepts_renamed, thief.is_returnable = message.accepts_renamed, message.returnable
         for crashed, replacements in self._crashed.items():
             if crashed[:NODE_ID_BYTES] == peer[:NODE_ID_BYTES]:
                 replacements.append(thief)

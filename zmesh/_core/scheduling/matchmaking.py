@@ -153,6 +153,8 @@ class Matchmaking:
         demand.stalled_s, demand.actors, demand.avoid = request.stalled_s, request.actors, request.avoid
         for worker in list(demand.attached.values()) if self._node in demand.avoid else ():
             self.recall(worker)
+        for peer, epoch in request.returned:
+            self._take_back(demand.attached.get(peer), epoch, now)
         missing = self._resources.missing(demand.needs)
         if (
             missing
@@ -166,6 +168,17 @@ class Matchmaking:
         self._forget_empty(demand)
         self._watch_surplus(demand, now)
         self.match(now)
+
+    def _take_back(self, worker: Worker | None, epoch: int, now: float) -> None:
+        """Free a worker that its client has returned, unless the worker is already being detached."""
+        if worker is None or worker.state is not ATTACHED or worker.epoch != epoch:
+            return
+        if worker.gpus:  # see `free`
+            self._detach(worker, None)
+            return
+        self._effects.append(Send(worker.peer, Detach(worker.victim, epoch, returned=True)))
+        self._release_allocation(worker)
+        self._make_idle(worker, now)
 
     def suspend(self, client: PeerID, now: float) -> None:
         """Set an unresponsive client's worker requests to zero. `resume()` restores the previous values."""

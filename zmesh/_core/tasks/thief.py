@@ -125,7 +125,8 @@ class Attachment:
         if not is_remote and message.victim not in self._links:
             self._link(message.victim)
         credit_s = REMOTE_CREDIT_S if is_remote else CREDIT_S
-        self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s, accepts_renamed=True)))
+        steal = Steal(message.epoch, message.shape, credit_s, accepts_renamed=True, returnable=not is_remote)
+        self._effects.append(Send(message.victim, steal))
 
     def _link(self, victim: PeerID) -> None:
         """Connect to a task owner.
@@ -150,7 +151,9 @@ class Attachment:
             self._unlink(message.victim)
         if self.state is FREE or message.epoch != self.epoch:
             return  # the node sent this Detach before it learned that this worker had already detached
-        if message.dead:
+        if message.returned:
+            self._become_free()
+        elif message.dead:
             self._arguments.forget(self.victim, self._queue)
             self._queue.clear()
             self._outbox.forget(self.victim)
@@ -180,11 +183,14 @@ class Attachment:
     def _leave(self) -> None:
         if self.state is not CLOSING or self.running is not None or self._queue or not self._withdrawn:
             return
-        assert not self._outbox.due
+        self._become_free()
+        self._effects.append(Send(self._node, WorkerFree(self.epoch)))
+
+    def _become_free(self) -> None:
+        assert not (self.running or self._queue or self._outbox.due)
         self.state = FREE
         self.victim = b""
         self._specs, self._digests, self._ran = {}, {}, {}
-        self._effects.append(Send(self._node, WorkerFree(self.epoch)))
 
     # Messages from the task owner.
 

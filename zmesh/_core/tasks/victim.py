@@ -305,7 +305,7 @@ class Victim:
                 self.request_workers(queue, now)
         elif not thief.leased:
             if (self._waiting.ranks or queue.blocked or queue.is_nested) and not queue.is_bursty:
-                self._release(queue, now)
+                self._release(queue, now, thief if self._waiting.ranks and thief.is_returnable else None)
             elif queue.reported_workers:
                 self._lingering[queue.key] = queue
         if queue.reported_workers:
@@ -318,15 +318,21 @@ class Victim:
             queue.is_bursty, queue.released_s = False, -inf
         self._lingering.clear()
 
-    def _release(self, queue: TaskQueue, now: float) -> None:
+    def _release(self, queue: TaskQueue, now: float, returned: Thief | None = None) -> None:
         """Request fewer workers without the usual delay, so that the node can reassign the idle workers.
 
         Workers report their results to this process, so the node cannot tell by itself when a worker becomes idle.
+
+        Args:
+            returned: An idle worker to give up at once. That saves three messages if another queue gets the worker.
         """
         wanted = self._wanted(queue)
         if wanted < queue.reported_workers:
             queue.peak, queue.released_s = wanted, now
-            self._send_demand(queue, wanted, now)
+            demand = self._send_demand(queue, wanted, now)
+            if returned is not None and not returned.closing:
+                demand.returned = [(returned.peer, returned.epoch)]
+                self.thief_gone(returned, now)
 
     def thief_gone(self, thief: Thief, now: float) -> None:
         """Remove a worker that has detached and has no outstanding tasks."""
@@ -339,6 +345,8 @@ class Victim:
             del self.thieves[thief.peer]
         queue.standby.pop(thief.peer, None)
         self._replace_from_standby(thief, now)
+        if self._waiting.ranks and not queue.count:
+            self._release(queue, now)  # otherwise the node would assign another worker to this empty queue
         self._renew(queue, now)
 
     def _renew(self, queue: TaskQueue, now: float) -> None:
@@ -627,7 +635,7 @@ class Victim:
         queue.workers_max_totals = None if group else self.totals
         return max(1, sum(_tasks_fitting(needs, total) for total in totals))
 
-    def _send_demand(self, queue: TaskQueue, workers: int, now: float) -> None:
+    def _send_demand(self, queue: TaskQueue, workers: int, now: float) -> Demand:
         queue.reported_workers = workers
         queue.reported_tasks = tasks = (
             0 if queue.is_hidden else min(queue.count + self._waiting.hidden_behind(queue), COUNT_MAX)
@@ -654,6 +662,7 @@ class Victim:
         if stalled_s:
             demand.stalled_s, demand.actors = stalled_s, _actors_in(queue)
         self._effects.append(Send(self._node, demand))
+        return demand
 
     def _schedule_queue_report(self, queue: TaskQueue, now: float) -> None:
         queue.work_timer = self._timers.set(now + QUEUE_REPORT_INTERVAL_S, lambda then: self._report_queue(queue, then))

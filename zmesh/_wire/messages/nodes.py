@@ -104,6 +104,9 @@ class Demand:
     `seconds` is their estimated total run time. `stalled_s` is how long ago the next queued task should have started.
     `actors` is the number of queued tasks that create actors. `avoid` lists nodes whose workers the client cannot use,
     because the next tasks in the queue have already failed on those nodes.
+
+    `returned` lists `[worker, epoch]` of idle workers to which the client will send no more tasks. The node can
+    reassign them at once, without waiting for the exchange of Unsteal and Unstolen.
     """
 
     job: PeerID
@@ -117,6 +120,7 @@ class Demand:
     stalled_s: float = 0.0
     actors: Count = 0
     avoid: list[NodeID] = field(default_factory=list)
+    returned: list[tuple[PeerID, Count]] = field(default_factory=list)
 
 
 @message(5)
@@ -140,13 +144,15 @@ class Detach:
     """Node to worker: stop taking tasks from the client `victim`.
 
     If `dead` is true, that client has died, and will not reply to an Unsteal. If `run_first` is true, a worker that has
-    run nothing since Attach still runs the first task that was already sent to it.
+    run nothing since Attach still runs the first task that was already sent to it. If `returned` is true, the client
+    has returned this idle worker, and the node already counts it as free, so the worker sends no reply.
     """
 
     victim: PeerID
     epoch: int
     dead: bool = False
     run_first: bool = False
+    returned: bool = False
 
 
 @message(7)

@@ -107,12 +107,14 @@ class Steal:
     The request stays pending until there is work.
 
     `accepts_renamed` says whether the worker understands the short form of a renamed function spec; see Work.
+    `returnable` says whether the worker and its node understand `Demand.returned`.
     """
 
     epoch: int
     shape: Shape
     credit_s: float
     accepts_renamed: bool = False
+    returnable: bool = False
 
 
 @message(27)
