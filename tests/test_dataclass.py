@@ -4,12 +4,11 @@ import copy
 import dataclasses
 import inspect
 import weakref
-from dataclasses import field
 from typing import Any, ClassVar
 
 import pytest
 
-from zmesh._base.dataclass import FEW, dataclass, finish_all
+from zmesh._base.dataclass import FEW, dataclass, field, finish_all
 
 
 def finished(**how: Any) -> Any:
@@ -27,12 +26,14 @@ DECORATORS = [dataclass, finished, dataclasses.dataclass]
 
 
 def make(decorator: Any) -> type[Any]:
+    options = dataclasses.field if decorator is dataclasses.dataclass else field
+
     @decorator(slots=True)
     class Point:
         x: int
         y: int = 2
-        tags: list[str] = field(default_factory=list)
-        length: int = field(init=False)
+        tags: list[str] = options(default_factory=list)
+        length: int = options(init=False)
 
         def __post_init__(self) -> None:
             self.length = self.x + self.y
@@ -125,8 +126,8 @@ def test_a_class_may_stand_on_another(decorator: Any) -> None:
         (dataclasses.KW_ONLY, {}),
         (int, {"x": field(init=False, default=1)}),
         (list, {"x": field(init=False, default_factory=list)}),
-        (int, {"x": field(compare=False)}),
-        (int, {"x": field(kw_only=True)}),
+        (int, {"x": dataclasses.field(compare=False)}),
+        (int, {"x": dataclasses.field(kw_only=True)}),
         (list, {"x": []}),
         (int, {"__init__": lambda self: None}),
         (int, {"__eq__": lambda self, other: True}),

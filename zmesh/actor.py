@@ -13,7 +13,7 @@ from types import GenericAlias
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
-from zmesh._api.registration import register_actor_class, register_method
+from zmesh._api.actor_registration import register_actor_class, register_method
 from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 from zmesh._options import actors as actor_options

@@ -10,10 +10,10 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import asdict, field
+from dataclasses import asdict
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._options import init as init_settings
 from zmesh._wire.messages.nodes import ACTIVE_STATES
 from zmesh.exceptions import AlreadyRunningError, ConfigError, GetTimeoutError, NodeDiedError, NotRunningError

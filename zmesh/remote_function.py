@@ -1,17 +1,16 @@
 """Remote functions: `@zmesh.remote` on a function, whose `.remote()` submits a task."""
 
 import functools
-import inspect
 import weakref
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zmesh._api.connection import auto_init
 from zmesh._api.registration import register_function
+from zmesh._base.dataclass import replace
+from zmesh._base.functions import is_coroutine_function, is_generator_function
 from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
-from zmesh._options import actors as actor_options
 from zmesh._options import arguments as signatures
 from zmesh._options import tasks as opts
 from zmesh._options.limits import STREAMING, is_address_resource
@@ -50,7 +49,7 @@ class RemoteFunction(Generic[P, T]):
         for name in ("_call_signature", "_pickles"):  # those of a remote function that `function` wraps
             vars(self).pop(name, None)
         self._function = function
-        self._is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        self._is_generator = is_generator_function(function)
         self._set_options(options)
 
     def _set_options(self, options: TaskOptions) -> None:
@@ -359,15 +358,19 @@ def remote(*args: Any, **given: Any) -> Any:
 
 def _check_names(given: dict[str, Any]) -> TaskOptions | None:
     """Reject options that neither functions nor classes have. Return TaskOptions if all of them apply to tasks."""
+    if all(name in (*opts.VALID, *opts.ALIASES) for name in given):
+        return opts.parse(given)
+    from zmesh._options import actors as actor_options
+
     for name in given:
         if name not in (*opts.VALID, *opts.ALIASES, *actor_options.VALID):
             classes = "and for a class: " + ", ".join(actor_options.VALID)
             raise opts.unknown_option(name, "", (*opts.VALID, classes))
-    return opts.parse(given) if all(name in (*opts.VALID, *opts.ALIASES) for name in given) else None
+    return None
 
 
 def _make(target: Any, given: dict[str, Any], options: TaskOptions | None = None) -> Any:
-    if inspect.isclass(target):
+    if isinstance(target, type):
         from zmesh import actor
 
         return actor.make(target, given)
@@ -375,7 +378,7 @@ def _make(target: Any, given: dict[str, Any], options: TaskOptions | None = None
         raise TypeError(f"{target!r} is already remote: use its .options() method to change its options")
     if not callable(target):
         raise TypeError(f"@zmesh.remote takes a function or a class; got {target!r}")
-    if inspect.iscoroutinefunction(target):
+    if is_coroutine_function(target):
         name = target.__qualname__
         raise ConfigError(
             f"{name} is an async function, which cannot run as a task: wrap it in a regular function that calls "

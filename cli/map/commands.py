@@ -9,7 +9,6 @@ from .arguments.template import SLOT
 from .halt import HaltPolicy
 from .jobs.task import BatchJournal, Task
 from .plan import Plan
-from .reporting.joblog import JobLog, MemoryJobLog
 from .runner import Job, Runner, RunOptions
 from .settings import Settings
 from .submit import Submitter, capture_environment, display_names, job_function, pinned, select_nodes
@@ -46,7 +45,11 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
         timeout_factor=median_factor,
     )
     is_resuming = settings.resume or settings.resume_failed or settings.retry_failed
-    log = JobLog(settings.joblog, append=is_resuming) if settings.joblog else None
+    log = None
+    if settings.joblog:
+        from .reporting.joblog import JobLog
+
+        log = JobLog(settings.joblog, append=is_resuming)
     jobs, results, progress = plan.jobs(), None, None
     if settings.results:
         from .results import open_results
@@ -81,6 +84,8 @@ def run_once(command: str, on: Sequence[str]) -> int:
 
     If `on` is empty, run the command on every node, and return the number of failures.
     """
+    from .reporting.joblog import MemoryJobLog
+
     nodes = select_nodes(on)
     function = job_function(capture_environment(holds_cpu=False), command, live=True).options(num_cpus=0)
     pinned_functions = iter([pinned(function, node["NodeID"]) for node in nodes])

@@ -6,21 +6,22 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import BinaryIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 import zmesh
 from zmesh.exceptions import ConfigError
 
 from .amounts import DEFAULT_MAX_SLOTS, parse_bytes
-from .arguments import blocks
 from .arguments.grouping import LINE_MAX, Command, Grouping, group
 from .arguments.inputs import Inputs, ReadOptions, Source, read, split_command_line
 from .arguments.template import SLOT, Template
 from .jobs.files import copy_of
 from .jobs.task import INLINE_BYTES, Data, FileRange, Task
-from .reporting import joblog
 from .runner import Job
 from .settings import Settings
+
+if TYPE_CHECKING:
+    from .arguments.blocks import RecordFormat
 
 T = TypeVar("T")
 
@@ -56,6 +57,8 @@ class Plan:
                     "--retry-failed cannot be used with --results or file transfers, because the job log does not "
                     "record arguments: give the arguments again and use --resume-failed"
                 )
+            from .reporting import joblog
+
             self._completed = joblog.CompletedJobs(joblog.read(settings.joblog), rerun_failed=not settings.resume)
         command, sources = split_command_line(words)
         self._files = [*settings.arg_file, *(source.file for source in sources if source.file is not None)]
@@ -101,6 +104,8 @@ class Plan:
         settings = self._settings
         if settings.retry_failed:
             assert settings.joblog is not None
+            from .reporting import joblog
+
             return (Job(entry.number, [], Task(entry.command)) for entry in joblog.failed(joblog.read(settings.joblog)))
         if settings.pipe_part:
             return self._pipepart_jobs()
@@ -171,7 +176,9 @@ class Plan:
     # Jobs for --pipe and --pipepart, which each process a block of standard input or of a file.
 
     @property
-    def _record_format(self) -> blocks.RecordFormat:
+    def _record_format(self) -> "RecordFormat":
+        from .arguments import blocks
+
         settings = self._settings
         start = os.fsencode(_unescape_separator(settings.recstart or ""))
         default_end = b"" if start else b"\n"
@@ -180,6 +187,8 @@ class Plan:
 
     def _take_header(self, file: BinaryIO) -> tuple[bytes, BinaryIO]:
         """Read the header that is prepended to each block, and return (header, stream of the remaining data)."""
+        from .arguments import blocks
+
         header = "1" if self._settings.header == ":" else self._settings.header or "0"
         if header.isdigit():
             return b"".join(file.readline() for _ in range(int(header))), file
@@ -189,6 +198,8 @@ class Plan:
             raise ConfigError(f"--header {header} is not a valid regular expression: {error}") from None
 
     def _pipe_jobs(self, file: BinaryIO) -> Iterator[Job]:
+        from .arguments import blocks
+
         records = self._record_format
         header, file = self._take_header(file)
         count = self._settings.max_replace_args or self._settings.max_args
@@ -228,6 +239,8 @@ class Plan:
                 yield self._block_job(number, part, len(part.header) + part.length)
 
     def _ranges_of(self, path: str) -> Iterator[FileRange]:
+        from .arguments import blocks
+
         try:
             stat = os.stat(path)
         except OSError as error:

@@ -54,10 +54,12 @@ def _run(words: Sequence[str], settings: Settings) -> int:
         return run_lines(words, settings)
     if settings.json or settings.batch:
         raise ConfigError("--json and --batch require --py or --call")
-    from .submit import Submitter
+    with _importing():
+        from .submit import Submitter
 
     submitter = Submitter(words, settings)
-    from .commands import run_commands  # imported late, so that the import overlaps with a worker's startup
+    with _importing():
+        from .commands import run_commands  # imported late, so that the import overlaps with a worker's startup
 
     return run_commands(words, settings, submitter)
 
@@ -67,15 +69,11 @@ def _connected(action: Callable[[], int], address: str | None = None, *, worker_
 
     After Ctrl-C or a broken pipe, return the corresponding exit code instead.
     """
-    gc.disable()  # this speeds up startup, because imports create many objects but no garbage
-    try:
+    with _importing():
         if worker_ahead:
             init_with_worker(address)
         else:
             zmesh.init(address)
-    finally:
-        gc.freeze()
-        gc.enable()
     try:
         with _blocking(0), _blocking(1), _blocking(2):
             return action()
@@ -89,6 +87,17 @@ def _connected(action: Callable[[], int], address: str | None = None, *, worker_
         raise NodeDiedError(str(error).replace(*_ADVICE)) from None
     finally:
         zmesh.shutdown()  # stops any jobs that are still running
+
+
+@contextlib.contextmanager
+def _importing() -> Iterator[None]:
+    """Pause garbage collection, because imports create many objects but no garbage."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @contextlib.contextmanager

@@ -45,8 +45,11 @@ def flag(topic: str, *names: str, default: Any = None, **fields: Any) -> Any:
     """Declare a flag. `fields` are the other fields of `Flag`."""
     if fields.get("metavar") in ("FILE", "DIR", "WHERE"):
         fields["shell_complete"] = files
-    declaration = Flag(topic, names, () if fields.get("multiple") else default, **fields)
-    return declaration if declaration.takes_value else declaration._replace(default=False)
+    if not (fields.get("metavar") or fields.get("choices")):
+        default = False
+    elif fields.get("multiple"):
+        default = ()
+    return Flag(topic, names, default, **fields)
 
 
 COUNT = Bounds(0)

@@ -89,7 +89,17 @@ def test_a_shell_job_imports_nothing_heavy() -> None:
     assert result.stdout == "a\n"
     assert "zmesh._runtime.session.session" in imported
     heavy = {"asyncio", "click", "cloudpickle", "concurrent", "logging", "numpy", "subprocess", "tempfile", "traceback"}
-    unneeded = {"zmesh._core.scheduling.workers", "zmesh._options.requirements", "zmesh._runtime.values.by_value"}
+    heavy |= {"ast", "dataclasses", "dis", "inspect", "linecache", "tokenize"}
+    unneeded = {
+        "zmesh._core.actors.directory",
+        "zmesh._core.scheduling.workers",
+        "zmesh._core.tasks.execution",
+        "zmesh._options.actors",
+        "zmesh._options.environments",
+        "zmesh._options.requirements",
+        "zmesh._runtime.values.by_value",
+        "zmesh_cli.map.arguments.blocks",
+    }
     assert imported & (heavy | unneeded) == set()
 
 

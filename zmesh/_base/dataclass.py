@@ -5,27 +5,59 @@ class. zmesh has 200 small classes, of which a program uses few, and this took a
 to the first result. Here a class gets only its slots at import. Its `__init__` is compiled after a few instances have
 been created, its Fields are built on first access, and all classes share the other methods.
 
+The `dataclasses` module is not imported until a class is inspected, because it imports `inspect`, `ast` and `dis`.
+
 Only the features that zmesh uses are supported. Any other feature of the standard decorator raises TypeError.
 """
 
-import dataclasses
 import functools
-import inspect
 import operator
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar
 
-_MISSING = dataclasses.MISSING
+_MISSING: Any = object()
 FEW = 10  # instances created before `__init__` is compiled; compiling costs about as much as creating these
 COMPILE_BATCH = 8  # classes compiled together; compiling all at once permanently cost the process 2 MB
 
-# {class: {field: its default, what `dataclasses.field` has returned, or _MISSING}}, with those of its bases
+# {class: {field: its default, a _Field, or _MISSING}}, with those of its bases
 _fields: dict[type[Any], dict[str, Any]] = {}
 _unfinished: dict[type[Any], None] = {}  # {class: None}, the classes whose `__init__` is not compiled yet
 
+
+class _Field:
+    """The options of a field. The arguments are those of `dataclasses.field`."""
+
+    __slots__ = ("default", "default_factory", "init", "repr")
+
+    def __init__(
+        self,
+        *,
+        default: Any = _MISSING,
+        default_factory: Any = _MISSING,
+        init: bool = True,
+        repr: bool = True,  # noqa: A002
+    ) -> None:
+        self.default, self.default_factory, self.init, self.repr = default, default_factory, init, repr
+
+    def to_standard(self) -> Any:
+        import dataclasses
+
+        options = {name: getattr(self, name) for name in self.__slots__}
+        return dataclasses.field(**{name: value for name, value in options.items() if value is not _MISSING})
+
+
 if TYPE_CHECKING:
     from dataclasses import dataclass as dataclass  # the classes behave the same
+    from dataclasses import field as field
+    from dataclasses import replace as replace
 else:
+    field = _Field
+
+    def replace(instance: Any, /, **changes: Any) -> Any:
+        """Call `dataclasses.replace`, which is imported on first use."""
+        import dataclasses
+
+        return dataclasses.replace(instance, **changes)
 
     def dataclass(*, slots: bool, eq: bool = True, frozen: bool = False, weakref_slot: bool = False) -> Any:
         """Return a decorator that makes a class a dataclass, as `dataclasses.dataclass` does."""
@@ -34,11 +66,11 @@ else:
 
         def decorate(cls: type[Any]) -> type[Any]:
             scope = dict(cls.__dict__)
-            types = inspect.get_annotations(cls)  # from Python 3.14 on they are not in the scope
+            types = cls.__annotations__  # from Python 3.14 on they are not in the scope
             own = {name: scope.pop(name, _MISSING) for name in types}
             _check_supported(cls, types, own, eq=eq, frozen=frozen)
             inherited = {name: value for base in cls.__mro__[-2:0:-1] for name, value in _fields.get(base, {}).items()}
-            new = tuple(name for name in own if name not in inherited)
+            new = tuple([name for name in own if name not in inherited] if inherited else own)
             fields = inherited | own
 
             left = FEW
@@ -54,7 +86,7 @@ else:
             scope.pop("__weakref__", None)
             scope |= {
                 "__slots__": (*new, "__weakref__") if weakref_slot else new,
-                "__match_args__": tuple(name for name, value in fields.items() if getattr(value, "init", True)),
+                "__match_args__": tuple([name for name, value in fields.items() if getattr(value, "init", True)]),
                 "__qualname__": cls.__qualname__,
                 "__init__": first_init,
                 "__repr__": scope.get("__repr__", _repr),
@@ -78,7 +110,7 @@ def _is_pseudo_field(annotation: Any) -> bool:
     if isinstance(annotation, str):
         return "ClassVar" in annotation or "InitVar" in annotation or "KW_ONLY" in annotation
     origin = getattr(annotation, "__origin__", annotation)
-    return origin in (ClassVar, dataclasses.InitVar, dataclasses.KW_ONLY) or type(origin) is dataclasses.InitVar
+    return origin is ClassVar or getattr(origin, "__module__", None) == "dataclasses"  # InitVar or KW_ONLY
 
 
 def _check_supported(cls: type[Any], types: dict[str, Any], own: dict[str, Any], *, eq: bool, frozen: bool) -> None:
@@ -87,29 +119,42 @@ def _check_supported(cls: type[Any], types: dict[str, Any], own: dict[str, Any],
     for name, value in own.items():
         if _is_pseudo_field(types[name]):
             problems.append(f"the annotation of {name}")
-        if isinstance(value, dataclasses.Field):
+        if value is _MISSING:
+            continue
+        if type(value) is _Field:
             if not value.init and (value.default is not _MISSING or value.default_factory is not _MISSING):
                 problems.append(f"init=False with a default for {name}")
-            if not value.compare or value.hash is not None or value.kw_only is not _MISSING:
-                problems.append(f"compare, hash or kw_only for {name}")
             value = value.default
+        elif type(value).__module__ == "dataclasses":
+            problems.append(f"dataclasses.field for {name}, instead of the `field` of {__name__}")
         if type(value).__hash__ is None:
             problems.append(f"the mutable default of {name}")
     generated = ["__init__", *(("__eq__", "__hash__") if eq else ())]
     generated += ("__setattr__", "__delattr__", "__getstate__", "__setstate__") if frozen else ()
     problems += [f"its own {name}" for name in generated if name in cls.__dict__]
-    standard_bases = [base for base in cls.__mro__[1:] if "__dataclass_fields__" in vars(base) and base not in _fields]
-    problems += [f"the base {base.__name__}" for base in standard_bases]
+    for base in cls.__mro__[1:-1]:
+        if "__dataclass_fields__" in vars(base) and base not in _fields:
+            problems.append(f"the base {base.__name__}")
     if problems:
         raise TypeError(f"{cls.__qualname__}: {', '.join(problems)}: not supported; use dataclasses.dataclass")
 
 
-@dataclasses.dataclass(init=False, repr=False, eq=False)
-class _Plain:
-    """An empty standard dataclass, from which `__dataclass_params__` is copied."""
+class _Parameters:
+    """A descriptor for `__dataclass_params__`, which the standard decorator reads from the bases of a class."""
+
+    def __get__(self, instance: object, cls: type[Any]) -> Any:
+        return _plain_parameters()
 
 
-_PARAMETERS = _Plain.__dataclass_params__  # type: ignore[attr-defined]  # what it looks at in a base
+@functools.cache
+def _plain_parameters() -> Any:
+    import dataclasses
+
+    plain: Any = dataclasses.make_dataclass("Plain", (), init=False, repr=False, eq=False)
+    return plain.__dataclass_params__
+
+
+_PARAMETERS = _Parameters()
 
 
 class _Description:
@@ -117,7 +162,7 @@ class _Description:
 
     Args:
         types: The class's own annotations, as {name: annotation}.
-        values: Maps each name to its default, or to the result of `dataclasses.field`.
+        values: Maps each name to its default, or to a _Field.
     """
 
     def __init__(self, types: dict[str, Any], values: dict[str, Any]) -> None:
@@ -125,8 +170,11 @@ class _Description:
 
     def __get__(self, instance: object, cls: type[Any]) -> dict[str, Any]:
         """Build the Fields with the standard decorator, and cache them on the class."""
+        import dataclasses
+
         owner: Any = next(one for one in cls.__mro__ if one.__dict__.get("__dataclass_fields__") is self)
         given = {name: value for name, value in self._values.items() if value is not _MISSING}
+        given |= {name: value.to_standard() for name, value in given.items() if type(value) is _Field}
         scope = {"__annotations__": self._types, "__module__": owner.__module__, "__doc__": owner.__name__, **given}
         twin: Any = type(owner.__name__, owner.__bases__, scope)
         fields: dict[str, Any] = dataclasses.dataclass(init=False, repr=False, eq=False)(twin).__dataclass_fields__
@@ -138,13 +186,18 @@ def fields_of(cls: type[Any]) -> list[tuple[str, Any, bool]]:
     """Return (name, annotation, whether it has a default) for each field, without building Field objects."""
     types: dict[str, Any] = {}
     for base in cls.__mro__[::-1]:
-        types |= inspect.get_annotations(base)
+        types |= getattr(base, "__annotations__", {})
     return [(name, types[name], _default(value) is not _MISSING) for name, value in _fields[cls].items()]
+
+
+def defaults_of(cls: type[Any]) -> dict[str, Any]:
+    """Return {name: default} for a class whose fields all have defaults, without building Field objects."""
+    return {name: _default(value) for name, value in _fields[cls].items()}
 
 
 def _default(value: Any) -> Any:
     """Return the default of a field, new if it has a factory, or _MISSING."""
-    if not isinstance(value, dataclasses.Field):
+    if type(value) is not _Field:
         return value
     return value.default if value.default_factory is _MISSING else value.default_factory()
 
@@ -184,7 +237,7 @@ def _finish(*classes: type[Any]) -> None:
         is_frozen = cls.__setattr__ is _raise_frozen
         for name, value in _fields[cls].items():
             default, source = f"_{name}_{number}", name
-            if isinstance(value, dataclasses.Field):
+            if type(value) is _Field:
                 if not value.init:
                     continue
                 if value.default_factory is not _MISSING:
@@ -209,6 +262,8 @@ def _finish(*classes: type[Any]) -> None:
 
 
 def _repr(self: Any) -> str:
+    import dataclasses
+
     fields = [f"{one.name}={getattr(self, one.name)!r}" for one in dataclasses.fields(self) if one.repr]
     return f"{type(self).__qualname__}({', '.join(fields)})"
 
@@ -228,7 +283,11 @@ def _values(self: Any) -> tuple[Any, ...]:
 def _names(cls: type[Any]) -> tuple[str, ...]:
     """Return the names of the fields; in zmesh all of them count in comparisons."""
     known = _fields.get(cls)  # a subclass may be the standard decorator's
-    return tuple(one.name for one in dataclasses.fields(cls)) if known is None else tuple(known)
+    if known is not None:
+        return tuple(known)
+    import dataclasses
+
+    return tuple(one.name for one in dataclasses.fields(cls))
 
 
 def _hash(self: Any) -> int:
@@ -244,6 +303,8 @@ def _getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 
 def _raise_frozen(self: Any, name: str, *value: Any) -> None:
+    import dataclasses
+
     raise dataclasses.FrozenInstanceError(f"cannot change {name!r} of a {type(self).__name__}")
 
 

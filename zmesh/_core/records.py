@@ -6,13 +6,12 @@ kind of rarely used state (dependencies, outputs, sharing) takes a single attrib
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import field
 from enum import IntEnum, StrEnum
 from math import inf
 from typing import Any
 from weakref import WeakValueDictionary, ref
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.shapes import (
     ShapeKey,
     shape_key,

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, defaults_of
 from zmesh._base.validation import INT32_MAX, check_integer, is_integer
 from zmesh._options import environments as envs
 from zmesh._options import tasks as opts
@@ -11,7 +11,6 @@ from zmesh._options.limits import STREAMING, check_retries, is_amount, is_text
 from zmesh._options.tasks import TaskOptions
 from zmesh.exceptions import ConfigError
 
-DEFAULT_NAMESPACE = "default"  # one for the whole mesh: programs without `namespace=` find each other's actors
 ASYNC_CONCURRENCY = 1000  # default of `max_concurrency` for an actor with async methods
 
 
@@ -60,9 +59,9 @@ class MethodOptions:
         return 1 if self.num_returns is None else int(self.num_returns)
 
 
-VALID = tuple(ActorOptions.__dataclass_fields__)
-DEFAULTS: dict[str, Any] = {name: field.default for name, field in ActorOptions.__dataclass_fields__.items()}
-VALID_METHOD_OPTIONS = tuple(MethodOptions.__dataclass_fields__)
+DEFAULTS = defaults_of(ActorOptions)
+VALID = tuple(DEFAULTS)
+VALID_METHOD_OPTIONS = tuple(defaults_of(MethodOptions))
 _SHARED_WITH_TASKS = (
     "num_gpus",
     "memory",

@@ -1,16 +1,23 @@
 """Signatures of functions and methods, so that a call with wrong arguments fails in `.remote()`, not in a worker."""
 
 import functools
-import inspect
 import types
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._base.functions import CO_VARARGS, CO_VARKEYWORDS, plain_function
 from zmesh.exceptions import ArgumentError
 
+if TYPE_CHECKING:  # it is slow to import, and valid positional calls of plain functions do not need it
+    import inspect
+
 _UNLIMITED = 1 << 31
-_POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+# The values of `inspect.Parameter.kind`.
+_POSITIONAL_ONLY, _POSITIONAL_OR_KEYWORD, _VAR_POSITIONAL, _KEYWORD_ONLY, _VAR_KEYWORD = range(5)
+_POSITIONAL = (_POSITIONAL_ONLY, _POSITIONAL_OR_KEYWORD)
+
+Parameter = tuple[str, int, bool]  # (name, kind, whether it has a default)
 
 
 @dataclass(slots=True, frozen=True)
@@ -27,10 +34,7 @@ class CallSignature:
 
     min_positional: int = 0
     max_positional: int = _UNLIMITED
-    parameters: tuple[tuple[str, int, bool], ...] = (
-        ("args", int(inspect.Parameter.VAR_POSITIONAL), False),
-        ("kwargs", int(inspect.Parameter.VAR_KEYWORD), False),
-    )
+    parameters: tuple[Parameter, ...] = (("args", _VAR_POSITIONAL, False), ("kwargs", _VAR_KEYWORD, False))
 
     def check(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Check the arguments of a call.
@@ -52,10 +56,9 @@ def of_function(function: Callable[..., Any]) -> CallSignature:
     if type(cls.__call__) is types.FunctionType and not hasattr(function, "__signature__"):
         return _of_instances(cls)
     try:
-        parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
+        return _of(_parameters(function))
     except (TypeError, ValueError):
         return ANY
-    return _of(parameters)
 
 
 @functools.lru_cache(maxsize=64)
@@ -66,33 +69,67 @@ def _of_instances(cls: type[Any]) -> CallSignature:
 
 def of_method(cls: type[Any], name: str) -> CallSignature:
     """Return the signature of a method, without `self`."""
+    import inspect
+
     found = inspect.getattr_static(cls, name)
     if isinstance(found, staticmethod):
         return of_function(found.__func__)
     plain = found.__func__ if isinstance(found, classmethod) else found
     if not isinstance(plain, types.FunctionType):
         return ANY
-    parameters = list(inspect.signature(plain, follow_wrapped=False).parameters.values())
-    return _of(parameters[1:] if parameters and parameters[0].kind in _POSITIONAL else parameters)
+    parameters = _parameters(plain)
+    return _of(parameters[1:] if parameters and parameters[0][1] in _POSITIONAL else parameters)
 
 
-def _of(parameters: list[inspect.Parameter]) -> CallSignature:
-    empty = inspect.Parameter.empty
-    required = [one for one in parameters if one.default is empty]
-    positional = [one for one in parameters if one.kind in _POSITIONAL]
-    keywords = any(one.kind is inspect.Parameter.KEYWORD_ONLY for one in required)
-    max_positional = (
-        _UNLIMITED if any(one.kind is inspect.Parameter.VAR_POSITIONAL for one in parameters) else len(positional)
-    )
+def _parameters(function: Callable[..., Any]) -> list[Parameter]:
+    """Return the parameters that `inspect.signature` reports, and raise what it raises."""
+    if plain := plain_function(function):
+        parameters = _parameters_from_code(plain)
+        if not isinstance(function, functools.partial):
+            return parameters
+        # From Python 3.14 on, a partial may leave gaps among its arguments.
+        has_gaps = hasattr(functools, "Placeholder") and any(arg is functools.Placeholder for arg in function.args)
+        if not function.keywords and not has_gaps and len(function.args) <= plain.__code__.co_argcount:
+            return parameters[len(function.args) :]
+    import inspect
+
+    signature = inspect.signature(function, follow_wrapped=False)
+    return [(one.name, int(one.kind), one.default is not one.empty) for one in signature.parameters.values()]
+
+
+def _parameters_from_code(function: types.FunctionType) -> list[Parameter]:
+    code = function.__code__
+    names = iter(code.co_varnames)  # positional parameters, keyword-only parameters, *args, **kwargs
+    positional_only = code.co_posonlyargcount
+    required = code.co_argcount - len(function.__defaults__ or ())
+    parameters = [
+        (
+            next(names),
+            _POSITIONAL_ONLY if index < positional_only else _POSITIONAL_OR_KEYWORD,
+            index >= required,
+        )
+        for index in range(code.co_argcount)
+    ]
+    keywords = [next(names) for _ in range(code.co_kwonlyargcount)]
+    if code.co_flags & CO_VARARGS:
+        parameters.append((next(names), _VAR_POSITIONAL, False))
+    parameters += [(name, _KEYWORD_ONLY, name in (function.__kwdefaults__ or ())) for name in keywords]
+    if code.co_flags & CO_VARKEYWORDS:
+        parameters.append((next(names), _VAR_KEYWORD, False))
+    return parameters
+
+
+def _of(parameters: list[Parameter]) -> CallSignature:
+    kinds = [kind for _, kind, _ in parameters]
+    required = [kind for _, kind, has_default in parameters if not has_default]
+    max_positional = _UNLIMITED if _VAR_POSITIONAL in kinds else sum(kind in _POSITIONAL for kind in kinds)
     # A function with required keywords gets an empty range, so that every call is checked in full.
-    min_positional = max_positional + 1 if keywords else sum(one.kind in _POSITIONAL for one in required)
-    return CallSignature(
-        min_positional, max_positional, tuple((one.name, int(one.kind), one.default is not empty) for one in parameters)
-    )
+    min_positional = max_positional + 1 if _KEYWORD_ONLY in required else sum(kind in _POSITIONAL for kind in required)
+    return CallSignature(min_positional, max_positional, tuple(parameters))
 
 
 @functools.lru_cache(maxsize=1024)
-def _mismatch(parameters: tuple[tuple[str, int, bool], ...], positional: int, *keywords: str) -> str:
+def _mismatch(parameters: tuple[Parameter, ...], positional: int, *keywords: str) -> str:
     """Return why a call with this many positional arguments and these keywords is invalid, or "" if it is valid."""
     try:
         _signature(parameters).bind(*[None] * positional, **dict.fromkeys(keywords))
@@ -102,7 +139,9 @@ def _mismatch(parameters: tuple[tuple[str, int, bool], ...], positional: int, *k
 
 
 @functools.lru_cache(maxsize=1024)
-def _signature(parameters: tuple[tuple[str, int, bool], ...]) -> inspect.Signature:
+def _signature(parameters: tuple[Parameter, ...]) -> "inspect.Signature":
+    import inspect
+
     kind_of: Any = type(inspect.Parameter.VAR_KEYWORD)
     empty = inspect.Parameter.empty
     rebuilt = [inspect.Parameter(name, kind_of(kind), default=None if has else empty) for name, kind, has in parameters]

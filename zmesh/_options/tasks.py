@@ -5,9 +5,8 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, defaults_of
 from zmesh._base.validation import INT32_MAX, check_integer, is_integer
-from zmesh._options import environments as envs
 from zmesh._options import labels as label_selectors
 from zmesh._options.limits import (
     AMOUNT_MAX,
@@ -64,8 +63,8 @@ class TaskOptions:
 
 
 ALIASES = {"_generator_backpressure_num_objects": "generator_backpressure"}
-VALID = tuple(TaskOptions.__dataclass_fields__)
-DEFAULTS: dict[str, Any] = {name: field.default for name, field in TaskOptions.__dataclass_fields__.items()}
+DEFAULTS = defaults_of(TaskOptions)
+VALID = tuple(DEFAULTS)
 _HASHABLE = frozenset((type(None), bool, int, float, str))
 _all_fields = operator.attrgetter(*VALID)
 _key_fields = operator.attrgetter(*(name for name in VALID if name != "runtime_env"))
@@ -87,11 +86,19 @@ def parse(given: Mapping[str, Any], base: TaskOptions | None = None) -> TaskOpti
         if name not in VALID:
             raise unknown_option(given_name, "", VALID)
         values[name] = DEFAULTS[name] if value is None else value
-    values["runtime_env"] = envs.check(values.get("runtime_env"))
+    values["runtime_env"] = _checked_environment(values.get("runtime_env"))
     values["memo"] = memo_folder(values.get("memo"))
     options = TaskOptions(**values)
     _check(options)
     return options
+
+
+def _checked_environment(given: Any) -> dict[str, Any]:
+    if given is None or (type(given) is dict and not given):
+        return {}
+    from zmesh._options import environments
+
+    return environments.check(given)
 
 
 def translate_ray_options(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,17 +7,23 @@ import re
 import select
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import field
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._base.text import Decoder, detect_encoding, iter_lines
 from zmesh.exceptions import ConfigError
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
 READ_BYTES = 1 << 16
 # Matches the first bytes of a gzip, bzip2, xz, zstd, lz4 or zip file.
-COMPRESSED = rb"\x1f\x8b\x08|BZh[1-9]1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04"
+COMPRESSED = (
+    b"\x1f\x8b\x08",  # gzip
+    *(b"BZh%d1AY&SY" % level for level in range(1, 10)),
+    b"\xfd7zXZ\0",
+    b"\x28\xb5\x2f\xfd",  # Zstandard
+    b"\x04\x22\x4d\x18",  # LZ4
+    b"PK\x03\x04",  # zip
+)
 BLANKS = " \t\n\v\f\r"
 TRIMMED: dict[str, Callable[[str], str]] = {  # the trimming function for each value of --trim
     "l": lambda text: text.lstrip(BLANKS),
@@ -184,7 +190,7 @@ def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
         yield from _split(chunks, options.delimiter)
         return
     head = next(chunks, b"")
-    if re.match(COMPRESSED, head):
+    if head.startswith(COMPRESSED):
         raise ConfigError(f"{name} is compressed: decompress it first, as in `zcat FILE | zmesh map ...`")
     chunks = itertools.chain([head] if head else [], chunks)
     try:

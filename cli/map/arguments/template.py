@@ -14,7 +14,6 @@ SLOT = "\udc00"  # stands for the job slot number, {%}, until the job is submitt
 _BREAK = "\udc01"  # with -q, marks the preceding space as a word separator; all other spaces are quoted
 _BLANK = "\udc02"  # stands for a space within a placeholder, such as {first name}
 _SAFE = re.compile(r"[A-Za-z0-9_.+/-]+")
-_EXTENSION = re.compile(r"\.[^/.]*\Z")
 
 
 def quote(text: str) -> str:
@@ -39,12 +38,17 @@ def _basename(path: str) -> str:
     return path[path.rfind("/") + 1 :]
 
 
+def _without_extension(path: str) -> str:
+    stem, dot, extension = path.rpartition(".")
+    return stem if dot and "/" not in extension else path
+
+
 _OPERATIONS: dict[str, Callable[[str], str]] = {
     "": str,
-    ".": lambda text: _EXTENSION.sub("", text),
+    ".": _without_extension,
     "/": _basename,
     "//": _directory,
-    "/.": lambda text: _EXTENSION.sub("", _basename(text)),
+    "/.": lambda text: _without_extension(_basename(text)),
 }
 
 
@@ -84,7 +88,7 @@ class Template:
         append: bool = True,
         escape: Callable[[str], str] = str,
     ) -> None:
-        if any(re.search(r"\{=.*=\}", word) for word in words):
+        if any("{=" in word and re.search(r"\{=.*=\}", word) for word in words):
             raise ConfigError(
                 "{= ... =} is a Perl expression, which zmesh does not support: transform the argument in the command"
             )
@@ -100,7 +104,9 @@ class Template:
         if append and not any(map(pattern.search, words)):
             words = [*words, marker]
         text = f" {self._break}".join(pattern.sub(lambda match: match[0].replace(" ", _BLANK), word) for word in words)
-        program = re.split(r"[ \t\n=]", text, maxsplit=1)[0]
+        program = text
+        for separator in " \t\n=":
+            program, _, _ = program.partition(separator)
         self._quote = quote if quoting == "arguments" and not pattern.search(program) else escape
         # Split the command at every space, even inside quotes. With `repeat`, each piece that contains `{}` is repeated
         # once per argument.

@@ -14,7 +14,6 @@ ID.
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from zmesh._core.actors.directory import may_continue
 from zmesh._core.actors.outgoing import SENT_MAX, OutgoingCalls
 from zmesh._core.effects import Connect, Effect, Send
 from zmesh._core.objects.nested_references import NestedReferences
@@ -382,9 +381,12 @@ class ActorCalls:
             return
         self._leave(actor)
         actor.homeless = None
-        if message.failure and is_durable(actor.oid) and may_continue(message.failure):
-            self._lose_home(actor, message.failure, now)
-            return
+        if message.failure and is_durable(actor.oid):
+            from zmesh._core.actors.directory import may_continue
+
+            if may_continue(message.failure):
+                self._lose_home(actor, message.failure, now)
+                return
         if message.failure:
             self._die(actor, message.failure, now)
             return

@@ -7,9 +7,8 @@ version exists. _core/objects/directory.py counts handles like any other referen
 """
 
 from collections.abc import Callable
-from dataclasses import field
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.object_values import error_text
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID

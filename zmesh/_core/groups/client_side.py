@@ -6,10 +6,9 @@ bundles.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import field
 from typing import Any, ClassVar
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.records import BUNDLE_TASKS_MAX, Entry, Handles
 from zmesh._core.shapes import BUNDLE, ShapeKey, bundle_names, group_of, is_bundle

@@ -17,11 +17,10 @@ zmesh/_detached/ arranges for another node to take them over.
 import random
 from collections import deque
 from collections.abc import Callable
-from dataclasses import field
 from itertools import islice
 from typing import Any, Protocol
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups import bin_packing as packing
 from zmesh._core.scheduling.remote_nodes import RemoteNodes

@@ -19,10 +19,9 @@ has ended. A direct link is never restarted, so its epoch is always 0, and frame
 
 import random
 from collections.abc import Callable
-from dataclasses import field
 from typing import ClassVar
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Address, DialNode, Effect, HangUp, Post, PostAck, Send, SendByNode
 from zmesh._core.links.reliable_link import Links
 from zmesh._core.records import Handles

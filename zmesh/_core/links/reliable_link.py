@@ -12,13 +12,16 @@ newest parcel as a tail loss probe, RFC 8985.
 import itertools
 from collections import deque
 from collections.abc import Callable
-from dataclasses import field
+from typing import TYPE_CHECKING
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, LinkEnded, Post, PostAck, Redial, Relay
-from zmesh._core.links.detours import Detours
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+
+if TYPE_CHECKING:
+    from zmesh._core.links.detours import Detours
+
 
 WINDOW_BYTES = 8 * 1024 * 1024  # limit on unacknowledged bytes; enough for a 50 ms round trip at 160 MB/s
 # Larger frames are split into fragments of this size, which are numbered and retransmitted separately.
@@ -100,7 +103,7 @@ class Links:
         timers: Timers,
         *,
         known: Callable[[NodeID], bool] = lambda node: True,
-        detours: Detours | None = None,
+        detours: "Detours | None" = None,
     ) -> None:
         self._effects = effects
         self._timers = timers

@@ -13,9 +13,8 @@ Sources: SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018 (arXiv 1707.00788)
 
 import math
 from collections import deque
-from dataclasses import field
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.members.limits import GossipLimits
 from zmesh._wire.ids import NodeID
 

@@ -11,10 +11,9 @@ import heapq
 import random
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import field
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._wire.gossip import ALIVE, BUCKETS, DEAD, FINGERPRINT_BYTES, LEAVING, LEFT, SUSPECT, Row
 from zmesh._wire.ids import NodeID
 

@@ -11,13 +11,13 @@ from zmesh._core.monitoring.client_parts import ClientParts
 from zmesh._core.monitoring.own_failures import OwnFailures
 from zmesh._core.monitoring.process_calls import ProcessCalls
 from zmesh._core.records import Handles
-from zmesh._core.tasks.execution import Running
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.monitoring import Query
 
 if TYPE_CHECKING:
     from zmesh._core.monitoring.client_reports import ClientReports
+    from zmesh._core.tasks.execution import Running
 
 
 class ClientMonitoring:
@@ -48,7 +48,7 @@ class ClientMonitoring:
         """
         self.process = process
 
-    def set_running_calls(self, running: Callable[[], Iterable[Running]]) -> None:
+    def set_running_calls(self, running: "Callable[[], Iterable[Running]]") -> None:
         """Include this process's running actor calls in replies. Must be called before the first query."""
         self._running = running
 

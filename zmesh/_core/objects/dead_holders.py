@@ -22,9 +22,8 @@ declared that node dead.
 """
 
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import field
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.timers import Timers
 from zmesh._wire.codec import decode

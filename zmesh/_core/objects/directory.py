@@ -7,10 +7,9 @@ is *clean*, and may be reused, only if every reference to it ended with a Releas
 """
 
 from collections.abc import Callable
-from dataclasses import field
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import DropSegments, Effect, Send
 from zmesh._core.object_values import node_of, segment_key
 from zmesh._core.objects.reconciliation import Reconciliation

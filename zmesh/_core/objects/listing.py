@@ -4,10 +4,9 @@ If a client does not reply in time, only the objects that it has registered with
 """
 
 from collections.abc import Mapping
-from dataclasses import field
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.object_values import size_and_segment

@@ -15,10 +15,9 @@ Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import field
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.object_values import node_of
 from zmesh._core.objects.directory import Directory

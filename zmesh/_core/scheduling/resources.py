@@ -9,9 +9,7 @@ that requests either name is assigned to one bundle and charged under both names
 twice, and the group's free amount is always the sum of the free amounts of its bundles.
 """
 
-from dataclasses import field
-
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.records import BUNDLE_TASKS_MAX
 from zmesh._core.scheduling.labels import amount_of, is_label_selector, label_text
 from zmesh._core.shapes import BUNDLE, amount_text, bundle_names, group_of, in_group

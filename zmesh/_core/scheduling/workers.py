@@ -1,11 +1,10 @@
 """The records that matchmaking.py keeps about a node's workers and about its clients' requests for workers."""
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Template
 from zmesh._core.scheduling.resources import Allocation
 from zmesh._core.shapes import ShapeKey, environment_of, host_of, outside_group, without_environment

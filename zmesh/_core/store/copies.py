@@ -6,10 +6,9 @@ transfer the data. The runtime aborts transfers from a lost node, and reports ea
 """
 
 from collections.abc import Callable
-from dataclasses import field
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import DropCopies, Effect, FetchCopy, Send
 from zmesh._core.object_values import error_text
 from zmesh._core.timers import Timers

@@ -11,9 +11,8 @@ asks the home node (_core/store/object_transfer.py). Objects whose home is the d
 """
 
 from collections.abc import Collection
-from dataclasses import field
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.object_values import node_of
 from zmesh._core.store.copies import Copies

@@ -12,12 +12,11 @@ Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-drive
 
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from dataclasses import field
 from itertools import cycle
 from math import inf
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 # The size of the pieces in which an object is transferred. libzmq encrypts one frame at a time, so a larger frame would

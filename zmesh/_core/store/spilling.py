@@ -15,11 +15,10 @@ Source: spilling above a share of the store is Ray's object_spilling_threshold.
 
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import field
 from enum import StrEnum
 from math import inf
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE, SPILL
 

@@ -11,10 +11,9 @@ Neither level can block a task forever: both expire, and neither applies if it w
 """
 
 from collections.abc import Collection
-from dataclasses import field
 from math import inf
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.records import QUEUED, RESOLVED, Spec, Task
 from zmesh._core.scheduling.labels import provides

@@ -13,11 +13,10 @@ Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import field
 from itertools import islice
 from typing import Any, ClassVar
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.object_values import error_text, is_lost, node_of, segment_key
 from zmesh._core.objects.locations import Locations

@@ -9,10 +9,9 @@ single smallest shape, so the minimal shapes are reported in rotation.
 
 import bisect
 from collections.abc import Callable
-from dataclasses import field
 from typing import NamedTuple
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.records import Task, TaskQueue
 from zmesh._core.shapes import ShapeKey
 from zmesh._core.timers import Timers

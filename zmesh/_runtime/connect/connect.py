@@ -74,7 +74,7 @@ def connect(
         raise MeshError(problem)
     if not worker_ahead:
         _import_session(functions=False)
-    from zmesh._options.actors import DEFAULT_NAMESPACE
+    from zmesh._options.limits import DEFAULT_NAMESPACE
     from zmesh._runtime.connect.node_link import NodeLink
 
     namespace = namespace or DEFAULT_NAMESPACE
@@ -125,7 +125,7 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
         raise NotRunningError(_not_running_message(name))
     if not any_release and (problem := rundir.mismatch(record, "this command")):
         raise MeshError(problem)
-    from zmesh._options.actors import DEFAULT_NAMESPACE
+    from zmesh._options.limits import DEFAULT_NAMESPACE
     from zmesh._runtime.connect.driver import DriverSession
     from zmesh._runtime.connect.node_link import NodeLink
 

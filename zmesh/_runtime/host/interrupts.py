@@ -5,8 +5,8 @@ has begun. If the handler raises, the lock stays acquired, and the next call int
 """
 
 import _thread
-import opcode
 import signal
+import sys
 import threading
 from time import sleep
 from types import FrameType
@@ -17,7 +17,11 @@ RESEND_DELAY_S = 0.001
 
 # The bytecode instruction that looks up `__enter__` just before it is called. Before Python 3.14, a single instruction
 # does both the lookup and the call.
-_LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opcode.opmap else None
+_LOAD_ENTER: bytes | None = None
+if sys.version_info >= (3, 14):
+    import opcode
+
+    _LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opcode.opmap else None
 
 
 def defer_if_entering(number: int, frame: FrameType | None) -> bool:

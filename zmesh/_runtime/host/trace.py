@@ -9,7 +9,6 @@ methods.
 """
 
 import contextlib
-import dataclasses
 import os
 from time import monotonic
 from typing import Any, TypeVar
@@ -97,6 +96,8 @@ def _text(value: Any) -> str:
     """Summarize a message: abbreviate IDs, replace other bytes with their size, and truncate collections."""
     if isinstance(value, bytes):
         return value.hex()[-8:] if len(value) in (8, 16, 28) else f"<{len(value)} bytes>"
+    import dataclasses
+
     if dataclasses.is_dataclass(value):
         fields = ", ".join(f"{field.name}={_text(getattr(value, field.name))}" for field in dataclasses.fields(value))
         return f"{type(value).__name__}({fields})"

@@ -14,8 +14,7 @@ from zmesh._core.records import Entry, Spec, Task
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.shapes import add_to
 from zmesh._core.timers import Timers
-from zmesh._options.actors import DEFAULT_NAMESPACE
-from zmesh._options.limits import STREAMING
+from zmesh._options.limits import DEFAULT_NAMESPACE, STREAMING
 from zmesh._runtime.connect.shutdown import end_work
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.local.environments import LocalEnvironments

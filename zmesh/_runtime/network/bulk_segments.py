@@ -7,11 +7,10 @@ may use this module.
 
 import os
 from collections import deque
-from dataclasses import field
 from time import monotonic
 
 from zmesh import _system
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.store.object_transfer import CHUNK_BYTES
 from zmesh._runtime.network.bulk_frames import ChunkRequest
 from zmesh._runtime.store.extents import Extent

@@ -23,10 +23,9 @@ import secrets
 import shlex
 import shutil
 import stat
-from dataclasses import field
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._base.formats import check_format
 from zmesh._base.text import decode
 from zmesh._runtime.host.processes import absolute_path

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 BOX_SLOTS = 4096
 # Modules that workers preload, because many pickles need them.
-PICKLED = ("cloudpickle", "zmesh._runtime.values.by_value", "zmesh.actor", "zmesh.runtime_context")
+PICKLED = ("cloudpickle", "numbers", "zmesh._runtime.values.by_value", "zmesh.actor", "zmesh.runtime_context")
 
 
 def main(ready: int) -> None:

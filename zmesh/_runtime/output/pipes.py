@@ -5,11 +5,10 @@ A pipe that is not read fills up, which blocks the worker's writes. Use this mod
 
 import os
 from collections.abc import Callable
-from dataclasses import field
 from time import monotonic
 
 from zmesh import _system
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core import effects as fx
 from zmesh._core.output.lines import LogStream, Text
 from zmesh._core.timers import Timers

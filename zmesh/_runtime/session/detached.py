@@ -24,7 +24,6 @@ from zmesh._core.effects import Send, Warn
 from zmesh._core.records import QUEUED, Actor, Entry, Handle, Inputs, Spec
 from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.shapes import group_of, host_of, without_environment
-from zmesh._options.environments import packages_in
 from zmesh._options.limits import STREAMING
 from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -136,6 +135,8 @@ class Owner:
         _, name = order["called"]
         ready = [ref for ref, is_ready in zip(deps, order["there"], strict=True) if is_ready]
         self._copy_arguments(session, ready, name)
+        from zmesh._options.environments import packages_in
+
         packages = [actors.claim(oid) for _, oid, *_ in packages_in(order["spec"]["options"])]
         held += [ObjectRef(package, session) for package in packages if package is not None]
         inputs = Inputs([ref._entry for ref in deps], [ref._entry for ref in held])

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
-from zmesh._options import environments as envs
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
@@ -19,6 +18,7 @@ from zmesh._runtime.values import change_detection, importability
 
 if TYPE_CHECKING:
     from zmesh._options.archives import File
+    from zmesh._options.environments import Package
     from zmesh._runtime.session.interface import SessionInterface
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
@@ -50,12 +50,13 @@ class Environments:
             None,
         )
         # The latest file list and zip package of each directory, by (path, whether it is a module).
-        self._packages: dict[Any, tuple[list[File], envs.Package]] = {}
+        self._packages: dict[Any, tuple[list[File], Package]] = {}
         # Each stored package and the ref that keeps its zip data alive, by digest.
-        self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}
+        self._shared: dict[str, tuple[Package, ObjectRef[Any]]] = {}
 
     def enter(self, runtime_env: dict[str, Any]) -> None:
         """Use this runtime_env for all tasks that the driver submits from now on."""
+        from zmesh._options import environments as envs
         from zmesh._options import job_directories
 
         self._for_workers = self.of_task(runtime_env)
@@ -93,10 +94,16 @@ class Environments:
             ConfigError: a directory cannot be packed.
             StoreFullError: the package does not fit into shared memory.
         """
-        return envs.describe(self._for_workers, self.packed(runtime_env)) if runtime_env else self._for_workers
+        if not runtime_env:
+            return self._for_workers
+        from zmesh._options import environments as envs
+
+        return envs.describe(self._for_workers, self.packed(runtime_env))
 
     def packed(self, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
         """Return a runtime_env with its local paths replaced by zip packages, so that other hosts can use it."""
+        from zmesh._options import environments as envs
+
         packed = dict(runtime_env)
         excludes = packed.pop("excludes", ())
         if "env_vars" in packed and ray_mode.has_semantics():
@@ -109,8 +116,9 @@ class Environments:
             packed["pip"] = envs.requirements(packed["pip"])
         return packed
 
-    def _package(self, path: Any, excludes: Sequence[str], *, module: bool) -> envs.Package:
+    def _package(self, path: Any, excludes: Sequence[str], *, module: bool) -> "Package":
         from zmesh._options import archives
+        from zmesh._options import environments as envs
 
         if isinstance(path, envs.Package):
             return path
@@ -166,9 +174,10 @@ class Environments:
             summary = outdated_files.fingerprint(root, [file.name for file in files])
             return others | {"program": (*self._packed(root, files), root), "fingerprint": tuple(summary)}
 
-    def _packed(self, key: Any, files: "list[File]") -> envs.Package:
+    def _packed(self, key: Any, files: "list[File]") -> "Package":
         """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""
         from zmesh._options import archives
+        from zmesh._options import environments as envs
 
         known, package = self._packages.get(key, (None, None))
         if package is None or known != files:

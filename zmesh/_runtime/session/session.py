@@ -15,7 +15,7 @@ from zmesh._base.log import Log
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Task
 from zmesh._core.roles.client import ClientCore
-from zmesh._options.actors import DEFAULT_NAMESPACE
+from zmesh._options.limits import DEFAULT_NAMESPACE
 from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.reactor import Reactor

@@ -9,10 +9,9 @@ is closed as well.
 import os
 import select
 from collections.abc import Callable
-from dataclasses import field
 from math import inf
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import PeerID
 

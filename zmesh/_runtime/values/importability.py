@@ -1,6 +1,5 @@
 """Determines which of the loaded modules another process could import. The others are pickled by value."""
 
-import contextlib
 import os
 import sys
 import types
@@ -9,6 +8,7 @@ from typing import Any
 from zmesh._runtime.values.state import PROCESS
 
 _INSTALLED = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
+_OWN = __file__.rpartition("_runtime")[0]  # the directory of zmesh, which may be outside those prefixes
 
 
 def unimportable() -> tuple[bytes, ...]:
@@ -55,8 +55,10 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
             # multiprocessing registers the script under a second name. A module's contents are pickled under its own
             # name, so aliases such as `sys.modules["ray"] = zmesh` need not be importable.
             is_alias = own_name != name and sys.modules.get(own_name) is module
-            with contextlib.suppress(Exception):  # a faulty finder or an odd attribute must not fail the pickle
+            try:
                 known[name] = own_name == "__main__" or is_alias or _is_found(name, attributes, known)
+            except Exception:  # a faulty finder or an odd attribute must not fail the pickle
+                return True
             if not known[name] and str(attributes.get("__file__")).endswith(".so"):
                 known[name], PROCESS.extensions[name] = True, attributes["__file__"]
     return known[name]
@@ -64,7 +66,9 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
 
 def _is_found(name: str, attributes: dict[str, Any], known: dict[str, bool]) -> bool:
     path, spec = attributes.get("__file__"), attributes.get("__spec__")
-    if path and path.startswith(_INSTALLED):
+    if path and (path.startswith(_INSTALLED) or (name.startswith("zmesh.") and path.startswith(_OWN))):
+        return True
+    if getattr(spec, "origin", None) == "built-in" and name in sys.builtin_module_names:
         return True
     if not (
         path or "__path__" in attributes or any(type(value) is types.FunctionType for value in attributes.values())

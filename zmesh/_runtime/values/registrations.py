@@ -7,7 +7,6 @@ registration would fail silently: `isinstance` would be False, or `jax.tree.map`
 import abc
 import collections.abc
 import functools
-import numbers
 import sys
 import weakref
 from collections.abc import Callable
@@ -43,6 +42,8 @@ def _virtual_bases(_token: object) -> "dict[weakref.ref[type[Any]], list[type[An
 
     `_token` is `abc.get_cache_token()`. Every registration changes it, which invalidates the cached result.
     """
+    import numbers
+
     bases = [
         value for module in (collections.abc, numbers) for value in vars(module).values() if type(value) is abc.ABCMeta
     ]

@@ -3,7 +3,6 @@
 A packed error is a msgpack list: [type name, message, function, pid, traceback, argument types, pickle or None].
 """
 
-import linecache
 import os
 import re
 import types
@@ -81,6 +80,8 @@ def _with_source(frame: re.Match[str]) -> str:
 
     The worker cannot read the line itself if the source is in a notebook or on another host.
     """
+    import linecache
+
     indent, path, line_number = frame.groups()
     line = linecache.getline(path, int(line_number)).strip()
     return f"{frame.group()}{indent}  {line}\n" if line else frame.group()

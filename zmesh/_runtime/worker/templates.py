@@ -8,10 +8,9 @@ after imports is unsafe: see `may_preload`.
 
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import field
 from time import monotonic
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core import effects as fx
 from zmesh._core.timers import Timers
 from zmesh._runtime.host.poller import Poller

@@ -4,9 +4,9 @@ An actor's creation task stays assigned to its worker for the actor's lifetime, 
 actor.
 """
 
-from dataclasses import field
 from typing import Annotated, Any
 
+from zmesh._base.dataclass import field
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.messages.tasks import TaskRecord
 from zmesh._wire.schema import Empty, Nothing, Resolved, Shape, message

@@ -5,9 +5,9 @@ that created the group. A *participant* is a node that holds some of the group's
 when it gets another coordinator.
 """
 
-from dataclasses import field
 from enum import StrEnum
 
+from zmesh._base.dataclass import field
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 

@@ -1,8 +1,8 @@
 """Queries for finished, running and pending work on a host."""
 
-from dataclasses import field
 from typing import Annotated, Any
 
+from zmesh._base.dataclass import field
 from zmesh._wire.ids import NodeID, ObjectID
 from zmesh._wire.schema import Count, Size, message, validator_for
 

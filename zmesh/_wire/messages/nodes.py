@@ -1,8 +1,8 @@
 """Messages for connecting a process to its node, assigning workers, and leasing workers between nodes."""
 
-from dataclasses import field
 from typing import Annotated, Any
 
+from zmesh._base.dataclass import field
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages.monitoring import is_metric_row
 from zmesh._wire.schema import COUNT_MAX, Count, Empty, Shape, message

@@ -1,8 +1,8 @@
 """Autoscaling pools. A pool is a set of similar hosts that are started and stopped by two shell commands."""
 
-from dataclasses import field
 from typing import Annotated, Any, Final, Literal
 
+from zmesh._base.dataclass import field
 from zmesh._wire.ids import NodeID
 from zmesh._wire.schema import Count, Empty, Shape, message
 

@@ -1,10 +1,10 @@
 """Messages between a worker (the thief) and the client whose tasks it runs (the victim)."""
 
 from collections.abc import Callable
-from dataclasses import field
 from operator import itemgetter
 from typing import Annotated, Any, Final
 
+from zmesh._base.dataclass import field
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import (
     CANCELLED,

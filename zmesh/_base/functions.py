@@ -1,0 +1,40 @@
+"""Classifies callables. Plain functions are classified without `inspect`, which is slow to import."""
+
+import functools
+from types import FunctionType
+from typing import Any
+
+# Flags of code objects, as documented in `inspect`.
+CO_VARARGS = 0x04
+CO_VARKEYWORDS = 0x08
+CO_GENERATOR = 0x20
+CO_COROUTINE = 0x80
+CO_ASYNC_GENERATOR = 0x200
+
+
+def plain_function(target: Any) -> FunctionType | None:
+    """Return the Python function that `target` is, or is a `functools.partial` of.
+
+    Return None for any other callable, and if an attribute such as `__signature__` could override the function's code.
+    """
+    if type(target) is functools.partial and not vars(target):
+        target = target.func
+    return target if type(target) is FunctionType and not vars(target) else None
+
+
+def is_generator_function(target: Any) -> bool:
+    """Whether calling `target` returns a generator or an asynchronous generator."""
+    if function := plain_function(target):
+        return bool(function.__code__.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR))
+    import inspect
+
+    return inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target)
+
+
+def is_coroutine_function(target: Any) -> bool:
+    """Whether calling `target` returns a coroutine."""
+    if function := plain_function(target):
+        return bool(function.__code__.co_flags & CO_COROUTINE)
+    import inspect
+
+    return inspect.iscoroutinefunction(target)
