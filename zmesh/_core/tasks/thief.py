@@ -187,7 +187,9 @@ class Attachment:
         self._effects.append(Send(self._node, WorkerFree(self.epoch)))
 
     def _become_free(self) -> None:
-        assert not (self.running or self._queue or self._outbox.due)
+        assert self.running is None
+        assert not self._queue
+        assert not self._outbox.due
         self.state = FREE
         self.victim = b""
         self._specs, self._digests, self._ran = {}, {}, {}

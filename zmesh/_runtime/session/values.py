@@ -27,8 +27,8 @@ from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError,
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-# Before a value of this size is stored, the objects whose refs or arrays were just deleted are freed. The value can then
-# reuse their memory, which is several times faster than filling new pages.
+# Before a value of this size is stored, the objects whose refs or arrays were just deleted are freed. The value can
+# then reuse their memory, which is several times faster than filling new pages.
 REUSE_BYTES_MIN = 1 << 20
 
 
