@@ -68,7 +68,6 @@ class DriverSession(Session):
         self._pidfd = link.pidfd
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
-        # Request short CPU time slices before ZeroMQ starts its I/O thread, so that the thread inherits the setting.
         handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Recycle: self.recycle,
             fx.UnmapSegments: lambda effect: self.store.unmap(effect.segments),
