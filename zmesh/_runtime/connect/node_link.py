@@ -46,7 +46,6 @@ class NodeLink:
         self.pidfd = processes.open_pidfd(record["pid"])
         if self.pidfd is None:
             raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
-        # Request short CPU time slices before ZeroMQ starts its I/O thread, so that the thread inherits the setting.
         time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
         self.sockets = ClientSockets(self._node, self.run_dir.socket_of)
         self.sockets.open(self.me)
