@@ -217,6 +217,26 @@ def test_full_store_overcommits_if_all_segments_are_in_use_and_then_spills_the_n
     assert len(harness.replies) == 1
 
 
+def test_full_store_overcommits_even_if_it_is_due_to_ask_about_the_segments_in_use_again() -> None:
+    harness = full()
+    harness.ask("new", 60)
+    for now in (0.0, BUSY_S):
+        for segment in (1, 2):
+            assert harness.take_orders() == [AskUnmap(A, [segment])]
+            harness.store.busy(A, segment, now)
+        harness.store.poll(now + BUSY_S)
+    assert harness.replies == [("new", "", "")]
+
+
+@pytest.mark.parametrize(("nbytes", "is_prompt"), [(1, True), (2, False)])
+def test_only_a_small_request_overcommits_without_waiting_for_a_poll(nbytes: int, is_prompt: bool) -> None:
+    harness = Harness()
+    harness.put(1, 100)
+    harness.ask("new", nbytes)
+    harness.store.busy(A, 1, 0.0)
+    assert bool(harness.replies) is is_prompt
+
+
 def test_full_store_immediately_refuses_a_restore_if_the_reader_can_use_a_private_copy() -> None:
     harness = one_on_disk()
     harness.store.open(1, B, 0.0, lambda why, text: harness.replies.append((1, why, text)), copies=True)

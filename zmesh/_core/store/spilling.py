@@ -42,6 +42,9 @@ DISK_RETRY_S = 0.5  # after a disk error, no segment is written to disk for this
 POLL_INTERVAL_S = 0.05
 # The disk counts as hung if a write takes longer than DISK_HANGS_S + size / SLOW_DISK_BYTES_PER_S.
 DISK_HANGS_S, SLOW_DISK_BYTES_PER_S = 25.0, 2e6
+# A request of up to this fraction of the store's capacity is granted beyond the capacity as soon as every segment is
+# known to be in use. A larger one waits for the next poll, in case memory is freed meanwhile.
+PROMPT_SHARE = 0.01
 WANTED_MAX = 256  # the maximum number of segments being spilled at once
 # Limits the CPU time spent on checking whether segments that were in use can now be spilled. For each such segment
 # beyond the first WANTED_MAX, the pause between two checks grows by this many seconds. That is longer than it takes to
@@ -439,6 +442,9 @@ class Spilling:
         cell = self._cells.get(segment)
         if cell is not None and cell.wanted and peer in cell.mappers:
             self._back_off(segment, cell, now)
+            first = next(iter(self._waiters.values()), None)
+            if first is not None and first.nbytes <= self.capacity_bytes * PROMPT_SHARE:
+                self._grant(now)
             self._spill_as_needed(now)
 
     def _back_off(self, segment: int, cell: SegmentState, now: float) -> None:
@@ -629,6 +635,9 @@ class Spilling:
         for segment, cell in list(self._wanted.items()):
             if cell.wanted and cell.mappers and now - cell.asked_s >= UNMAP_TIMEOUT_S:
                 self._back_off(segment, cell, now)
+        # Grant before asking about busy segments again, because no request is granted beyond the capacity while such
+        # questions are open. With hundreds of segments, some are due to be asked about at every poll.
+        self._grant(now)
         self._spill_as_needed(now)
         self._grant(now)
         if any(cell.writing for cell in self._wanted.values()):
