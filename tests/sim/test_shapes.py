@@ -117,3 +117,15 @@ def test_returned_workers_race_with_preemption_without_losing_tasks_or_resources
         mesh.drop(mesh.program, task)
     mesh.run(mesh.now + REST_S)
     at_rest(mesh)
+
+
+def test_cancelled_resource_requests_do_not_accumulate_at_the_node():
+    mesh, seen = Mesh(0, {}, 1), []
+    tasks = [submit(mesh, 9000 + number, seconds=5) for number in range(300)]
+    mesh.run(0.3)
+    for task in tasks:
+        mesh.program.core.unresolved.cancel(task, mesh.now)
+        mesh.program.core.timers.tick(mesh.now)
+    last = submit(mesh, m.UNIT)
+    mesh.run_until(lambda: seen.append(len(mesh.hosts[NODE].core.matchmaking.demands)) or is_done([last]), 2)
+    assert max(seen) < 30

@@ -203,7 +203,16 @@ class Victim:
 
     def _emptied(self, queue: TaskQueue) -> None:
         self._waiting.remove(queue)
-        self._timers.set(0.0, lambda now: self._renew(queue, now))
+        self._timers.set(0.0, lambda now: self._release_and_renew(queue, now))
+
+    def _release_and_renew(self, queue: TaskQueue, now: float) -> None:
+        """Like `_renew`, but withdraw the request of an empty queue at once if other queues are waiting for workers.
+
+        Otherwise the node would collect such requests, and assign workers to them in vain.
+        """
+        if self._waiting.ranks and not queue.count:
+            self._release(queue, now)
+        self._renew(queue, now)
 
     def refused(self, queue: TaskQueue) -> None:
         """Mark a queue as infeasible, so that it no longer counts towards the limit on queues reported to the node."""
@@ -345,9 +354,7 @@ class Victim:
             del self.thieves[thief.peer]
         queue.standby.pop(thief.peer, None)
         self._replace_from_standby(thief, now)
-        if self._waiting.ranks and not queue.count:
-            self._release(queue, now)  # otherwise the node would assign another worker to this empty queue
-        self._renew(queue, now)
+        self._release_and_renew(queue, now)
 
     def _renew(self, queue: TaskQueue, now: float) -> None:
         """Request more workers if tasks are queued. Otherwise schedule the release of the unneeded workers."""
