@@ -103,6 +103,24 @@ def test_a_shell_job_imports_nothing_heavy() -> None:
     assert imported & (heavy | unneeded) == set()
 
 
+def test_ctrl_c_while_the_session_is_imported_ends_the_command() -> None:
+    program = """
+import sys
+from zmesh_cli import run
+
+class Interrupt:
+    def find_spec(self, name, path, target=None):
+        if name == "zmesh._runtime.session.session":
+            raise KeyboardInterrupt
+
+sys.meta_path.insert(0, Interrupt())
+sys.argv[1:] = ["map", "echo", ":::", "a"]
+run()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
+
+
 def test_a_worker_starts_before_the_first_job_and_is_not_held_without_input() -> None:
     def is_released() -> bool:
         status = json.loads(zmesh("status", "--json").stdout)

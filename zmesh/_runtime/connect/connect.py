@@ -79,17 +79,21 @@ def connect(
 
     namespace = namespace or DEFAULT_NAMESPACE
     link = NodeLink(record, "driver", is_private=node is not None, namespace=namespace, preload=preload)
-    if worker_ahead:
-        link.request_worker()
-    from zmesh._runtime.connect.driver import DriverSession
-    from zmesh._runtime.session.session import set_current
-
-    session = DriverSession(link, node, log_to_driver=log_to_driver)
-    if remote is not None:
-        from zmesh._runtime.host import machine
-
-        session.information["address"] = machine.format_address(*remote)
     try:
+        if worker_ahead:
+            link.request_worker()
+        from zmesh._runtime.connect.driver import DriverSession
+        from zmesh._runtime.session.session import set_current
+
+        session = DriverSession(link, node, log_to_driver=log_to_driver)
+    except BaseException:  # such as Ctrl-C during the imports
+        link.close()
+        raise
+    try:
+        if remote is not None:
+            from zmesh._runtime.host import machine
+
+            session.information["address"] = machine.format_address(*remote)
         session.greet()
     except BaseException:
         session.shutdown()

@@ -43,17 +43,23 @@ class NodeLink:
         self.run_dir = rundir.RunDir(record["path"])
         self.me = local_peer(node_id, os.urandom(TOKEN_BYTES))
         self._node = node_peer(node_id)
-        self.pidfd = processes.open_pidfd(record["pid"])
-        if self.pidfd is None:
-            raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
-        time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
-        self.sockets = ClientSockets(self._node, self.run_dir.socket_of)
-        self.sockets.open(self.me)
         if kind == "driver" and not is_private:
             state.compare_with(record["pid"])
         self.began = job_config()
         config = {**self.began, "namespace": namespace, "preload": list(preload)}
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config, rundir.protocol_of(record), __version__)
+        self.pidfd = processes.open_pidfd(record["pid"])
+        if self.pidfd is None:
+            raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
+        time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
+        self.sockets = ClientSockets(self._node, self.run_dir.socket_of)
+        self.sockets.open(self.me)  # this comes last, because the caller can close only a link that was constructed
+
+    def close(self) -> None:
+        """Close a link that no session has taken over. Its open sockets would keep the process from exiting."""
+        self.sockets.close(0)
+        if self.pidfd is not None:
+            os.close(self.pidfd)
 
     def request_worker(self) -> None:
         """Register with the node now, and request one worker for tasks that need one CPU. Does not block.
