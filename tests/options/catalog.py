@@ -14,6 +14,7 @@ import pathlib
 import re
 from typing import NamedTuple
 
+from zmesh._base.ray_variants import _RayAttribute
 from zmesh._options import actors, environments, init, tasks
 from zmesh.data import DataContext
 from zmesh.serve import schema
@@ -103,6 +104,8 @@ def options():
 
     for caller, function in functions():
         if not inspect.isroutine(function) or not str(getattr(function, "__module__", "")).startswith("zmesh"):
+            continue
+        if isinstance(function, _RayAttribute):  # a placeholder, which `isroutine` takes for a method descriptor
             continue
         owner = function.__qualname__.removesuffix(".__init__")
         if NOT_OPTIONS.fullmatch(owner):

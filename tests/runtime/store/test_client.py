@@ -739,7 +739,7 @@ def test_stopped_node_raises_node_died_error(node: Node, alice: Store) -> None:
         Store(node.path, BOB)
 
 
-def test_running_out_of_descriptors_reports_the_limit(alice: Store, bob: Store) -> None:
+def test_running_out_of_descriptors_reports_the_limit(node: Node, alice: Store, bob: Store) -> None:
     location = put(alice, np.arange(100_000))
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     held: list[int] = []
@@ -747,6 +747,7 @@ def test_running_out_of_descriptors_reports_the_limit(alice: Store, bob: Store) 
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (200, hard))
         for refused in (lambda: bob.view(*location, int), lambda: alice.allocate(MIB)):
+            node.call(lambda: None)  # the node is a thread of this process, and may be about to close a descriptor
             with contextlib.suppress(OSError):
                 while True:
                     held.append(os.dup(0))
