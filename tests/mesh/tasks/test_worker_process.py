@@ -187,6 +187,20 @@ def test_a_task_reacquires_its_cpu_after_a_single_wait_times_out(tmp_path):
         zmesh.cancel(ref)
 
 
+def test_a_gevent_patched_task_gets_results_after_the_background_thread_has_seen_new_sockets():
+    pytest.importorskip("gevent")
+
+    @zmesh.remote
+    def outer():
+        child = zmesh.remote(lambda: time.sleep(1)).remote()  # this binds a socket
+        time.sleep(0.3)
+        return zmesh.get(child, timeout=HANGS_S / 4)
+
+    with zmesh.init("local", num_cpus=1):
+        zmesh.get(zmesh.remote(patch).remote())
+        assert zmesh.get(outer.remote(), timeout=HANGS_S) is None
+
+
 @pytest.mark.parametrize(("is_patched", "timeout"), [(True, None), (True, 0.001), (False, 0)])
 def test_a_wait_loop_releases_its_cpu_even_in_a_gevent_patched_worker(is_patched, timeout):
     pytest.importorskip("gevent")

@@ -132,6 +132,7 @@ class Reactor:
         # wakes the background thread. Both are -1 until `start` is called.
         self._front_wake = self._back_wake = -1
         self._front_poll, self._back_poll = poll_of(), poll_of()
+        self._front_poll_thread = 0  # the thread that created `_front_poll`, or 0 if that is outdated
         self._registered: list[int] = []
         self._loop_poll: Any = None  # like `_front_poll`, but also watches an event loop; see `sleep_for_event_loop`
         self._back_gate = threading.Lock()
@@ -555,6 +556,9 @@ class Reactor:
             self._leading = waiter
             if self.sockets.changed:
                 self._register()
+            # gevent's poll object belongs to the event loop of the thread that creates it, and works only there.
+            if self._front_poll_thread != self.holder:
+                self._front_poll, self._front_poll_thread = poll_of(*self._registered, self._front_wake), self.holder
             return True
         if waiter.gate is None:
             waiter.gate = threading.Lock()
@@ -611,7 +615,7 @@ class Reactor:
         self._registered = self.sockets.descriptors()
         if self._node_pidfd is not None:
             self._registered.append(self._node_pidfd)
-        self._front_poll = poll_of(*self._registered, self._front_wake)
+        self._front_poll_thread = 0
         self._back_poll = poll_of(*self._registered, self._back_wake, native=True)
         self._loop_poll = None
 
