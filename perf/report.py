@@ -39,6 +39,7 @@ HEADLINES = (
     "Task round trip, µs",
     "No-op tasks/s",
     "Actor calls/s",
+    "Realistic programs on one host, geometric mean of relative times",
     "Share 64 MB with 8 tasks, ms",
     "Import, start and first result, ms",
     "Memory with two idle workers, MiB",

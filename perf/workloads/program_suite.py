@@ -356,7 +356,7 @@ def main(system: str, hosts: str, *only: str) -> None:
                     if (system, setup) != ("ray", _compiled):  # Ray's compiled graphs hang now and then
                         raise
                     print(f"{title}: no figure for Ray in this round: {error}", file=sys.stderr)
-        for pattern in task_bench.PATTERNS:
+        for pattern in task_bench.PATTERNS if hosts == "1" else ():
             title = f"{task_bench.METG} of {pattern}, µs"
             if any(text in title for text in only):
                 figures[title] = 1e6 * task_bench.metg(api, pattern, program_systems.WORKERS)
