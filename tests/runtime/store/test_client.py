@@ -511,6 +511,16 @@ def test_free_segments_are_limited_in_number(node: Node, alice: Store, monkeypat
     until(lambda: node.server.used_bytes == 2 * MIB)
 
 
+def test_a_full_free_list_of_small_segments_still_lets_a_large_one_be_reused(node, alice, monkeypatch):
+    monkeypatch.setattr(slabs, "FREE_SLABS_MAX", 3)
+    for slab in [alice.allocate(MIB) for _ in range(3)]:
+        alice.recycle(slab.segment)
+    large = alice.allocate(4 * MIB)
+    alice.recycle(large.segment)
+    assert alice.allocate(4 * MIB) is large
+    until(lambda: node.server.used_bytes == 6 * MIB)
+
+
 def test_free_segments_are_released_to_make_room_for_another_size(
     node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -206,11 +206,15 @@ class Store:
                 if segment not in self._unmapped:
                     return
                 del self._unmapped[segment]
-            elif slab.free or self._free.keep(slab):
+            elif slab.free:
                 return
             else:
-                del self._slabs[segment]
-        self._channel.notify_in_batches(protocol.UnregisterNotice, [segment])
+                evicted = self._free.make_room(slab.size)
+                surplus = self._forget(evicted if self._free.keep(slab) else [slab])
+        if slab is None:
+            self._channel.notify_in_batches(protocol.UnregisterNotice, [segment])
+        elif surplus:
+            self._unregister(surplus)
 
     def discard(self, segment: int) -> None:
         """Stop tracking a segment that must not be reused. The node keeps the segment until its object is freed."""

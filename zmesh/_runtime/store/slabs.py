@@ -84,6 +84,19 @@ class FreeSlabs:
         self._count += 1
         return True
 
+    def make_room(self, size: int) -> list[Slab]:
+        """If the list is full, remove and return the oldest segment of the most numerous size, unless that is `size`.
+
+        Otherwise the small segments of one phase of a program would keep all later segments from being reused.
+        """
+        if self._count < FREE_SLABS_MAX:
+            return []
+        free = max(self._by_size.values(), key=len)
+        if len(free) <= len(self._by_size.get(size, ())):
+            return []
+        self._count -= 1
+        return [free.pop(0)]
+
     def take(self, size: int) -> Slab | None:
         """Remove and return the most recently freed segment of this size, or None if there is none."""
         free = self._by_size.get(size)
