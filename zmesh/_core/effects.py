@@ -19,8 +19,8 @@ class Send:
     message: Any
 
     @staticmethod
-    def merge(effects: list[Any], to: PeerID, message: Any, field: str = "objects") -> None:
-        """Send a message whose only field is a list.
+    def merge(effects: list[Any], to: PeerID, message: Any, field: str = "objects") -> Any:
+        """Send a message whose only content is one list, and return the message that will carry its items.
 
         If the previous effect sends the same type of message to the same peer, the list in that earlier message is
         extended instead.
@@ -29,8 +29,9 @@ class Send:
         alike = type(last) is Send and last.to == to and type(last.message) is type(message)
         if last is not None and alike and len(getattr(last.message, field)) < MERGED_OBJECTS_MAX:
             getattr(last.message, field).extend(getattr(message, field))
-        else:
-            effects.append(Send(to, message))
+            return last.message
+        effects.append(Send(to, message))
+        return message
 
 
 @dataclass(slots=True)

@@ -105,7 +105,7 @@ class Copies:
         self.wanted.append((copy, place))
         return copy
 
-    def drop(self, copy: Any) -> None:
+    def drop(self, copy: Any, is_final=False) -> None:
         self.dropped.append(copy)
 
 

@@ -102,7 +102,7 @@ class MessageGenerator:
             m.PeersGone: lambda: m.PeersGone(some(lambda: FAR + bytes([7]) * 8)),
             m.KeepSegments: lambda: m.KeepSegments(some(small)),
             m.Pull: lambda: m.Pull(some(lambda: [oid(), small(), 1000, peer()])),
-            m.ReleaseCopies: lambda: m.ReleaseCopies(some(lambda: [oid(), flag()])),
+            m.ReleaseCopies: lambda: m.ReleaseCopies(some(lambda: [oid(), flag()]), some(oid)),
             m.Leaving: lambda: m.Leaving(FAR),
             m.Evacuated: lambda: m.Evacuated(FAR, small(), small(), "why"),
             m.Switch: lambda: m.Switch(bytes(8)),

@@ -2,11 +2,12 @@
 
 from typing import Any
 
+from tests.core.roles.client_harness import D, Worker
 from zmesh._core.effects import DropCopies, FetchCopy, Send
 from zmesh._core.store.copies import FULL_PAUSE_S, FULL_TRIES, UNUSED_S, Copies
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.timers import Timers
-from zmesh._wire.messages import ERROR, PENDING, STORED, Pull, Pulled, ReleaseCopies
+from zmesh._wire.messages import ERROR, PENDING, STORED, Pull, Pulled, ReleaseCopies, Work
 
 HERE, THERE = b"here....", b"there..."
 NODE = HERE + bytes(8)
@@ -194,3 +195,28 @@ def test_pulling_or_releasing_a_copy_does_not_scan_all_cached_copies():
         harness.copies.release(A, [(oid, True)], 0.0)
     assert [effect.oid for effect in harness.effects if isinstance(effect, FetchCopy)] == oids
     assert harness.timers.next_deadline() == UNUSED_S
+
+
+def test_a_copy_that_nobody_will_read_again_is_deleted_once_it_is_complete_and_unused():
+    harness = Harness()
+    for client in (A, A, B):
+        harness.copies.pull(client, [(OID, *PLACE)], 0.0)
+    harness.copies.release(A, [(OID, True)], 0.0, [OID])
+    harness.copies.fetched(OID, COPY, "", 1.0)
+    harness.take_sent()
+    harness.copies.release(A, [(OID, True)], 1.0, [OID])
+    assert harness.take_sent() == []
+    harness.copies.release(B, [(OID, True)], 1.0, [OID, OID])
+    assert harness.take_sent() == [DropCopies([OID], clean=True)]
+
+
+def test_only_the_copy_of_arguments_passed_by_value_ends_with_its_task():
+    worker = Worker()
+    worker.attach()
+    worker.work(0)
+    worker.receive(D, Work([], [(1, 0, 0, 0, (*PLACE, 2), [(STORED, (9, 1000, MAKER), OID)])]))
+    (pull,) = worker.take_sent(worker.core.node)
+    shared, own = (oid for oid, *_ in pull.objects)
+    worker.receive(worker.core.node, Pulled([(shared, STORED, COPY), (own, STORED, COPY)]))
+    worker.run()
+    assert worker.take_sent(worker.core.node) == [ReleaseCopies([(OID, True), (own, True)], [own])]

@@ -269,7 +269,7 @@ def test_client_copies_its_task_results_from_a_draining_node(owner: Owner) -> No
     assert owner.core.locations.localize([task]) is None
     assert owner.core.locations.location(task) == (m.STORED, HERE)
     owner.core.references.drop(task)
-    assert m.ReleaseCopies([(owner.oid(task), True)]) in owner.take_sent()
+    assert m.ReleaseCopies([(owner.oid(task), True)], [owner.oid(task)]) in owner.take_sent()
 
 
 def test_client_reports_the_objects_that_it_could_not_evacuate(owner: Owner) -> None:
@@ -291,7 +291,7 @@ def test_evacuation_completes_if_a_result_is_dropped_meanwhile(owner: Owner) -> 
     owner.receive(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
     told = owner.take_sent()
     assert m.Evacuated(LEAVER, 2, 0) in told
-    assert m.ReleaseCopies([(owner.oid(task), True)]) in told
+    assert m.ReleaseCopies([(owner.oid(task), True)], [owner.oid(task)]) in told
 
 
 def test_result_that_arrives_after_a_drain_starts_is_copied_immediately(owner: Owner) -> None:

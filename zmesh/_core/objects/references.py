@@ -139,7 +139,7 @@ class References:
             self._listener.failure_dropped(entry)
         entry.value = None
         if share is not None and share.copy is not None:
-            self._pulls.drop(share.copy)
+            self._pulls.drop(share.copy, is_final=share.oid is None and not share.promoted)
             share.copy = None
         if share is not None and share.oid is not None:
             self._borrowed.pop(share.oid, None)

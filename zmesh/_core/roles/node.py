@@ -289,7 +289,7 @@ class NodeCore:
             DeathHandled: lambda peer, m, now: self.dead_holders.handled(peer, m.worker),
             FreeSegments: self._free_segments,
             Pull: lambda peer, m, now: self.copies.pull(peer, m.objects, now),
-            ReleaseCopies: lambda peer, m, now: self.copies.release(peer, m.objects, now),
+            ReleaseCopies: lambda peer, m, now: self.copies.release(peer, m.objects, now, m.final),
             Switch: self.offered_links.switch,
             Carry: self.offered_links.carried,
             Evacuated: lambda peer, m, now: self.evacuation.evacuated(peer, m),

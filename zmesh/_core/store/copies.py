@@ -5,7 +5,7 @@ is needed. Objects are immutable, so a copy is never stale. _core/store/object_t
 transfer the data. The runtime aborts transfers from a lost node, and reports each through `Copies.fetched`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
@@ -137,8 +137,8 @@ class Copies:
         if self._copies.get(oid) is copy:
             self._effects.append(FetchCopy(oid, copy.segment, copy.nbytes, copy.producer))
 
-    def release(self, peer: PeerID, objects: list[Any], now: float) -> None:
-        """Decrement a client's use count of each of these copies."""
+    def release(self, peer: PeerID, objects: list[Any], now: float, final: Sequence[ObjectID] = ()) -> None:
+        """Decrement a client's use count of each of these copies. Delete those in `final` if they are then unused."""
         for oid, clean in objects:
             copy = self._copies.get(oid)
             if copy is not None and peer in copy.users:
@@ -146,6 +146,8 @@ class Copies:
                 copy.users[peer] -= 1
                 if not copy.users[peer]:
                     self._remove_user(copy, peer, now)
+        copies = {oid: self._copies[oid] for oid in final if oid in self._copies}
+        self._drop([oid for oid, copy in copies.items() if not copy.users and copy.status != PENDING])
 
     def _remove_user(self, copy: HostCopy, peer: PeerID, now: float) -> None:
         del copy.users[peer]

@@ -51,14 +51,21 @@ class Pulls:
         assert copy.users > 0
         copy.users += 1
 
-    def drop(self, copy: Copy) -> None:
-        """Decrement a copy's use count, and release the copy if the count reaches zero."""
+    def drop(self, copy: Copy, *, is_final: bool = False) -> None:
+        """Decrement a copy's use count, and release the copy if the count reaches zero.
+
+        Args:
+            is_final: Whether no other process can be reading or fetching the object. The node then reuses the copy's
+                memory at once, instead of caching the copy.
+        """
         copy.users -= 1
         assert copy.users >= 0
         if not copy.users:
             if self._copies.get(copy.oid) is copy:
                 del self._copies[copy.oid]
-            Send.merge(self._effects, self._node, ReleaseCopies([(copy.oid, True)]))
+            release = Send.merge(self._effects, self._node, ReleaseCopies([(copy.oid, True)]))
+            if is_final:
+                release.final.append(copy.oid)
 
     def pulled(self, objects: list[Any]) -> None:
         """Handle the node's reply to Pull, which contains a local location or an error for each requested object."""

@@ -232,8 +232,10 @@ class Arguments:
 
     def drop(self, running: Running) -> None:
         """Release the argument copies of a finished call."""
+        # Arguments that were passed by value belong to this call alone.
+        own = running.args[-1] if type(running.args) is tuple else None
         for copy in running.copies:
-            self._pulls.drop(copy)
+            self._pulls.drop(copy, is_final=copy is own)
 
     def check(self, sender: PeerID, queue: Iterable[TaskRecord]) -> None:
         """Verify that only calls in `queue` have argument transfers; for tests and the simulator."""

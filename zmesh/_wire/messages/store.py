@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from zmesh._base.dataclass import field
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
 from zmesh._wire.schema import Count, Segment, Size, message
 
@@ -72,10 +73,12 @@ class Pulled:
 class ReleaseCopies:
     """Client to its own node: the client no longer needs the local copies of these remote objects.
 
-    Each item of `objects` is `[ObjectID, clean]`, where `clean` has the same meaning as in Release.
+    Each item of `objects` is `[ObjectID, clean]`, where `clean` has the same meaning as in Release. `final` lists
+    those that no process will read again, so that caching them would waste memory.
     """
 
     objects: list[tuple[ObjectID, bool]]
+    final: list[ObjectID] = field(default_factory=list)
 
 
 @message(51)
