@@ -43,7 +43,7 @@ WAITING, QUEUED, LEASED, RESOLVED = TaskState
 BUNDLE_TASKS_MAX = 1000  # the maximum number of concurrent tasks in one placement group bundle
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Siblings:
     """Run time estimates that are shared by all `.options()` variants of one remote function."""
 
@@ -149,6 +149,20 @@ class Spec:
         """The name shared by all calls of the function, even if each call sets its own `name` option."""
         return self.name if self.siblings is None else self.siblings.name
 
+    @property
+    def expected_s(self) -> float | None:
+        """`peak_s`, or that of the function's other variants if this one has not run yet."""
+        return self.siblings.peak_s if self.peak_s is None and self.siblings else self.peak_s
+
+    def join(self, siblings: Siblings | None) -> None:
+        """Share run time estimates with the other variants of the function.
+
+        `peak_s` is inherited only when the first task is sent. An earlier copy would be outdated after a long queue.
+        """
+        self.siblings, self.peak_s = siblings, None
+        if siblings is not None:
+            self.least_s = siblings.least_s
+
     def inherit_times(self) -> float | None:
         """Copy the run time estimates measured for the same function with other options, and return `peak_s`."""
         if self.siblings is not None:
@@ -160,7 +174,7 @@ class Spec:
         spec = self._copy(index)
         spec.base, spec.name, spec.call_site = self, name, call_site
         spec.round_robin = self.round_robin and RoundRobin(spec)
-        spec.inherit_times()
+        spec.join(self.siblings)
         return spec
 
     def placed(self, index: int, host: str) -> "Spec":

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, W, Worker
-from zmesh._core.records import Inputs
+from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker
+from zmesh._core.records import Inputs, Siblings
 from zmesh._core.tasks.victim import BATCH_DEPENDENTS_S
 from zmesh._wire import messages as m
 
@@ -25,8 +25,10 @@ def test_one_preempted_run_does_not_make_a_worker_send_the_next_results_alone():
 @pytest.mark.parametrize(("seconds", "is_sent_at_once"), [(2 * BATCH_DEPENDENTS_S, True), (0.00001, False)])
 def test_a_dependent_task_waits_for_a_batch_only_if_it_is_very_short(seconds, is_sent_at_once):
     driver = Driver()
-    parent = driver.submit(driver.core.new_spec(D, "parent", CPU))
-    driver.steal(W)
+    parent = driver.submit(driver.core.new_spec(D, "parent", {"CPU": 1}))
+    driver.receive(W, m.Steal(1, {"CPU": 1}, 0.005))
+    driver.submit(driver.core.new_spec(D, "running", CPU))
+    driver.steal(N + b"worker3.")
     driver.steal(W2)
     driver.spec.peak_s = driver.spec.least_s = seconds
     driver.core.victim.queues[driver.spec.shape_key].streak = 1000
@@ -46,3 +48,29 @@ def test_an_idle_worker_is_returned_only_if_its_release_supports_that(returnable
     (demand,) = driver.take_sent(NODE)
     assert (demand.workers, demand.returned) == (0, [(W, 1)] if returnable else [])
     assert (W in driver.core.victim.thieves) is not returnable
+
+
+@pytest.mark.parametrize("result", [(m.INLINE, b"r"), (m.STORED, (7, 100_000, W))])
+@pytest.mark.parametrize("other", [W2, b"far awayworker2."])
+def test_a_chain_of_tasks_stays_on_one_worker_and_a_branch_gets_another(result, other):
+    driver = Driver()
+    parent = driver.submit()
+    driver.steal(W)
+    driver.steal(other)
+    child, branch = driver.submit(inputs=Inputs([parent])), driver.submit(inputs=Inputs([parent]))
+    driver.done(parent, *result)
+    assert (child.thief.peer, branch.thief.peer) == (W, other)
+
+
+@pytest.mark.parametrize(("before_s", "actual_s", "sizes"), [(0.004, 0.00001, range(20, 257)), (0.001, 1.0, [1])])
+def test_queued_tasks_with_their_own_names_are_batched_by_the_latest_run_times(before_s, actual_s, sizes):
+    driver = Driver()
+    driver.spec.siblings = Siblings("f", before_s, before_s)
+    tasks = [driver.submit(driver.core.rename_spec(driver.spec, str(n), "")) for n in range(1000)]
+    (work,) = driver.steal()
+    for _ in range(12):
+        results = [(seq, 0, m.INLINE, b"r") for seq, *_ in work.tasks]
+        driver.receive(W, m.Done(results, [(index, actual_s) for _, _, index, *_ in work.tasks], []))
+        (work,) = driver.take_sent(W)
+    assert len(work.tasks) in sizes
+    assert tasks[-1].status == m.PENDING

@@ -241,7 +241,7 @@ class ClientReports:
                 since=self._parts.times.of(firsts[spec].seq),
                 owner=self.me,
                 seq=firsts[spec].seq,
-                work_s=count * (spec.peak_s or 0.0),
+                work_s=count * (spec.expected_s or 0.0),
             )
             for spec, count in counts.items()
         ]

@@ -129,6 +129,7 @@ class TaskLeases:
                 victim.returned(thief, task)
                 tasks.resolve(task, INLINE, value)
                 if tasks.dependents:
+                    victim.prefer(thief)
                     tasks.entry_resolved(task, now)
             elif status == ITEM:
                 tasks.streams.item(task, value)
@@ -143,6 +144,8 @@ class TaskLeases:
                 self._raised(thief, task, result, now)
             else:
                 victim.returned(thief, task)
+                if tasks.dependents:
+                    victim.prefer(thief)
                 tasks.outcome(task, result, now)
                 self._nested.take(peer, result)
         victim.refill(thief, now)

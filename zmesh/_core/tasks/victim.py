@@ -22,7 +22,7 @@ from typing import Protocol
 from zmesh._core.effects import Effect, Send
 from zmesh._core.object_values import split_arguments
 from zmesh._core.objects.references import References
-from zmesh._core.records import LEASED, QUEUED, Creation, Spec, Task, TaskQueue, Thief
+from zmesh._core.records import LEASED, QUEUED, Creation, Siblings, Spec, Task, TaskQueue, Thief
 from zmesh._core.scheduling.labels import amount_of, label_text
 from zmesh._core.shapes import ShapeKey, amount_text, group_of, host_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
@@ -279,14 +279,16 @@ class Victim:
 
     def timed(self, specs: Mapping[int, Spec], timings: list[tuple[int, float]]) -> None:
         """Update the run time estimates. `timings` holds (function spec index, mean run time in seconds) pairs."""
+        by_function: dict[Siblings, list[float]] = {}
         for index, mean_s in timings:
             spec = specs.get(index)
             if spec is not None:  # the function spec is gone if the function can no longer be called
-                peak_s = spec.peak_s
-                spec.peak_s = mean_s if peak_s is None else max(mean_s, peak_s * PEAK_DECAY)
-                spec.least_s = min(mean_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)
+                _update_estimates(spec, mean_s)
                 if spec.siblings is not None:
-                    spec.siblings.peak_s, spec.siblings.least_s = spec.peak_s, spec.least_s
+                    by_function.setdefault(spec.siblings, []).append(mean_s)
+        # If each task has its own options, each timing is that of a single run, which the host may have interrupted.
+        for siblings, means in by_function.items():
+            _update_estimates(siblings, sum(means) / len(means))
 
     @staticmethod
     def answered(thief: Thief, done: Done, now: float) -> None:
@@ -297,6 +299,16 @@ class Victim:
             shortest_s = ROUND_TRIP_MAX_S if thief.round_trip_s is None else thief.round_trip_s
             thief.round_trip_s = min(shortest_s, max(0.0, now - thief.sent_s - ran_s))
             thief.sent_s = None
+
+    @staticmethod
+    def prefer(thief: Thief) -> None:
+        """Put a worker that has just finished its last task ahead of the idle workers, before dependents are queued.
+
+        Otherwise a chain of tasks would alternate between two workers, and carry its data between their hosts.
+        """
+        queue = thief.queue
+        if (queue.idle or queue.idle_remote) and not (queue.count or thief.leased or thief.closing or thief.paused):
+            thief.idle_thieves[thief.peer] = thief
 
     def refill(self, thief: Thief, now: float) -> None:
         """Send more tasks to a worker that has reported results, or mark it as idle."""
@@ -437,6 +449,8 @@ class Victim:
         was_idle = not leased
         if queue.count:
             head = self._head(queue)
+            if head.spec.peak_s is None:
+                head.spec.inherit_times()
             first, batch_min = head.spec, _batch_min(queue, head.spec)
             if batch_min > share and (queue.count < batch_min or not _is_rapid_stream(queue, head)):
                 batch_min = min(batch_min, _quickest_batch(queue.count, first))
@@ -659,7 +673,7 @@ class Victim:
         queue.reported_priority = priority
         spec = queue.spec
         assert spec is not None
-        each_s = spec.siblings.peak_s if spec.peak_s is None and spec.siblings else spec.peak_s
+        each_s = spec.expected_s
         if each_s is None:
             # No call has finished yet, so estimate the run time from how long the first call has been running.
             each_s = now - queue.first_s if queue.first_s is not None and queue.thieves else 0.0
@@ -727,6 +741,12 @@ class Victim:
         return f"{text} in placement group {group.hex()}" if group else text
 
 
+def _update_estimates(function: Spec | Siblings, mean_s: float) -> None:
+    peak_s = function.peak_s
+    function.peak_s = mean_s if peak_s is None else max(mean_s, peak_s * PEAK_DECAY)
+    function.least_s = min(mean_s, max(function.least_s, RUN_MIN_S) * LEAST_GROWTH)
+
+
 def _busy_workers(queue: TaskQueue) -> int:
     return len(queue.thieves) - len(queue.idle) - len(queue.idle_remote) - len(queue.standby) - len(queue.blocked)
 
@@ -742,7 +762,7 @@ def _front(level: deque[Task]) -> Iterator[tuple[int, Task]]:
 
 def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
     """Return how long the first queued task has waited beyond the expected duration of the queue's running tasks."""
-    expected_s = max(RUN_EXPECTED_S, head.spec.peak_s or 0.0) if _busy_workers(queue) else 0.0
+    expected_s = max(RUN_EXPECTED_S, head.spec.expected_s or 0.0) if _busy_workers(queue) else 0.0
     return min(max(0.0, now - queue.head_s - expected_s), SECONDS_MAX)
 
 

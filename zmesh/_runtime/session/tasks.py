@@ -103,8 +103,7 @@ class Tasks:
                     blob=pickled.blob,
                     **options,
                 )
-                spec.siblings = pickled.siblings
-                spec.inherit_times()
+                spec.join(pickled.siblings)
             spec.held = tuple(held)
             spec.defined = captured.defined
             spec.modules = pickled.modules
