@@ -39,6 +39,7 @@ def register_function(
         worker_options["backpressure"] = options.generator_backpressure
     if options.max_calls:
         worker_options["max_calls"] = options.max_calls
+        worker_options["function"] = getattr(function, "__qualname__", type(function).__qualname__)
     if retry:
         worker_options["retry"] = True
     group = task_options.group_of(options, parent_group)

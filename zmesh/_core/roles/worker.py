@@ -49,6 +49,7 @@ class WorkerCore(ClientCore):
     ) -> None:
         super().__init__(me, effects, timers, describe_status, parent=self._parent)
         self._attached = attached
+        self._calls: dict[str | bytes, int] = {}  # how often each function with `max_calls` has run here
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
         self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
         # Used instead of `_current` in a concurrent actor. Returns the actor call that the current thread is running.
@@ -123,9 +124,13 @@ class WorkerCore(ClientCore):
         if self.victim.queues:
             self.victim.release_idle(now)
         calls_max = running.spec.options.get("max_calls", 0)
-        if calls_max and running.spec.calls >= calls_max:
-            self.thief.block()
-            self.shutdown.begin(now)
+        if calls_max:
+            # A function has a new spec for each set of options, and a new digest for each value of its globals.
+            function = running.spec.options.get("function", running.spec.digest)
+            calls = self._calls[function] = self._calls.get(function, 0) + 1
+            if calls >= calls_max:
+                self.thief.block()
+                self.shutdown.begin(now)
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
         """Send an item that a streaming task or call has yielded."""
