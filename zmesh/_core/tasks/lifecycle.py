@@ -92,11 +92,12 @@ class OwnedTasks:
         self._nested = nested
         self._owner = owner
         self.streams = OwnedStreams(effects, timers, references, nested, locations)
-        # The tasks and callbacks that wait for each pending object, by the object's id().
-        self.dependents: dict[int, list[Task | Callable[[float], None]]] = {}
+        # The tasks and callbacks that wait for each pending object, by the object's id(). Each is mapped to the number
+        # of its arguments that are this object.
+        self.dependents: dict[int, dict[Task | Callable[[float], None], int]] = {}
         self._propagating: deque[Entry] = deque()  # resolved objects whose dependents are being notified
         self.retried: dict[int, Task] = {}  # unresolved tasks that have been retried, by seq
-        self.parents: dict[TaskID, list[Task]] = {}  # in a worker, the unresolved children of each task
+        self.parents: dict[TaskID, dict[int, Task]] = {}  # in a worker, the unresolved children of each task, by seq
         self._oom_kills: dict[int, int] = {}  # the number of out-of-memory kills of each retried task, by seq
         self._moves: dict[int, int] = {}  # how often each task was retried because its host left, by seq
         self.many: dict[int, Task] = {}  # unresolved tasks whose num_returns is not 1, by seq
@@ -125,7 +126,7 @@ class OwnedTasks:
             if spec.num_returns < 0:
                 self.streams.begin(task)
         if task.parent is not None:
-            self.parents.setdefault(task.parent, []).append(task)
+            self.parents.setdefault(task.parent, {})[task.seq] = task
         inputs = task.inputs
         if inputs is not None:
             for entry in inputs.deps:
@@ -143,7 +144,7 @@ class OwnedTasks:
             if entry.status == PENDING:
                 task.state = WAITING
                 inputs.missing += 1
-                self.dependents.setdefault(id(entry), []).append(task)
+                self._add_dependent(task, entry)
                 self._references.fetch(entry)
         for entry in inputs.deps:
             if entry.status in FAILURE_STATUSES:
@@ -167,14 +168,14 @@ class OwnedTasks:
             queue.popleft()
 
     def _notify_dependents(self, entry: Entry, now: float) -> None:
-        for task in self.dependents.pop(id(entry), ()):
+        for task, count in self.dependents.pop(id(entry), {}).items():
             if not isinstance(task, Task):
                 task(now)
                 continue
             if task.state is not WAITING:
                 continue  # the task was cancelled, or has already failed because of another input
             assert task.inputs is not None
-            task.inputs.missing -= 1
+            task.inputs.missing -= count
             if entry.status in FAILURE_STATUSES:
                 self._fail_dependent(task, entry)
                 self.announce(task, now)
@@ -186,20 +187,23 @@ class OwnedTasks:
         self._references.give_value(entry, status, value)
         self.entry_resolved(entry, now)
 
+    def _add_dependent(self, dependent: Task | Callable[[float], None], entry: Entry) -> None:
+        waiting = self.dependents.setdefault(id(entry), {})
+        waiting[dependent] = waiting.get(dependent, 0) + 1
+
     def _remove_dependent(self, task: Task, entry: Entry) -> None:
         """Remove a failed or cancelled task from the dependents of a pending input.
 
         The input may never resolve, in which case nothing else would remove the task.
         """
-        waiting = self.dependents.get(id(entry), [])
-        if task in waiting:
-            waiting.remove(task)
+        waiting = self.dependents.get(id(entry), {})
+        waiting.pop(task, None)
         if not waiting:
             self.dependents.pop(id(entry), None)
 
     def when_resolved(self, entry: Entry, then: Callable[[float], None]) -> None:
         """Call `then` once a pending object has its value or error."""
-        self.dependents.setdefault(id(entry), []).append(then)
+        self._add_dependent(then, entry)
 
     def starved(self, task: Task, tickets: list[Entry], now: float) -> None:
         """Make an unstarted task wait for its inputs again, because the worker could not fetch those inputs.
@@ -226,7 +230,7 @@ class OwnedTasks:
             inputs.missing = len(pending)
             for ticket in pending:
                 task.state = WAITING
-                self.dependents.setdefault(id(ticket), []).append(task)
+                self._add_dependent(task, ticket)
             if not pending:
                 self._owner.queue_task(task, now, True)
             return
@@ -324,7 +328,7 @@ class OwnedTasks:
             self._timers.cancel(task.timer)
         if task.parent is not None:
             children = self.parents[task.parent]
-            children.remove(task)
+            del children[task.seq]
             if not children:
                 del self.parents[task.parent]
         if task.outputs is not None:
@@ -522,7 +526,7 @@ class OwnedTasks:
 
     def cancel_children(self, parent: TaskID, now: float) -> None:
         """Cancel all tasks that the task `parent` submitted from this process."""
-        for task in list(self.parents.get(parent, ())):
+        for task in list(self.parents.get(parent, {}).values()):
             self.cancel(task, now, force=False, recursive=True)
 
     # Queries.

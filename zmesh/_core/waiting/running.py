@@ -35,7 +35,7 @@ class RunningReasons:
         seconds = now - call.started
         what = "runs" if own is not None else f"waits for {call.spec.name}, which its actor runs first"
         what = f"{what}, for {seconds:.0f} s so far"
-        children = self._tasks.parents.get((call.victim, call.seq), ())
+        children = self._tasks.parents.get((call.victim, call.seq), {}).values()
         awaited = next((child for child in children if child.waiter not in (None, WAITED)), None)
 
         def reply(reason: Reason, at: float) -> None:
