@@ -4,6 +4,7 @@ A newly attached worker stays with its client for a minimum time, after which an
 """
 
 from collections.abc import Callable, Collection
+from math import inf
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.records import Limits
@@ -20,10 +21,11 @@ class Survey:
     """A snapshot of the workers that use resources, taken at the start of a scheduling round."""
 
     groups: dict[tuple[PeerID, ShapeKey], list[Worker]]  # workers by job and resource shape
-    parked: list[Worker]  # workers that are attached to a client and waiting for tasks
+    parked: list[Worker]  # workers that wait for tasks, except newly attached ones that their client still needs
     # For each job with a newly attached worker, the time from which that worker may be detached.
     fresh: dict[PeerID, float]
     usage: dict[PeerID, Shape]  # resources in use, by job
+    slice_ends_s: float = inf  # when the first time slice ends
 
 
 class Preemption:
@@ -72,8 +74,9 @@ class Preemption:
                     due = worker.attached_s + self._limits.fresh_s
                     if now < due:
                         survey.fresh[worker.job] = due
-                    if not self._executes(worker):
+                    if (now >= due or worker.demand.deficit < 0) and not self._executes(worker):
                         survey.parked.append(worker)
+                    survey.slice_ends_s = min(survey.slice_ends_s, worker.attached_s + self._limits.slice_s)
         return self._survey
 
     def coming(self, demand: ClientDemand) -> bool:
@@ -83,6 +86,15 @@ class Preemption:
 
     def choose(self, demand: ClientDemand, now: float) -> list[Worker]:
         """Return the workers to preempt for a resource request to fit, or [] if preemption would not be enough."""
+        survey = self._surveyed(now)
+        # A newly attached worker cannot be detached yet, so schedule another round for the time when it can. No other
+        # event might trigger a round: the worker may stay idle until the tasks of this request have run.
+        if demand.job in survey.fresh:
+            self._match_at(survey.fresh[demand.job])
+        if not survey.parked and now < survey.slice_ends_s:  # the usual case while workers change clients rapidly
+            if survey.slice_ends_s < inf:
+                self._match_at(survey.slice_ends_s)
+            return []
         coming: Shape = {}
         chosen: list[Worker] = []
         for worker in [
@@ -116,16 +128,12 @@ class Preemption:
         """
         survey = self._surveyed(now)
         surplus, of_same_job = [], []
-        # A newly attached worker cannot be detached yet, so schedule another round for the time when it can. No other
-        # event might trigger a round: the worker may stay idle until the tasks of this request have run.
-        if demand.job in survey.fresh:
-            self._match_at(survey.fresh[demand.job])
         for worker in survey.parked:
             if worker.state is not ATTACHED or worker.demand is None or worker.demand is demand:
                 continue
             if worker.demand.deficit < 0:
                 surplus.append(worker)
-            elif worker.job == demand.job and now >= worker.attached_s + self._limits.fresh_s:
+            elif worker.job == demand.job:
                 of_same_job.append(worker)
         return surplus + of_same_job
 

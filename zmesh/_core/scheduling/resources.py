@@ -146,8 +146,10 @@ class Resources:
 
     def capacity_for(self, shape: Shape, reserved: Shape, limit: int) -> int:
         """Return how many requests of this shape fit into the free, unreserved resources, but no more than `limit`."""
-        counts = [(self.free(name) - reserved.get(name, 0)) // amount for name, amount in shape.items() if amount]
-        count = min([limit, *counts])
+        count = limit
+        for name, amount in shape.items():
+            if amount and count > 0:
+                count = min(count, (self.free(name) - reserved.get(name, 0)) // amount)
         return count if count > 0 and self._choose(shape) is not None else 0
 
     def gpus_for(self, shape: Shape) -> list[int]:

@@ -413,7 +413,7 @@ class NodeSocket:
         for _ in range(frames_max):
             if not _readable(item, 0):
                 return False
-            parts = router.recv_multipart(_DONTWAIT)
+            parts = _receive_all(router)
             if len(parts) == 2:
                 client, frame = parts
                 deliver(client, frame)

@@ -92,6 +92,7 @@ class Worker:
         self._exiting = False
         self._numpy_of_program = ""
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
+        self._gpu_indexes: list[int] | None = None  # as in the last Attach message
         self.running: Running | None = None
         self.actor: ActorProcess | None = None
         self._labelled_spec: WorkSpec | None = None  # the function whose name is in this worker's status record
@@ -509,8 +510,9 @@ class Worker:
 
     def _attached(self, message: Attach) -> None:
         """Start working for a job: apply its working directory and import path, and select the assigned GPUs."""
-        config, self._entered_spec = message.config, None
+        config = message.config
         if config:
+            self._entered_spec = None
             self.environment.join(config, message.job)
             self.session.environments.job_config = config
             self._numpy_of_program = config.get("numpy", "")
@@ -518,12 +520,15 @@ class Worker:
         self.recorder.set_job(message.job)
         self.debugger.set_job(message.job)
         cpus = max(1, outside_group(message.shape).get("CPU", 0) // UNIT)
-        if "ZMESH_KEEP_THREADS" not in os.environ:
-            os.environ["OMP_NUM_THREADS"] = str(cpus)
-        self.gpus.take(message.gpus)
-        for name, value in self.environment.variables.items():
-            os.environ[name] = value
-        self.gpus.restore(self.environment.variables)
+        threads = {} if "ZMESH_KEEP_THREADS" in os.environ else {"OMP_NUM_THREADS": str(cpus)}
+        # Write only what differs. After any write, the next task sets up its environment again, which includes the GPU
+        # variables, and pickles the remote functions that it calls again.
+        if message.gpus != self._gpu_indexes:
+            self._gpu_indexes = message.gpus
+            self.gpus.take(message.gpus)
+        for name, value in {**threads, **self.environment.variables}.items():
+            if name not in gpus.VARIABLES and os.environ.get(name) != value:
+                os.environ[name] = value
 
 
 def _ignore(number: int, frame: FrameType | None) -> None:
