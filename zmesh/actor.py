@@ -491,7 +491,7 @@ class ActorMethod:
         """Return a node of a graph that calls the method when it is executed. See `zmesh.dag`."""
         from zmesh.dag import ClassMethodNode
 
-        node = ClassMethodNode(lambda resolve: self, args, kwargs)
+        node = ClassMethodNode(lambda results: self, args, kwargs)
         node._name, node._kill_actor = self._name, lambda: kill(self._handle)
         return node
 

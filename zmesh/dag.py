@@ -31,6 +31,8 @@ __all__ = [
     "MultiOutputNode",
 ]
 
+_Results = Mapping["DAGNode", Any]  # what each node has returned in one execution
+
 _bind_order = itertools.count()
 
 
@@ -64,7 +66,7 @@ class DAGNode:
             elif waiting := [other for other in node._dependencies() if other not in results]:
                 stack += reversed(waiting)
             else:
-                results[node] = node._run(given, lambda value: _replaced(value, results))
+                results[node] = node._run(given, results)
         return results[self]
 
     def experimental_compile(self, *args: Any, enable_asyncio: bool = False, **kwargs: Any) -> "CompiledDAG":
@@ -78,8 +80,12 @@ class DAGNode:
     def _dependencies(self) -> list["DAGNode"]:
         return list(_nodes((self._args, self._kwargs)))
 
-    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
+    def _run(self, given: "_Input", results: _Results) -> Any:
         raise NotImplementedError
+
+    def _submit(self, target: Any, results: _Results) -> Any:
+        args = [_replaced(value, results) for value in self._args]
+        return target.remote(*args, **_replaced(self._kwargs, results)) if self._kwargs else target.remote(*args)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a graph node cannot be pickled: pass it to bind() directly, or in a list, tuple or dict")
@@ -93,7 +99,7 @@ def _nodes(value: Any) -> Iterator[DAGNode]:
             yield from _nodes(item)
 
 
-def _replaced(value: Any, results: Mapping[DAGNode, Any]) -> Any:
+def _replaced(value: Any, results: _Results) -> Any:
     if isinstance(value, DAGNode):
         return results[value]
     if type(value) is dict:
@@ -108,8 +114,8 @@ class FunctionNode(DAGNode):
         super().__init__(args, kwargs)
         self._target = target
 
-    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
-        return self._target.remote(*resolve(self._args), **resolve(self._kwargs))
+    def _run(self, given: "_Input", results: _Results) -> Any:
+        return self._submit(self._target, results)
 
 
 class ClassNode(DAGNode):
@@ -123,8 +129,8 @@ class ClassNode(DAGNode):
         self._actor_class = actor_class
         self._last_call: DAGNode = self
 
-    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
-        return self._actor_class.remote(*resolve(self._args), **resolve(self._kwargs))
+    def _run(self, given: "_Input", results: _Results) -> Any:
+        return self._submit(self._actor_class, results)
 
     def __getattr__(self, name: str) -> "_UnboundMethod":
         if name.startswith("__") or not callable(getattr(self._actor_class.__wrapped__, name, None)):
@@ -140,8 +146,8 @@ class _UnboundMethod:
         return _UnboundMethod(self._actor, self._name, {**self._options, **given})
 
     def bind(self, *args: Any, **kwargs: Any) -> "ClassMethodNode":
-        def method_of(resolve: Callable[[Any], Any]) -> Any:
-            return getattr(resolve(self._actor), self._name).options(**self._options)
+        def method_of(results: _Results) -> Any:
+            return getattr(results[self._actor], self._name).options(**self._options)
 
         self._actor._last_call = call = ClassMethodNode(method_of, args, kwargs, [self._actor._last_call])
         call._name = self._name
@@ -153,7 +159,7 @@ class ClassMethodNode(DAGNode):
 
     def __init__(
         self,
-        method_of: Callable[[Callable[[Any], Any]], Any],
+        method_of: Callable[[_Results], Any],
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
         after: Sequence[DAGNode] = (),
@@ -166,8 +172,8 @@ class ClassMethodNode(DAGNode):
     def _dependencies(self) -> list[DAGNode]:
         return [*self._after, *super()._dependencies()]
 
-    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
-        return self._method_of(resolve).remote(*resolve(self._args), **resolve(self._kwargs))
+    def _run(self, given: "_Input", results: _Results) -> Any:
+        return self._submit(self._method_of(results), results)
 
 
 class _Input:
@@ -198,7 +204,7 @@ class InputNode(DAGNode):
     def __iter__(self) -> NoReturn:
         raise TypeError("an InputNode cannot be unpacked: select its parts with node[0], node[1] and so on")
 
-    def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
+    def _run(self, given: _Input, results: _Results) -> Any:
         if not given.is_single:
             raise TypeError("execute() takes one positional argument, because the graph uses its input as a whole")
         return given.args[0]
@@ -211,7 +217,7 @@ class InputAttributeNode(DAGNode):
         super().__init__()
         self._key, self._is_attribute = key, is_attribute
 
-    def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
+    def _run(self, given: _Input, results: _Results) -> Any:
         if given.is_single and not (given.is_compiled and isinstance(self._key, int)):
             return getattr(given.args[0], self._key) if self._is_attribute else given.args[0][self._key]
         return given.args[self._key] if isinstance(self._key, int) else given.kwargs[self._key]
@@ -220,8 +226,8 @@ class InputAttributeNode(DAGNode):
 class MultiOutputNode(DAGNode):
     """The end of a graph with several results: `MultiOutputNode([a, b]).execute()` returns a list of refs."""
 
-    def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
-        return list(resolve(self._args))
+    def _run(self, given: _Input, results: _Results) -> Any:
+        return list(_replaced(self._args, results))
 
 
 class _CompiledRef(ObjectRef[Any]):
@@ -268,7 +274,7 @@ class CompiledDAG:
             raise ConfigError("this graph was torn down: call experimental_compile() again")
         results: dict[DAGNode, Any] = {}
         for node in nodes:
-            result = results[node] = node._run(given, lambda value: _replaced(value, results))
+            result = results[node] = node._run(given, results)
         for ref in result if type(result) is list else (result,):
             if type(ref) is ObjectRef:
                 ref.__class__ = _CompiledRef

@@ -98,7 +98,8 @@ class RemoteFunction(Generic[P, T]):
 
     def _copy(self, options: TaskOptions) -> "RemoteFunction[P, T]":
         copy: RemoteFunction[P, T] = RemoteFunction.__new__(RemoteFunction)
-        vars(copy).update(vars(self), _call_signature=self._call_signature, _pickles=self._pickles)
+        copy.__dict__ = vars(self).copy()
+        copy._call_signature, copy._pickles = self._call_signature, self._pickles
         copy._set_options(options)
         return copy
 

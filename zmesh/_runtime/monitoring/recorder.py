@@ -236,6 +236,8 @@ class Recorder:
         number = min(len(self._functions), NAMES_MAX - 1)
         if number < NAMES_MAX - 1:  # dynamically generated names must not grow the dict without bound
             self._functions[name] = number
+        elif self._numbers[_NAMES] == NAMES_MAX:
+            return number
         else:
             name = "others"
         at = _NAMES_AT + number * NAME_BYTES

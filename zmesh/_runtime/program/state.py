@@ -4,9 +4,11 @@ Workers start with their node's environment variables. On the driver's host, wor
 environment variables. On every host, workers get the changes that the driver has since made to `os.environ`.
 """
 
+import functools
 import os
 import sys
 import time
+from collections.abc import Callable
 from typing import Any
 
 from zmesh import _system
@@ -79,9 +81,14 @@ def logging_state() -> dict[str, Any]:
     # If `logging` was never imported, it has its defaults, and importing it now would slow down startup.
     if "logging" not in sys.modules:
         return {"": [_WARNING, True, []]}
+    return _logging_reader()()
+
+
+@functools.cache  # an import statement would take longer than the reader does
+def _logging_reader() -> Callable[[], dict[str, Any]]:
     from zmesh._runtime.program import loggers
 
-    return loggers.state()
+    return loggers.state
 
 
 # Functions that run in a worker.

@@ -183,8 +183,9 @@ class CapturedGlobals:
         """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
         if self._cell.expired or sys.path != PROCESS.import_path:
             return True
-        if exactly and any(_outline(function) != outline for function, outline in self._functions):
-            return True
+        for function, outline in self._functions if exactly else ():
+            if _outline(function) != outline:
+                return True
         for namespace, name, value in self._bindings.values():
             if namespace.get(name, _UNDEFINED) is not value:
                 return True

@@ -158,10 +158,10 @@ class BlackBoxes:
         The worker updates this information whenever it switches functions.
         """
         memory, offset = self._memory, self._label_offset(slot)
+        pack = struct.Struct(f"?{LABEL_BYTES - 1}p").pack  # the name is truncated, and preceded by its length
 
         def label(name: str, retryable: bool) -> None:
-            text = name.encode(errors="replace")[: LABEL_BYTES - 2]
-            memory[offset : offset + LABEL_BYTES] = bytes([retryable, len(text)]) + text.ljust(LABEL_BYTES - 2, b"\0")
+            memory[offset : offset + LABEL_BYTES] = pack(retryable, name.encode("utf-8", "replace"))
 
         return label
 
