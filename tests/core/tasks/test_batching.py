@@ -1,5 +1,7 @@
 """Which tasks and results share a message, and which messages are saved."""
 
+import random
+
 import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker
@@ -74,3 +76,18 @@ def test_queued_tasks_with_their_own_names_are_batched_by_the_latest_run_times(b
         (work,) = driver.take_sent(W)
     assert len(work.tasks) in sizes
     assert tasks[-1].status == m.PENDING
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_tasks_run_in_order_of_priority_and_used_priorities_are_forgotten(seed):
+    rng, driver = random.Random(seed), Driver()
+    running, waiting = driver.submit(), []
+    driver.steal()
+    for _ in range(200):
+        count = rng.randrange(0 if waiting else 1, 3)
+        waiting += [driver.submit(driver.core.new_spec(D, "f", CPU, priority=rng.randrange(99))) for _ in range(count)]
+        driver.done(running)
+        running = max(waiting, key=lambda task: task.spec.priority)
+        waiting.remove(running)
+        assert running.thief is not None
+        assert len(driver.core.victim.queues[driver.spec.shape_key].levels) <= 2 * len(waiting) + 8

@@ -13,10 +13,12 @@ Sources: lifelines, Saraswat et al., PPoPP 2011 (a request for work stays pendin
 perf/benchmarks/throughput.py measures the gain from large batches.
 """
 
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from math import inf, sqrt
+from operator import neg
 from typing import Protocol
 
 from zmesh._core.effects import Effect, Send
@@ -130,8 +132,10 @@ class Victim:
             self.release_idle(now)
         level = queue.levels.get(spec.priority)
         if level is None:
+            if not queue.count:
+                queue.levels, queue.order = {}, []
             level = queue.levels[spec.priority] = deque()
-            queue.order = sorted(queue.levels, reverse=True)
+            insort(queue.order, spec.priority, key=neg)
         task.state = QUEUED
         if front:
             level.appendleft(task)
@@ -515,14 +519,15 @@ class Victim:
     def _level(queue: TaskQueue) -> deque[Task]:
         """Return the highest priority level that contains a queued task.
 
-        Cancelled tasks at the front of a level are dropped. `queue.count` must be positive.
+        Cancelled tasks and empty levels before it are dropped. `queue.count` must be positive.
         """
-        for priority in queue.order:
-            level = queue.levels[priority]
+        while queue.order:
+            level = queue.levels[queue.order[0]]
             while level and level[0].state is not QUEUED:
                 level.popleft()
             if level:
                 return level
+            del queue.levels[queue.order.pop(0)]
         raise AssertionError("queue.count promises a task that no level holds")
 
     @staticmethod
