@@ -1,6 +1,6 @@
 """Shares work with other nodes after each scheduling round, and announces this node's unmet resource demand."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, KeysView
 from typing import Any
 
 from zmesh._core.effects import Effect, Send
@@ -19,6 +19,15 @@ from zmesh._core.shapes import ShapeKey
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, NodeLease, ReduceNodeLease
 from zmesh._wire.messages.nodes import Demand, StateSaved
+
+# A backlog that differs from the last one only in the amounts of its resources is announced at most this often. In a
+# program whose tasks each request another amount, the backlog changes with every task.
+AMOUNTS_INTERVAL_S = 0.02
+
+
+def _kinds(backlog: Iterable[tuple[PeerID, ShapeKey]]) -> KeysView[tuple[PeerID, tuple[str, ...]]]:
+    """Return the (job, resource names) of each entry of a backlog."""
+    return {(job, tuple(dict(key))): None for job, key in backlog}.keys()
 
 
 class RemoteWork:
@@ -56,6 +65,7 @@ class RemoteWork:
         self._status = status
         # The set of (job, resource shape) pairs in the last announced backlog.
         self._announced: dict[tuple[PeerID, ShapeKey], bool] = {}
+        self._announced_s = 0.0
         self.draining = False
         # While this node is leaving, the set of its actors that have not yet reported that their state is saved.
         self._saving: dict[PeerID, bool] = {}
@@ -123,7 +133,11 @@ class RemoteWork:
         # Announce the end of a backlog immediately, just like its start. Each node may have only a few resource offers
         # outstanding, and other nodes would waste an offer on this node until they learned that the backlog had ended.
         if not backlog.keys() <= self._announced.keys() or (self._announced and not backlog):
-            self._announced = backlog
+            due = self._announced_s + AMOUNTS_INTERVAL_S
+            if now < due and backlog and _kinds(backlog) <= _kinds(self._announced):
+                self._matchmaking.match_at(due)
+                return
+            self._announced, self._announced_s = backlog, now
             self._host.announce(self._status.load(), now, True)
 
     def accepts_work(self, now: float) -> bool:
