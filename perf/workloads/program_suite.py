@@ -63,6 +63,13 @@ class Accumulator:
         return value + 1
 
 
+# This program runs first, so that no store has pages that an earlier program has already faulted in.
+@program("`put` of 800 MB", dask=False)
+def _large_put(api: Any) -> Program:
+    array = np.ones(100_000_000)
+    yield lambda: api.get(api.put(array))[-1], 1.0
+
+
 # Options.
 
 
@@ -122,12 +129,6 @@ def _arrays(count: int, nbytes: int, api: Any) -> Program:
 program("1,000 arrays of 1 kB, as argument and result")(functools.partial(_arrays, 1000, 1000))
 program("1,000 arrays of 80 kB, as argument and result")(functools.partial(_arrays, 1000, 80_000))
 program("50 arrays of 4 MB, as argument and result")(functools.partial(_arrays, 50, 4_000_000))
-
-
-@program("`put` of 800 MB", dask=False)
-def _large_put(api: Any) -> Program:
-    array = np.ones(100_000_000)
-    yield lambda: api.get(api.put(array))[-1], 1.0
 
 
 @program("50 MB of torch weights, read by 8 tasks")
