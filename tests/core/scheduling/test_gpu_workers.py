@@ -68,3 +68,14 @@ def test_worker_kept_alive_by_its_objects_is_reused_only_for_the_same_gpus(shape
     host.demand(1, shape)
     assert (host.core.matchmaking.workers[worker].victim == DRIVER) == reused
     assert len(host.start_workers()) == (not reused)
+
+
+def test_a_returned_worker_keeps_its_gpu_until_it_has_detached():
+    host, shape = Host(), {"CPU": m.UNIT, "GPU": m.UNIT}
+    host.driver()
+    host.demand(1, shape)
+    (worker,) = host.start_workers()
+    attach = host.take_sent(worker)[-1]
+    host.demand(0, shape, returned=[(worker, attach.epoch)])
+    assert host.take_sent(worker) == [m.Detach(attach.victim, attach.epoch)]
+    assert host.core.resources.free("GPU") == 0

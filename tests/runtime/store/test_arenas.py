@@ -125,6 +125,9 @@ def test_a_copy_needs_a_lease_and_is_independent_of_its_segment(tmp_path, monkey
         assert bob.copy(*location) is None
         assert get(bob, location).all()
         assert bob.copy(location.segment, 1 << 20) is None
+        with monkeypatch.context() as patch:
+            patch.setattr("os.preadv", lambda *arguments: 1)  # a short read
+            assert bob.copy(*location) is None
         array = unpack_segment(bob.copy(*location))
         array[0] = 0
         assert get(bob, location).all()

@@ -244,6 +244,17 @@ def test_a_small_object_stays_mapped_unless_a_reader_modifies_it(
     assert len(resets) == 3
 
 
+def test_writes_are_undone_if_the_page_table_cannot_be_read(alice, bob, monkeypatch):
+    def refuse(*arguments):
+        raise PermissionError
+
+    location = put(alice, np.ones(10_000))
+    monkeypatch.setattr(mappings, "CHECK_S_PER_BYTE", 0.0)
+    monkeypatch.setattr(_system, "has_private_pages", refuse)
+    get(bob, location)[0] = 0
+    assert get(bob, location).all()
+
+
 def test_a_write_to_the_last_partial_page_of_a_mapping_is_undone() -> None:
     """Some size classes are not whole pages on systems with pages of 64 KiB."""
     size = 5 * mmap.PAGESIZE // 4
