@@ -6,6 +6,7 @@ The commands take turns, and the lead is the median of the ratios within each ro
 import argparse
 import os
 import shlex
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -18,6 +19,7 @@ ZMESH = shlex.quote(str(Path(sys.executable).with_name("zmesh")))
 JOBS = 2000
 LINES = 100_000
 PYTHONS = 100  # GNU parallel starts a Python for each line: few are enough
+STARTS = 11  # per round, for the time to the first output
 FIRST = "First output"
 
 
@@ -63,6 +65,11 @@ def seconds_to_output(command: str) -> float:
     return took
 
 
+def median_seconds_to_output(command: str) -> float:
+    """Return the median of several starts, because a single one is short enough to vary by a quarter."""
+    return statistics.median(seconds_to_output(command) for _ in range(STARTS))
+
+
 def main() -> None:
     """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -79,7 +86,7 @@ def main() -> None:
         try:
             rounds: list[Round] = [{} for _ in range(given.rounds)]
             for name, peers in measures(text, given.megabytes * 1_000_000).items():
-                timed = seconds_to_output if name.startswith(FIRST) else seconds
+                timed = median_seconds_to_output if name.startswith(FIRST) else seconds
                 for number, figures in enumerate(rounds if given.only in name else []):
                     for peer in rotated(peers, number):
                         line, many = peers[peer]
