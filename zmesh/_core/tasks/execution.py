@@ -6,7 +6,6 @@ arguments to this host before a call starts.
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from operator import itemgetter
 from typing import Any
 
 from zmesh._core.object_values import is_lost, segment_key, split_arguments
@@ -32,8 +31,6 @@ RUN_WEIGHT = 0.125  # the weight of the latest run in the moving average of a fu
 # The error for a task that was cancelled while queued in a worker. A task that had already started is reported with the
 # status CANCELLED instead.
 NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {})
-
-_status_of = itemgetter(0)  # of a Dependency
 
 
 class WorkSpec:
@@ -165,8 +162,7 @@ class Arguments:
                     self._fetch(sender, seq, args, ())
             else:
                 seq, _, _, _, args, deps = record[:6]
-                if type(args) is not bytes or STORED in map(_status_of, deps):
-                    self._fetch(sender, seq, args, deps)
+                self._fetch(sender, seq, args, deps)
 
     def _fetch(self, sender: PeerID, seq: int, args: PackedArguments, deps: Sequence[Dependency]) -> None:
         stored = [(value, key) for status, value, key in deps if status == STORED]

@@ -18,7 +18,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain, islice
 from math import inf, sqrt
-from operator import neg
 from typing import Protocol
 
 from zmesh._core.effects import Effect, Send
@@ -135,7 +134,7 @@ class Victim:
             if not queue.count:
                 queue.levels, queue.order = {}, []
             level = queue.levels[spec.priority] = deque()
-            insort(queue.order, spec.priority, key=neg)
+            insort(queue.order, spec.priority, key=lambda priority: -priority)
         task.state = QUEUED
         if front:
             level.appendleft(task)
