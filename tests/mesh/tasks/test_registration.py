@@ -9,7 +9,6 @@ import zmesh
 from zmesh._runtime.session.environments import Environments
 from zmesh._runtime.session.function_cache import VARIANTS_MAX
 from zmesh._runtime.values import change_detection
-from zmesh._runtime.values.arguments import ONLY_REFS
 
 
 def test_repeated_calls_with_equal_options_scan_the_drivers_files_only_once(monkeypatch):
@@ -50,7 +49,7 @@ def test_options_hold_when_there_are_more_variants_than_are_cached():
 def test_any_number_of_refs_arrive_in_order_even_if_they_repeat():
     echo = zmesh.remote(lambda *values, **named: (*values, *named.items()))
     with zmesh.init("local", num_cpus=1):
-        for count in range(max(ONLY_REFS) + 3):
+        for count in range(19):
             pending = [echo.remote(n) for n in range(5)]
             refs, values = [pending[n % 5] for n in range(count)], [(n % 5,) for n in range(count)]
             results = zmesh.get([echo.remote(*refs), echo.remote(*refs, 7), echo.remote(*refs, last=pending[4])])

@@ -154,10 +154,6 @@ class Values:
             are no such objects.
         """
         self._reactor.check_usable()
-        if not kwargs and len(args) in calls.ONLY_REFS and all(map(isinstance, args, repeat(ObjectRef))):
-            for ref in args:
-                ref._session.check_open()
-            return calls.ONLY_REFS[len(args)], Inputs([ref._entry for ref in args], [], refs=args)
         deps: list[ObjectRef[Any]] = []
 
         def substitute(value: Any) -> Any:

@@ -50,11 +50,6 @@ def pack_plain(args: tuple[Any, ...]) -> bytes | None:
     return data if len(data) <= INLINE_BYTES_MAX else None
 
 
-# The pickled arguments of calls that pass nothing but a few refs, by their number. Such calls form the chains and
-# graphs in which latency adds up, and pickle is slow to look up the class of a placeholder.
-ONLY_REFS = {count: _dumps((tuple(map(Placeholder, range(count))), _NO_KEYWORDS)) for count in range(1, 17)}
-
-
 def pack_plain_value(value: Any) -> bytes | None:
     """Pickle a result that is a built-in scalar. Return None if it has another type or is too large to be inline."""
     if type(value) not in _SMALL and (type(value) not in _PLAIN or sys.getsizeof(value) > INLINE_BYTES_MAX):

@@ -82,8 +82,6 @@ class TaskArguments:
                 segment, nbytes, producer = value
                 values.append(serialization.unpack_segment(self._view(running, segment, nbytes, producer, key)))
         if type(running.args) is bytes:
-            if running.args == calls.ONLY_REFS.get(len(values)):
-                return tuple(values), {}
             args, kwargs = serialization.unpack_inline(running.args)
         else:
             segment, nbytes, producer, source = running.args
