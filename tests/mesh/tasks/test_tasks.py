@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,6 +23,7 @@ from tests.until import until
 from zmesh._api import functions as api
 from zmesh._runtime.connect import shutdown
 from zmesh._runtime.reactor.reactor import WATCH_FUTURES_S
+from zmesh._system import CANCEL_SIGNAL
 from zmesh.exceptions import (
     ArgumentError,
     ConfigError,
@@ -272,6 +274,44 @@ def test_cancellation_does_not_interrupt_an_import(
     (tmp_path / "cancelled").touch()
     assert str(zmesh.get(task.remote(), timeout=60)) == imports.read_text().split()[1]
     assert len(imports.read_text().split()) == 2
+
+
+@pytest.mark.parametrize("where", ["missed", "__del__", "weakref"])
+def test_cancellation_interrupts_a_task_once_even_if_the_first_signal_cannot(mesh, tmp_path, where):
+    def wait_for_signal():
+        signal.pthread_sigmask(signal.SIG_BLOCK, [CANCEL_SIGNAL])
+        (tmp_path / "started").touch()
+        signal.sigwait([CANCEL_SIGNAL])
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [CANCEL_SIGNAL])
+
+    def finalize():
+        wait_for_signal()
+        signal.raise_signal(CANCEL_SIGNAL)
+
+    class Finalized:
+        def __del__(self):
+            finalize()
+
+    @zmesh.remote
+    def task():
+        try:
+            if where == "missed":
+                wait_for_signal()
+            elif where == "__del__":
+                Finalized()
+            else:
+                weakref.finalize(set(), finalize)
+            time.sleep(600)
+        finally:
+            time.sleep(0.1)
+            (tmp_path / "cleaned up").touch()
+
+    ref = task.remote()
+    until((tmp_path / "started").exists)
+    zmesh.cancel(ref)
+    with pytest.raises(TaskCancelledError):
+        zmesh.get(ref, timeout=60)
+    assert (tmp_path / "cleaned up").exists()
 
 
 def test_cancel_stops_queued_running_and_uninterruptible_tasks(mesh: Any) -> None:

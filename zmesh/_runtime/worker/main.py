@@ -12,9 +12,9 @@ import signal
 import socket
 import sys
 import threading
-from _thread import get_ident, start_new_thread  # imported by name, so gevent's monkey-patching cannot replace them
+from _thread import get_ident  # imported by name, so gevent's monkey-patching cannot replace it
 from collections.abc import Callable, Iterator
-from time import monotonic, sleep
+from time import monotonic
 from types import FrameType
 from typing import Any
 
@@ -61,10 +61,13 @@ from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
 
-# A cancellation waits for a running import to finish, because an interrupted import can leave its module broken. It
-# waits at most this long, because importing a module may run a whole program.
-IMPORT_S_MAX = 10.0
-IMPORT_POLL_INTERVAL_S = 0.02  # how often a deferred cancellation checks whether the import has finished
+# A cancellation waits for a running import or finalizer to finish. It waits at most this long, because importing a
+# module may run a whole program, and a finalizer may block.
+DEFER_MAX_S = 10.0
+# The cancellation signal is repeated until it has interrupted the task. The interval grows, because C code may restart
+# its timeout after each signal.
+RESEND_MIN_S = 0.02
+RESEND_BACKOFF = 1.25
 
 AttemptID = tuple[PeerID, int, int]  # (owner, seq, attempt)
 
@@ -88,7 +91,8 @@ class Worker:
         self._definitions: definitions.Definitions | None = None
         self._in_user_code: AttemptID | None = None  # the running task attempt; set only while it can be interrupted
         self._interrupt: AttemptID | None = None  # the task attempt whose cancellation has been requested
-        self._import_deadline = 0.0  # until this time, a cancellation waits for a running import to finish
+        self._must_raise = False  # whether the signal handler has yet to raise the exception for `_interrupt`
+        self._defer_until = 0.0  # until this time, a cancellation waits for an import or a finalizer to finish
         self._exiting = False
         self._numpy_of_program = ""
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
@@ -484,15 +488,30 @@ class Worker:
         if self.actor is not None and self.actor.interrupt(effect.owner, effect.seq):
             return
         self._interrupt = (effect.owner, effect.seq, effect.attempt)
-        self._import_deadline = monotonic() + IMPORT_S_MAX
+        self._defer_until = monotonic() + DEFER_MAX_S
+        self._must_raise = True
         # This method must not release the GIL. If one message contains two interrupts, both signals are then sent
         # before the main thread can run. Python calls the handler once for both, so the task gets only one
         # KeyboardInterrupt.
+        self._send_signal(RESEND_MIN_S)
+
+    def _send_signal(self, resend_after_s: float) -> None:
+        """Signal the main thread, now and again later, until the task has been interrupted or has ended.
+
+        One signal is not enough. If it arrives after the main thread has released the GIL for a blocking system call,
+        but before that call begins, Python runs the handler only when the call returns.
+        """
+
+        def resend(now: float) -> None:
+            if self._must_raise and (self.interrupted or self.actor is not None):
+                self._send_signal(resend_after_s * RESEND_BACKOFF)
+
+        self.core.timers.set(monotonic() + resend_after_s, resend)
         signal.pthread_kill(self._main_thread, CANCEL_SIGNAL)
 
     def _on_interrupt(self, number: int, frame: FrameType | None) -> None:
         """Raise KeyboardInterrupt in the task being cancelled, but never in another task or the worker's own code."""
-        if self._interrupt is None:
+        if self._interrupt is None or not self._must_raise:
             return
         owner, seq, _ = self._interrupt
         if self._in_user_code != self._interrupt and (self.actor is None or not self.actor.in_call(owner, seq)):
@@ -500,12 +519,11 @@ class Worker:
         if self.reactor.holder == threading.get_ident():
             self.reactor.note_signal(number, frame, self._on_interrupt)
             return
-        if _is_importing(frame) and monotonic() < self._import_deadline:
-            # Send the signal again shortly, when the import may have finished. Avoid threading.Thread, which acquires
-            # locks that the interrupted code may be holding.
-            start_new_thread(_signal_later, (self._main_thread,))
-            return
+        is_finalizing = _is_finalizing(frame)
+        if (is_finalizing or _is_importing(frame)) and monotonic() < self._defer_until:
+            return  # the signal will be repeated
         if not defer_if_entering(number, frame):
+            self._must_raise = is_finalizing
             raise TaskInterrupt
 
     def _attached(self, message: Attach) -> None:
@@ -541,9 +559,13 @@ def _restore_sigint() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _signal_later(thread: int) -> None:
-    sleep(IMPORT_POLL_INTERVAL_S)
-    signal.pthread_kill(thread, CANCEL_SIGNAL)
+def _is_finalizing(frame: FrameType | None) -> bool:
+    """Return whether a finalizer is running. Python would ignore an exception that is raised in it."""
+    while frame is not None:
+        if frame.f_code.co_name == "__del__" or frame.f_globals.get("__name__") in ("weakref", "_weakrefset"):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_importing(frame: FrameType | None) -> bool:
