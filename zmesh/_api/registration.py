@@ -39,7 +39,8 @@ def register_function(
         worker_options["backpressure"] = options.generator_backpressure
     if options.max_calls:
         worker_options["max_calls"] = options.max_calls
-        worker_options["function"] = getattr(function, "__qualname__", type(function).__qualname__)
+        named = function if hasattr(function, "__qualname__") else type(function)
+        worker_options["function"] = f"{getattr(named, '__module__', '')}.{named.__qualname__}"
     if retry:
         worker_options["retry"] = True
     group = task_options.group_of(options, parent_group)
