@@ -166,7 +166,7 @@ time.sleep(60)
     assert theirs == list(range(len(theirs))), "each once, and in order"
     del log
     until(lambda: "serving" not in workers(hosts[1]))
-    assert current().core.actors.known == {}
+    until(lambda: not current().core.actors.known)
 
 
 def test_a_stream_resumes_elsewhere_when_the_generators_node_is_killed(
