@@ -38,6 +38,23 @@ def test_node_offers_resources_to_a_limited_number_of_overloaded_nodes_at_a_time
     assert [free["CPU"] for free in changes.values()] == [2 * m.UNIT]
 
 
+def test_unanswered_offers_move_to_other_nodes_until_the_backlog_is_announced_again():
+    thief = Thief()
+    for victim in VICTIMS:
+        thief.receive_backlog(victim, CPU)
+    first = [victim for victim, free in thief.offers().items() if free]
+    thief.pass_time(0.01)
+    assert not thief.offers(), "a lease may be on its way"
+    thief.pass_time(0.1)
+    assert {victim for victim, free in thief.offers().items() if free} == set(VICTIMS) - set(first)
+    thief.pass_time(0.1)
+    withdrawn = [victim for victim, free in thief.offers().items() if not free]
+    thief.pass_time(0.1)
+    assert not thief.offers(), "every node has had an offer"
+    thief.receive_backlog(withdrawn[0], CPU)
+    assert thief.offers()[withdrawn[0]]
+
+
 def test_bundle_resources_are_offered_only_for_group_tasks_and_bypass_the_offer_limit():
     thief, name = Thief(), f"bundle@{GROUP.hex()}"
     thief.core.resources.hold(GROUP, {0: CPU})

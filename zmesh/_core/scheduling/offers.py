@@ -10,6 +10,7 @@ Sources: lifelines, Saraswat et al., PPoPP 2011; random victims are hard to beat
 import random
 from collections.abc import Sequence
 from itertools import takewhile
+from math import inf
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
@@ -25,6 +26,10 @@ PARKED_AT_MAX = 3  # maximum number of nodes with which this node has a resource
 # Another node's backlog is forgotten after this many seconds, because the announcement that the backlog has ended may
 # be lost. As long as a backlog lasts, its node repeats the announcement every 3 s.
 BACKLOG_EXPIRY_S = 10.0
+# A node with a backlog replies at once to an offer of resources that its tasks can use. If no lease arrives within this
+# many seconds, the backlog has probably ended, which gossip can take seconds to report, and other nodes get the offer
+# first. On a slower network, a late lease is still served if the resources are free.
+OFFER_TIMEOUT_S = 0.05
 # When a node announces an unchanged backlog again, offers are recomputed at most once in this interval.
 REVIEW_S = 1.0
 # Seconds between checks for surplus workers that have become idle. The node has to poll, because workers report
@@ -42,6 +47,7 @@ class Backlog:
     needs_bundles: bool
     expiry_s: float
     order: float  # random tie-breaker between nodes that have a backlog of the same job
+    lease_due_s: float = inf  # when our offer of free resources times out; infinite if no reply is expected
 
 
 class Offers:
@@ -77,6 +83,8 @@ class Offers:
                 now + BACKLOG_EXPIRY_S,
                 before.order if before is not None else self._rng.random(),
             )
+            if before is not None and before.lease_due_s <= now:
+                changed = True  # the backlog was presumed to have ended
             # If that node has replied to our last offer with a lease, it has subtracted the leased resources from the
             # offer. Resend the offer even if our free resources are unchanged.
             if self._used.pop(victim, False):
@@ -87,9 +95,11 @@ class Offers:
         """Record that a node has replied to our offer with a lease."""
         if victim in self._parked:
             self._used[victim] = True
+        if victim in self._backlogs:
+            self._backlogs[victim].lease_due_s = inf
 
     def update(self, now: float) -> None:
-        """Send offers to the backlogged nodes whose jobs use the fewest CPUs here.
+        """Send offers to the backlogged nodes whose jobs use the fewest CPUs here. Nodes that ignored one come last.
 
         Earlier offers to other nodes stay open, as long as there are at most PARKED_AT_MAX offers in total.
         """
@@ -108,6 +118,8 @@ class Offers:
             elif victim not in offers:
                 self._send(victim, NOTHING)
                 self._unpark(victim)
+                if (backlog := self._backlogs.get(victim)) is not None and now < backlog.lease_due_s:
+                    backlog.lease_due_s = inf  # a withdrawn offer needs no reply
         for victim, offer in offers.items():
             self._send(victim, offer)
 
@@ -132,7 +144,7 @@ class Offers:
         def standing(victim: NodeID) -> tuple[Any, ...]:
             backlog = self._backlogs[victim]
             least = min((usage.get(job, {}).get("CPU", 0), shares.rank(job)) for job, _ in backlog.entries)
-            return least, victim not in self._parked, backlog.order
+            return backlog.lease_due_s <= now, least, victim not in self._parked, backlog.order
 
         offers: dict[NodeID, FreeResources] = {}
         for victim in sorted(self._backlogs, key=standing):
@@ -145,7 +157,15 @@ class Offers:
             bound = any(in_group(name) for shape in fitting for name in shape)
             if bound or ((fitting or fair) and len(offers) < PARKED_AT_MAX):
                 offers[victim] = FreeResources(free, fair)
+                if fitting and len(self._backlogs) > PARKED_AT_MAX:
+                    self._expect_lease(backlog, now)
         return offers
+
+    def _expect_lease(self, backlog: Backlog, now: float) -> None:
+        """Start the timeout of an offer, unless it has already started, and update the offers when it expires."""
+        backlog.lease_due_s = min(backlog.lease_due_s, now + OFFER_TIMEOUT_S)
+        if now < backlog.lease_due_s:
+            self._matchmaking.match_at(backlog.lease_due_s)
 
     def withdraw(self) -> None:
         """Withdraw all of this node's resource offers."""
