@@ -871,6 +871,19 @@ def test_array_views_that_outlive_their_task_are_reported_and_later_released(wor
     assert released == [(object_id(W2, 9), 1, True), (object_id(W2, 5), 1, True)]
 
 
+def test_a_kept_array_is_reported_once_and_does_not_stop_results_from_being_batched(worker):
+    borrowed = worker.core.borrowed
+    for seq in range(3):
+        key = borrowed.view_opened(D, (seq, 0))
+        assert borrowed.keys_for(W2) == []
+        assert borrowed.keys_for(D) == [(seq, 0)]
+        assert borrowed.nothing
+    borrowed.view_closed(key)
+    borrowed.view_closed(borrowed.view_opened(D, (9, 0)))
+    borrowed.view_opened(D, (2, 0))
+    assert borrowed.keys_for(D) == [(2, 0)], "it was unpinned in between"
+
+
 def test_worker_sends_no_release_for_an_array_view_whose_owner_has_died(worker: Worker) -> None:
     key = worker.core.borrowed.view_opened(D, (4, 0))
     assert worker.core.borrowed.keys_for(D) == [(4, 0)]

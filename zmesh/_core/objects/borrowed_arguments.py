@@ -40,6 +40,8 @@ class BorrowedArguments:
         self._hold_reporter = hold_reporter
         self._pulls = pulls
         self._views: dict[Key, ViewedArgument] = {}
+        # The views that have yet to be listed in Done.kept, by sender. The inner tables are never empty.
+        self._unreported: dict[PeerID, dict[Key, ViewedArgument]] = {}
         # References for which this process is not yet a registered holder, by object ID. Each maps to its object table
         # entry and the senders that keep the object alive meanwhile.
         self._uncounted: dict[ObjectID, tuple[Entry, dict[PeerID, bool]]] = {}
@@ -77,8 +79,13 @@ class BorrowedArguments:
         view = self._views.get(view_key)
         if view is None:
             view = self._views[view_key] = ViewedArgument(sender)
+            self._mark_unreported(view_key, view)
         view.count += 1
         return view_key
+
+    def _mark_unreported(self, view_key: Key, view: ViewedArgument) -> None:
+        view.kept = 0
+        self._unreported.setdefault(view.victim, {})[view_key] = view
 
     def view_closed(self, view_key: Key) -> None:
         """Record that an array view of an argument was deleted.
@@ -95,8 +102,10 @@ class BorrowedArguments:
             return
         del self._views[view_key]
         if not view.kept:
-            return
-        if isinstance(view_key, bytes):
+            del self._unreported[view.victim][view_key]
+            if not self._unreported[view.victim]:
+                del self._unreported[view.victim]
+        elif isinstance(view_key, bytes):
             self._effects.append(Send(home_of(view_key), Release([(view_key, view.kept, True)])))
         else:
             _, seq, index = view_key
@@ -114,25 +123,22 @@ class BorrowedArguments:
 
     @property
     def nothing(self) -> bool:
-        """Whether no borrowed arguments are in use. This cheap check lets most tasks skip `keys_for`."""
-        return not self._views and not self._uncounted
+        """Whether there is nothing to report. This cheap check lets most tasks skip `keys_for`."""
+        return not self._unreported and not self._uncounted
 
     def keys_for(self, sender: PeerID) -> list[Any]:
-        """Return the keys of the arguments from `sender` that are still in use.
+        """Return the keys of the arguments from `sender` that are still in use, except those returned earlier.
 
-        The keys are reported in Done.kept when the sender's task or call ends.
+        The keys are reported in Done.kept when the sender's task or call ends. Each is reported only once, so the cost
+        of a call does not grow with the number of arrays that an actor keeps.
         """
         keys: list[Any] = []
-        for view_key, view in self._views.items():
-            if view.victim != sender:
-                continue  # the view belongs to another sender's task, and is reported to that sender
+        for view_key, view in self._unreported.pop(sender, {}).items():
+            view.kept = 1
             if isinstance(view_key, bytes):
-                if not view.kept:
-                    self._hold_reporter.wake()
-                    view.kept = 1
-                    keys.append(view_key)
+                self._hold_reporter.wake()
+                keys.append(view_key)
             else:
-                view.kept = 1
                 _, seq, index = view_key
                 keys.append((seq, index))
         for oid, (entry, senders) in list(self._uncounted.items()):
@@ -154,7 +160,7 @@ class BorrowedArguments:
         """Record that the owner's node has freed an object, so no Release is sent when the object's views close."""
         view = self._views.get(oid)
         if view is not None:
-            view.kept = 0
+            self._mark_unreported(oid, view)
 
     # Senders that die.
 
@@ -162,7 +168,7 @@ class BorrowedArguments:
         """Stop sending Unpin messages to a sender that has died. Views of the arguments that it sent remain valid."""
         for view_key, view in self._views.items():
             if view.victim == sender and not isinstance(view_key, bytes):
-                view.kept = 0
+                self._mark_unreported(view_key, view)
 
     def count_from_dead(self, dead: PeerID, *, of_task: bool = False) -> None:
         """Register as a holder of the references received from a dead sender, then send DeathHandled.
@@ -203,3 +209,5 @@ class BorrowedArguments:
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         assert all(view.count > 0 for view in self._views.values())
+        unreported = {key: view for views in self._unreported.values() for key, view in views.items()}
+        assert unreported == {key: view for key, view in self._views.items() if not view.kept}

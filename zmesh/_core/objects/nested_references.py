@@ -234,27 +234,28 @@ class NestedReferences:
         """
         self._hold_until_counted([value], [(self._references.oid(entry), self._references.me) for entry in extracted])
 
-    def kept(self, peer: PeerID, keys: list[Any], needed: list[Entry]) -> None:
+    def kept(self, peer: PeerID, keys: list[Any], needed_by: Callable[[PeerID], list[Entry]]) -> None:
         """Register a worker as a holder of the arguments listed in Done.kept.
 
         The worker still uses these arguments although its tasks have finished. Call this before the inputs of those
         tasks are released.
 
         Args:
-            needed: The inputs of those tasks. They keep alive the nested objects that the worker extracted, which may
-                be owned on other nodes.
+            needed_by: Returns the inputs of a worker's tasks. They keep alive the nested objects that the worker
+                extracted, which may be owned on other nodes.
         """
         holders: list[tuple[ObjectID, PeerID]] = []
         extracted: list[tuple[ObjectID, PeerID]] = []
         for key in keys:
             if isinstance(key, bytes):
-                (extracted if needed and not self._counts_us(key) else holders).append((key, peer))
+                (holders if self._counts_us(key) else extracted).append((key, peer))
             else:
                 entry = self._references.own(*key)
                 if entry is not None:
                     entry.need_share().readers[peer] = True
-        hold(self._effects, holders)
-        if extracted:
+        needed = needed_by(peer) if extracted else []
+        hold(self._effects, holders if needed else holders + extracted)
+        if needed:
             self._hold_until_counted(needed, extracted)
 
     def _counts_us(self, oid: ObjectID) -> bool:

@@ -106,7 +106,7 @@ class TaskLeases:
     def done(self, peer: PeerID, message: Done, now: float) -> None:
         """Handle a batch of results from a worker. This is the hot path."""
         if message.kept:
-            self._nested.kept(peer, message.kept, self._needed_by(peer))
+            self._nested.kept(peer, message.kept, self._needed_by)
         if peer in self._actors.serving and self._actors.done(peer, message.results, now):
             return
         victim, tasks = self._victim, self._tasks
@@ -129,7 +129,7 @@ class TaskLeases:
                 victim.returned(thief, task)
                 tasks.resolve(task, INLINE, value)
                 if tasks.dependents:
-                    victim.prefer(thief)
+                    victim.prefer(thief, task)
                     tasks.entry_resolved(task, now)
             elif status == ITEM:
                 tasks.streams.item(task, value)
@@ -145,7 +145,7 @@ class TaskLeases:
             else:
                 victim.returned(thief, task)
                 if tasks.dependents:
-                    victim.prefer(thief)
+                    victim.prefer(thief, task)
                 tasks.outcome(task, result, now)
                 self._nested.take(peer, result)
         victim.refill(thief, now)

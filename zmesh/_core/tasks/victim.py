@@ -304,11 +304,13 @@ class Victim:
             thief.sent_s = None
 
     @staticmethod
-    def prefer(thief: Thief) -> None:
+    def prefer(thief: Thief, finished: Task) -> None:
         """Put a worker that has just finished its last task ahead of the idle workers, before dependents are queued.
 
         Otherwise a chain of tasks would alternate between two workers, and carry its data between their hosts.
         """
+        if "max_calls" in finished.spec.options:
+            return  # the worker may be about to exit
         queue = thief.queue
         if (queue.idle or queue.idle_remote) and not (queue.count or thief.leased or thief.closing or thief.paused):
             thief.idle_thieves[thief.peer] = thief

@@ -144,7 +144,7 @@ class Done:
     Each item of `results` is `[seq, attempt, status, value, nested ObjectIDs?]`. Each item of `timings` is
     `[spec index, mean run in seconds]`, and covers the runs since the last Done. `kept` lists the objects that the
     worker still holds after a task has finished: dependencies by key, and references by ObjectID. The worker holds
-    these objects until it sends Unpin or Release.
+    these objects until it sends Unpin or Release, and need not list them again.
     """
 
     results: list[Annotated[Result, _is_result]]
