@@ -236,7 +236,7 @@ class Specs(WeakValueDictionary[int, Spec]):
 class Copy:
     """A local copy of the remote object at `source`. `value` is the copy's location, or the transfer error."""
 
-    __slots__ = ("oid", "source", "status", "users", "value", "waiters")
+    __slots__ = ("is_final", "oid", "source", "status", "users", "value", "waiters")
 
     def __init__(self, oid: ObjectID, source: Location) -> None:
         self.oid = oid
@@ -244,6 +244,7 @@ class Copy:
         self.status = PENDING
         self.value: Any = None
         self.users = 0  # the number of tasks, object table entries and array views that use this copy
+        self.is_final = False  # whether no other process can be reading or fetching the object
         self.waiters: list[Callable[[Copy], None]] = []
 
 

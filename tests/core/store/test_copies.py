@@ -220,3 +220,24 @@ def test_only_the_copy_of_arguments_passed_by_value_ends_with_its_task():
     worker.receive(worker.core.node, Pulled([(shared, STORED, COPY), (own, STORED, COPY)]))
     worker.run()
     assert worker.take_sent(worker.core.node) == [ReleaseCopies([(OID, True), (own, True)], [own])]
+
+
+def test_a_release_is_final_even_if_an_array_outlives_the_task():
+    effects = []
+    pulls = Pulls(HERE + bytes(8), effects)
+    copy = pulls.want(OID, PLACE)
+    pulls.use(copy)
+    pulls.drop(copy, is_final=True)
+    pulls.drop(copy)
+    assert effects[-1].message == ReleaseCopies([(OID, True)], [OID])
+
+
+def test_a_final_release_during_the_transfer_does_not_delete_the_copy():
+    harness = Harness()
+    harness.copies.pull(A, [(OID, *PLACE)], 0.0)
+    harness.take_sent()
+    harness.copies.release(A, [(OID, True)], 0.0, [OID])
+    assert harness.take_sent() == []
+    harness.copies.fetched(OID, COPY, "", 1.0)
+    harness.timers.tick(1.0 + 2 * UNUSED_S)
+    assert DropCopies([OID], clean=True) in harness.take_sent()

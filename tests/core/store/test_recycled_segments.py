@@ -25,9 +25,11 @@ def test_spare_segment_is_reused_only_for_the_same_size() -> None:
 def test_spare_segments_are_limited_in_total_size() -> None:
     rig = Rig()
     assert rig.spare_segments.keep(1, 60, 0.0)
-    assert not rig.spare_segments.keep(2, 60, 0.0)
-    rig.spare_segments.take(60)
-    assert rig.spare_segments.keep(2, 60, 0.0)
+    assert not rig.spare_segments.keep(2, 101, 0.0)
+    assert rig.spare_segments.keep(3, 30, 0.0)
+    assert rig.spare_segments.keep(4, 70, 0.0)
+    assert rig.dropped == [1]
+    assert [rig.spare_segments.take(size) for size in (60, 101, 30, 70)] == [None, None, 3, 4]
 
 
 def test_unused_segments_expire_oldest_first() -> None:

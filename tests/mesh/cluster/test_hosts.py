@@ -41,6 +41,25 @@ def test_queued_tasks_are_spread_over_all_nodes(three: list[lifecycle.RunningNod
     until(lambda: done.update(zmesh.get([where.remote(0.05) for _ in range(30)])) or min(done.values()) >= 8)  # type: ignore[func-returns-value]
 
 
+@pytest.mark.parametrize("threads", [1, 2])
+def test_kept_arrays_stay_intact_while_the_copies_of_other_calls_are_reused(three, threads):
+    class Keeper(list):
+        def echo(self, array, keep):
+            self.extend([array] * keep)
+            return array.copy()
+
+        def means(self):
+            return [array.mean() for array in self]
+
+    there = NodeAffinitySchedulingStrategy(three[1].id, soft=False)
+    keeper, results = zmesh.remote(Keeper).options(scheduling_strategy=there, max_concurrency=threads).remote(), []
+    for number in range(60):
+        array = zmesh.get(keeper.echo.remote(numpy.full((10_000, 100_000)[number % 2], number), number % 3 == 0))
+        results += [array] * (number % 5 == 0)
+    assert zmesh.get(keeper.means.remote()) == list(range(0, 60, 3))
+    assert [array.mean() for array in results] == list(range(0, 60, 5))
+
+
 @pytest.mark.slow
 def test_nodes_that_start_concurrently_choose_distinct_ports(nodes: Nodes) -> None:
     def start(name: str) -> lifecycle.RunningNode:

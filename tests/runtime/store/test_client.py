@@ -522,6 +522,15 @@ def test_free_segments_are_limited_in_number(node: Node, alice: Store, monkeypat
     until(lambda: node.server.used_bytes == 2 * MIB)
 
 
+def test_a_full_free_list_admits_the_spare_segments_of_another_size(monkeypatch):
+    monkeypatch.setattr(slabs, "FREE_SLABS_MAX", 8)
+    free = slabs.FreeSlabs()
+    sizes = [MIB] * 8 + [2 * MIB] * 3
+    evicted = [slab for segment, size in enumerate(sizes) for slab in free.keep(slabs.Slab(segment, size, None, None))]
+    assert [slab.size for slab in evicted] == [MIB] * 3
+    assert sorted(slab.size for slab in free.take_all()) == sizes[3:]
+
+
 def test_a_full_free_list_of_small_segments_still_lets_a_large_one_be_reused(node, alice, monkeypatch):
     monkeypatch.setattr(slabs, "FREE_SLABS_MAX", 3)
     for slab in [alice.allocate(MIB) for _ in range(3)]:

@@ -58,13 +58,14 @@ class Pulls:
             is_final: Whether no other process can be reading or fetching the object. The node then reuses the copy's
                 memory at once, instead of caching the copy.
         """
+        copy.is_final |= is_final  # the last user may be an array that outlives its task
         copy.users -= 1
         assert copy.users >= 0
         if not copy.users:
             if self._copies.get(copy.oid) is copy:
                 del self._copies[copy.oid]
             release = Send.merge(self._effects, self._node, ReleaseCopies([(copy.oid, True)]))
-            if is_final:
+            if copy.is_final:
                 release.final.append(copy.oid)
 
     def pulled(self, objects: list[Any]) -> None:

@@ -3,6 +3,7 @@
 Writing to memory that is already mapped is faster than writing to a new segment, whose pages must be allocated.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable
 
 from zmesh._core.timers import Timers
@@ -22,7 +23,8 @@ class RecycledSegments:
         self._timers = timers
         self._bytes_max = bytes_max
         self._give_back = drop
-        self._spare: dict[int, tuple[int, float]] = {}  # (size, time added) by segment ID, oldest first
+        self._spare: OrderedDict[int, tuple[int, float]] = OrderedDict()  # (size, time added) by ID, oldest first
+        self._by_size: dict[int, OrderedDict[int, None]] = {}  # the same segments; the inner tables are never empty
         self._bytes = 0
         self._timer = 0
 
@@ -30,17 +32,20 @@ class RecycledSegments:
         return segment in self._spare
 
     def keep(self, segment: int, size: int, now: float) -> bool:
-        """Keep a segment for reuse. Return False if that would exceed the limit."""
-        if self._bytes + size > self._bytes_max:
+        """Keep a segment for reuse, and evict the oldest if necessary. Return False if it alone exceeds the limit."""
+        if size > self._bytes_max:
             return False
+        self._by_size.setdefault(size, OrderedDict())[segment] = None
         self._spare[segment] = size, now
         self._bytes += size
+        while self._bytes > self._bytes_max:
+            self.drop(next(iter(self._spare)))
         self._schedule_expiry()
         return True
 
     def take(self, size: int) -> int | None:
         """Remove and return a segment of exactly this size, or None if there is none."""
-        segment = next((segment for segment, (spare_size, _) in self._spare.items() if spare_size == size), None)
+        segment = next(iter(self._by_size.get(size, ())), None)
         if segment is not None:
             self._remove(segment)
         return segment
@@ -59,6 +64,9 @@ class RecycledSegments:
     def _remove(self, segment: int) -> None:
         size, _ = self._spare.pop(segment)
         self._bytes -= size
+        del self._by_size[size][segment]
+        if not self._by_size[size]:
+            del self._by_size[size]
 
     def _schedule_expiry(self) -> None:
         if self._spare and not self._timer:
@@ -67,7 +75,9 @@ class RecycledSegments:
 
     def _expire(self, now: float) -> None:
         self._timer = 0
-        for segment in [segment for segment, (_, since) in self._spare.items() if since + SPARE_S <= now]:
-            if segment in self._spare:
-                self.drop(segment)
+        while self._spare:
+            segment, (_, since) = next(iter(self._spare.items()))
+            if now < since + SPARE_S:
+                break
+            self.drop(segment)
         self._schedule_expiry()

@@ -164,7 +164,7 @@ class Store:
             with self._lock:
                 self._check()
                 self._slabs.update({new_slab.segment: new_slab for new_slab in slabs})
-                surplus = self._forget([spare for spare in reversed(slabs[1:]) if not self._free.keep(spare)])
+                surplus = self._forget([evicted for spare in reversed(slabs[1:]) for evicted in self._free.keep(spare)])
                 del self._allocating[first]
             self._unregister(surplus)
         except BaseException:  # includes KeyboardInterrupt, which must not leak segments either
@@ -209,8 +209,7 @@ class Store:
             elif slab.free:
                 return
             else:
-                evicted = self._free.make_room(slab.size)
-                surplus = self._forget(evicted if self._free.keep(slab) else [slab])
+                surplus = self._forget(self._free.keep(slab))
         if slab is None:
             self._channel.notify_in_batches(protocol.UnregisterNotice, [segment])
         elif surplus:

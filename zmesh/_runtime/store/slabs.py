@@ -75,27 +75,17 @@ class FreeSlabs:
         self._by_size: dict[int, list[Slab]] = {}  # free segments by size, in LRU order
         self._count = 0
 
-    def keep(self, slab: Slab) -> bool:
-        """Add a segment to the free list. Return False, without adding it, if the list is full."""
-        if self._count >= FREE_SLABS_MAX:
-            return False
+    def keep(self, slab: Slab) -> list[Slab]:
+        """Add a segment to the free list. If the list overflows, remove and return one of the most numerous size.
+
+        Refusing the new segment instead would let the segments of one phase of a program block the reuse of all others.
+        """
         slab.free, slab.written = True, 0
         self._by_size.setdefault(slab.size, []).append(slab)
-        self._count += 1
-        return True
-
-    def make_room(self, size: int) -> list[Slab]:
-        """If the list is full, remove and return the oldest segment of the most numerous size, unless that is `size`.
-
-        Otherwise the small segments of one phase of a program would keep all later segments from being reused.
-        """
         if self._count < FREE_SLABS_MAX:
+            self._count += 1
             return []
-        free = max(self._by_size.values(), key=len)
-        if len(free) <= len(self._by_size.get(size, ())):
-            return []
-        self._count -= 1
-        return [free.pop(0)]
+        return [max(self._by_size.values(), key=len).pop()]
 
     def take(self, size: int) -> Slab | None:
         """Remove and return the most recently freed segment of this size, or None if there is none."""
@@ -119,8 +109,7 @@ class FreeSlabs:
     def take_all(self) -> list[Slab]:
         """Remove and return all free segments."""
         slabs = [slab for free in self._by_size.values() for slab in free]
-        self._by_size.clear()
-        self._count = 0
+        self._by_size, self._count = {}, 0
         return slabs
 
     def surplus(self, size: int) -> list[Slab]:
