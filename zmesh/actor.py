@@ -493,6 +493,7 @@ class ActorMethod:
 
         node = ClassMethodNode(lambda results: self, args, kwargs)
         node._name, node._kill_actor = self._name, lambda: kill(self._handle)
+        node._num_returns = self._options.returns(streams=self._streams)
         return node
 
     def remote_each(self, each: list[tuple[Any, ...]]) -> "list[ObjectRef[Any]]":

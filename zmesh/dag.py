@@ -167,6 +167,7 @@ class ClassMethodNode(DAGNode):
         super().__init__(args, kwargs)
         self._method_of, self._after = method_of, after
         self._name = "method"
+        self._num_returns = 1
         self._kill_actor: Callable[[], None] = lambda: None
 
     def _dependencies(self) -> list[DAGNode]:
@@ -174,6 +175,20 @@ class ClassMethodNode(DAGNode):
 
     def _run(self, given: "_Input", results: _Results) -> Any:
         return self._submit(self._method_of(results), results)
+
+    def __getitem__(self, index: int) -> DAGNode:
+        """Return the node of one result of an actor's method that has several. This also lets the node be unpacked."""
+        if self._num_returns <= 1:
+            raise TypeError(f"cannot unpack {self._name}: that requires an existing actor, and num_returns above 1")
+        return _ResultNode((self, range(self._num_returns)[index]))
+
+
+class _ResultNode(DAGNode):
+    """One of several results of a call."""
+
+    def _run(self, given: "_Input", results: _Results) -> Any:
+        call, index = self._args
+        return results[call][index]
 
 
 class _Input:

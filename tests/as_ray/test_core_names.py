@@ -99,6 +99,22 @@ def test_a_compiled_graph_calls_an_actor_in_the_order_of_binding():
         zmesh.get(counter.add.remote(1))
 
 
+def test_the_results_of_a_bound_method_can_be_unpacked():
+    @zmesh.remote
+    class Divider:
+        @zmesh.method(num_returns=2)
+        def divide(self, number):
+            return divmod(number, 5)
+
+    call = Divider.remote().divide.bind(InputNode())
+    quotient, remainder = call
+    graph = MultiOutputNode([remainder, add.bind(quotient, 10)])
+    assert zmesh.get(graph.execute(17)) == zmesh.get(graph.experimental_compile().execute(17)) == [2, 13]
+    assert zmesh.get(call.execute(17)) == [3, 2]
+    with pytest.raises(TypeError, match="num_returns"):
+        list(Counter.remote().add.bind(1))
+
+
 def test_nodes_are_added_and_removed(cluster):
     node = cluster.add_node(resources={"special": 1})
     assert zmesh.get(node_id.options(resources={"special": 1}).remote(), timeout=HANGS_S) == node.node_id
