@@ -40,7 +40,8 @@ def register_function(
     if options.max_calls:
         worker_options["max_calls"] = options.max_calls
         named = function if hasattr(function, "__qualname__") else type(function)
-        worker_options["function"] = f"{getattr(named, '__module__', '')}.{named.__qualname__}"
+        line = getattr(getattr(named, "__code__", None), "co_firstlineno", 0)  # distinguishes lambdas
+        worker_options["function"] = f"{getattr(named, '__module__', '')}.{named.__qualname__}:{line}"
     if retry:
         worker_options["retry"] = True
     group = task_options.group_of(options, parent_group)

@@ -104,10 +104,14 @@ def _checked_environment(given: Any) -> dict[str, Any]:
 def translate_ray_options(given: Mapping[str, Any]) -> dict[str, Any]:
     """Turn Ray's older `placement_group` options into a scheduling strategy, and drop its options without effect.
 
+    NumPy scalars become Python's, because messages cannot carry them.
+
     Raises:
         ConfigError: The placement group is invalid, or is given beside a scheduling strategy.
     """
-    options = {name: value for name, value in given.items() if name not in _WITHOUT_EFFECT}
+    options = {name: _builtin(value) for name, value in given.items() if name not in _WITHOUT_EFFECT}
+    if type(options.get("resources")) is dict:
+        options["resources"] = {name: _builtin(amount) for name, amount in options["resources"].items()}
     group = options.pop("placement_group", "default")
     index = options.pop("placement_group_bundle_index", -1)
     captures = options.pop("placement_group_capture_child_tasks", None)
@@ -118,6 +122,10 @@ def translate_ray_options(given: Mapping[str, Any]) -> dict[str, Any]:
     if not hasattr(group, "_strategy") or options.get("scheduling_strategy") is not None:
         raise ConfigError(f"placement_group must be a PlacementGroup, without a scheduling_strategy; got {group!r}")
     return options | {"scheduling_strategy": group._strategy(-1 if index is None else index, captures)}
+
+
+def _builtin(value: Any) -> Any:
+    return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0 else value
 
 
 def memo_folder_of(options: TaskOptions) -> str:

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 
 import zmesh
@@ -70,6 +71,21 @@ def test_an_actors_runtime_env_is_merged_over_the_job_runtime_env() -> None:
     assert zmesh.get([plain.variables.remote(), other.variables.remote()]) == [("job", "job"), ("actor", "job")]
     assert zmesh.get(other.environment.remote())["env_vars"] == {"A": "actor", "B": "job"}
     assert zmesh.get(other.child.remote()) == ("actor", "job")
+
+
+def test_options_accept_numpy_scalars():
+    assigned = zmesh.remote(lambda: zmesh.get_runtime_context().get_assigned_resources())
+    options = {"num_cpus": np.float32(0.5), "memory": np.int64(1000), "resources": {"accelerator_type:L4": np.uint8(1)}}
+    ref = assigned.options(priority=np.int8(3), **options).remote()
+    assert zmesh.get(ref) == {"CPU": 0.5, "memory": 1000, "accelerator_type:L4": 1}
+    with pytest.raises(ConfigError, match="memory must be a number"):
+        assigned.options(memory=np.ones(1))
+
+
+def test_functions_with_the_same_name_count_their_calls_separately():
+    first = zmesh.remote(max_calls=2, num_cpus=2)(lambda: (os.getpid(), 1))
+    second = zmesh.remote(max_calls=2, num_cpus=2)(lambda: (os.getpid(), 2))
+    assert len({zmesh.get(function.remote())[0] for function in (first, second, first)}) == 1
 
 
 def test_py_modules_of_an_actor_work_when_a_task_creates_it(tmp_path: pathlib.Path) -> None:
