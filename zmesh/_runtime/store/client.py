@@ -332,9 +332,10 @@ class Store:
                 free = max(capacity - reply.used_bytes, 0)
                 if reply.reason and size <= free:  # the node is short of something else, such as file descriptors
                     raise _full_error(f" and there is space for them, but {reply.reason}.", nbytes, free, capacity)
+                advice = "Split the value" if size > capacity else "Delete refs and arrays that you do not need"
                 detail = (
                     f" (a segment of {size:,}), and {free:,} of {capacity:,} are free; {segments:,} segments are in "
-                    "use. Delete refs and arrays that you do not need, or raise object_store_memory= of zmesh.init() "
+                    f"use. {advice}, or raise object_store_memory= of zmesh.init() "
                     "(in the shell: `zmesh drop`, `zmesh up --store-memory`)."
                 )
                 raise _full_error(detail, nbytes, free, capacity, reply.reason)
