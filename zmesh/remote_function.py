@@ -158,7 +158,7 @@ class RemoteFunction(Generic[P, T]):
                 if self._options.memo:  # then `_session` is never set
                     return self._call_memoized(session, args, kwargs)
                 self._register(session)
-            return session.tasks.submit(self._spec, args, kwargs)
+            return session.tasks.submit(self._spec, args, kwargs, self._captured_globals)
         except USER_FACING_ERRORS as error:
             shorten(error)
             raise

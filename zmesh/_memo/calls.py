@@ -20,6 +20,7 @@ from zmesh._memo.keys import join_digests, keys_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
+from zmesh._runtime.values.state import PROCESS
 from zmesh._wire.messages import PENDING
 from zmesh.exceptions import ConfigError, LocalProtocolError, MeshError, SerializationError
 
@@ -33,7 +34,7 @@ _FUNCTION = "function"  # the key of the function's digest; those of arguments s
 _PLAIN = (bool, int, float, str, type(None))  # their repr is their digest, which is 100 times faster
 
 _log = logging.getLogger("zmesh.memo")
-_ref_digests: dict[bytes, str] = {}  # {ObjectID: digest of the value}
+_ref_digests: dict[bytes, str] = {}  # {ObjectID and class digests: digest of the value}
 
 
 class _PendingRefError(MeshError):
@@ -52,6 +53,7 @@ class MemoizedRef(ObjectRef[Any]):
 
     def __init__(self, session: "Session", call: str, resolve: Callable[[], ObjectRef[Any]]) -> None:
         self._session = session
+        self._classes = None  # `call` stands for the value in later keys, so the value's classes must not be updated
         self.call = call
         self._resolve = resolve
         self._resolved: list[ObjectRef[Any]] = []  # if two threads resolve it at once, the first wins
@@ -90,6 +92,7 @@ class Memo:
         self._checked = False
         self._failed = False  # a write has failed in this process; the warning is logged once
         self._code = ""
+        self._classes = b""  # the `_class_digests` of the refs that the function uses
         self._excerpt: CapturedGlobals | None = None  # detects changes in the globals that the function uses
         self._signature: inspect.Signature | None = None
 
@@ -118,9 +121,10 @@ class Memo:
 
     def function_digest(self) -> dict[str, str]:
         """Return the digest of the function and everything it refers to, which may change between calls."""
-        if self._excerpt is None or self._excerpt.outdated():
+        if self._excerpt is None or self._excerpt.outdated() or _class_digests(self._excerpt.refs) != self._classes:
             self._excerpt = CapturedGlobals()
-            serialization.dumps_function(self._function, captured=self._excerpt)
+            _, self._excerpt.refs = serialization.dumps_function(self._function, captured=self._excerpt)
+            self._classes = _class_digests(self._excerpt.refs)
             self._code = _digest((self._function, self._version), _ref_digest)
         return {_FUNCTION: self._code}
 
@@ -259,13 +263,20 @@ def _ref_digest_nowait(ref: ObjectRef[Any]) -> str:
     return _ref_digest(ref)
 
 
+def _class_digests(refs: list[Any]) -> bytes:
+    """Return bytes that change whenever one of the script's classes in these objects does."""
+    return b"".join(tracked.digest() for ref in refs if isinstance(ref, ObjectRef) for tracked in ref._classes or ())
+
+
 def _ref_digest(ref: ObjectRef[Any]) -> str:
     """Return the digest of a ref's value, waiting for it if necessary."""
-    name = ref.binary()
+    from zmesh._api import functions as api
+
+    if PROCESS.call_classes:  # this task sees newer classes than those stored with the value
+        return _digest(api.get(ref), _ref_digest)
+    name = ref.binary() + _class_digests([ref])
     known = _ref_digests.get(name)
     if known is None:
-        from zmesh._api import functions as api
-
         while len(_ref_digests) >= _CACHED_DIGESTS_MAX:
             _ref_digests.pop(next(iter(_ref_digests)), None)
         known = _ref_digests[name] = _digest(api.get(ref), _ref_digest)

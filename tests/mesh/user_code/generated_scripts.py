@@ -21,6 +21,14 @@ from zmesh.util.multiprocessing import Pool
 def apply(function):
     return function(0)
 
+@zmesh.remote
+def apply_nested(refs):
+    return zmesh.get(refs[0])(0)
+
+@zmesh.remote
+def produce(value):
+    yield value
+
 @zmesh.remote(num_cpus=0)
 class Applier:
     def apply(self, function):
@@ -106,6 +114,12 @@ ROUTES = {
     "argument": "later_ref(apply.remote(fN))",
     "actor": "later_ref(AN.remote().run.remote())",
     "argument of a method": "later_ref(applier.apply.remote(fN))",
+    "stored instance": "later_ref(apply.remote(storedN))",
+    "stored instance for a method": "later_ref(applier.apply.remote(storedN))",
+    "nested stored instance": "later_ref(apply_nested.remote([storedN]))",
+    "captured stored instance": "later_ref(vN.remote())",
+    "instance from a task": "later_ref(apply.remote(madeN))",
+    "instance from a generator": "later_ref(apply.remote(yieldedN))",
     "map": "list(zmesh.map(fN, [0])).pop",
     "Executor.submit": "later(executor.submit(fN, 0))",
     "Executor.map": "executor.map(fN, [0]).__next__",
@@ -118,7 +132,13 @@ uN = zmesh.remote(lambda: fN(0))
 @zmesh.remote(num_cpus=0)
 class AN:
     def run(self):
-        return fN(0)"""
+        return fN(0)
+class SN:
+    def __call__(self, _):
+        return fN(0)
+storedN, yieldedN = zmesh.put(SN()), next(produce.remote(SN()))
+madeN = zmesh.remote(lambda value: value).remote(zmesh.remote(lambda: SN()).remote())
+vN = zmesh.remote(lambda: zmesh.get(storedN)(0))"""
 
 
 def fill(template, number, rng):

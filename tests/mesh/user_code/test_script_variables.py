@@ -50,6 +50,51 @@ def test_an_executor_shares_globals_between_calls_as_process_pool_executor_does(
     agree("pools", first, count)
 
 
+def test_a_class_that_a_result_does_not_contain_cannot_affect_its_consumers(run):
+    stderr = run("""
+        import threading
+
+        class Helper:
+            def read(self):
+                return setting
+
+        @zmesh.remote
+        class Reader:
+            def read(self, _):
+                return Helper().read()
+
+        setting = 1
+        reader, result = Reader.remote(), zmesh.remote(lambda: Helper().read()).remote()
+
+        class FailsToLoad:
+            def __reduce__(self):
+                return __import__, ("no_such_package",)
+
+        for setting in (2, FailsToLoad(), threading.Lock(), threading.Lock(), reader):
+            assert zmesh.get([zmesh.remote(abs).remote(result), reader.read.remote(result)]) == [1, 1]
+    """)
+    assert stderr.count("can no longer be pickled") == 1
+
+
+@pytest.mark.slow
+def test_a_cached_call_on_a_stored_instance_follows_the_variables_of_its_class(run):
+    pytest.importorskip("joblib")
+    run("""
+        class Model:
+            def energy(self):
+                return temperature
+
+        temperature = 1
+        model, energy = zmesh.put(Model()), zmesh.remote(memo="cache")(lambda model: model.energy())
+        captured = zmesh.remote(memo="cache")(lambda: zmesh.get(model).energy())
+        nested = zmesh.remote(memo="cache")(lambda refs: zmesh.get(refs[0]).energy())
+        made = zmesh.remote(lambda: Model()).remote()
+        for temperature in (2, 1, 3, 2):
+            refs = [energy.remote(model), energy.remote(made), captured.remote(), nested.remote([made])]
+            assert zmesh.get(refs) == [temperature] * 4
+    """)
+
+
 def test_mutations_of_a_callable_do_not_persist_between_executor_calls(run):
     run("""
         import functools

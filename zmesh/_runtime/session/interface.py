@@ -17,6 +17,7 @@ from zmesh._runtime.session.function_cache import FunctionCache
 from zmesh._runtime.session.names import NameHolder
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import change_detection
+from zmesh._runtime.values.state import ClassVersions
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import Shape
 
@@ -30,7 +31,14 @@ class ValuesInterface(Protocol):
     def pack(
         self, value: Any, what: str, *, inline: bool = True, known: Mapping[str, Any] | None = None
     ) -> tuple[int, Any, list[Entry], int]: ...
-    def pack_call(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]: ...
+    def pack_call(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        versions: ClassVersions | None = None,
+        captured_refs: Sequence[Ref] = (),
+    ) -> tuple[Any, Inputs | None]: ...
     def note(self, ref: Ref) -> bytes: ...
     def read(self, entry: Entry) -> Any: ...
     def localize(self, entries: list[Entry], deadline: float | None = None) -> None: ...

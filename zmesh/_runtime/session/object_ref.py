@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from zmesh._core.records import Entry, Task
     from zmesh._runtime.session.interface import SessionInterface
+    from zmesh._runtime.values.state import ClassVersions
 
 T = TypeVar("T", covariant=True)  # covariant, so an ObjectRef[int] is also an ObjectRef[object]
 Item = TypeVar("Item")
@@ -46,12 +47,13 @@ class ObjectRef(Generic[T]):
     """
 
     __module__ = "zmesh"
-    __slots__ = ("__weakref__", "_entry", "_session")
+    __slots__ = ("__weakref__", "_classes", "_entry", "_session")
 
     def __init__(self, entry: "Entry", session: "SessionInterface") -> None:
         # The caller has already incremented the object's reference count for this ref.
         self._session = session
         self._entry = entry
+        self._classes: ClassVersions | None = None  # see _runtime/values/class_versions.py
 
     def __del__(self) -> None:
         # Only queue the release, because the garbage collector may call this method in any thread, including a thread
@@ -182,6 +184,7 @@ class ObjectRefGenerator:
 
     def __init__(self, task: "Task", session: "SessionInterface") -> None:
         self._taken = 0
+        self._classes: ClassVersions | None = None  # as in ObjectRef
         self._session = session
         self._task = task
 
@@ -194,8 +197,7 @@ class ObjectRefGenerator:
         entry = self._session.streams.next_item(self._task, self._taken, None)
         if entry is None:
             raise StopIteration
-        self._taken += 1
-        return ObjectRef(entry, self._session)
+        return self._take(entry)
 
     def __aiter__(self) -> AsyncIterator[ObjectRef[Any]]:
         return self
@@ -207,8 +209,13 @@ class ObjectRefGenerator:
         entry = await asyncio.wrap_future(self._session.streams.item_future(self._task, self._taken))
         if entry is None:
             raise StopAsyncIteration
+        return self._take(entry)
+
+    def _take(self, entry: "Entry") -> ObjectRef[Any]:
         self._taken += 1
-        return ObjectRef(entry, self._session)
+        ref: ObjectRef[Any] = ObjectRef(entry, self._session)
+        ref._classes = self._classes
+        return ref
 
     def is_finished(self) -> bool:
         """Return whether the task has finished and all its values have been consumed."""

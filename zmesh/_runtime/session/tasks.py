@@ -152,7 +152,13 @@ class Tasks:
                 entry.refs += 1
         return [ObjectRef(entry, self._session) for entry in entries]
 
-    def submit(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def submit(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        captured: change_detection.CapturedGlobals | None = None,
+    ) -> Any:
         """Submit one call, and return a ref, refs or a generator for its results: see `handles_of`. Does not block.
 
         Raises:
@@ -162,8 +168,10 @@ class Tasks:
         session, reactor, core = self._session, self._reactor, self._core
         payload: Any = None if kwargs else calls.pack_plain(args)
         inputs = None
-        if payload is None:
-            payload, inputs = session.values.pack_call(spec, args, kwargs)
+        versions = captured.class_versions if captured else None
+        if payload is None or spec.held:
+            versions = versions.copy() if versions else {}
+            payload, inputs = session.values.pack_call(spec, args, kwargs, versions, captured.refs if captured else ())
         if spec.held:
             inputs = with_captured(spec, inputs)
         with reactor.lock:
@@ -184,6 +192,9 @@ class Tasks:
                 reactor.holder = 0
         if reactor.signalled is not None:
             reactor.raise_signal()
+        if versions and handles is not None:
+            for handle in handles if isinstance(handles, list) else (handles,):
+                handle._classes = versions
         return handles
 
 

@@ -7,19 +7,21 @@ _core/objects/replicas.py.
 """
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.pickling import after
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.view_pin import ViewPin
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import arguments as calls
-from zmesh._runtime.values import serialization, task_errors
+from zmesh._runtime.values import class_versions, serialization, task_errors
 from zmesh._runtime.values.errors import build_error
+from zmesh._runtime.values.state import ClassVersions
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError, ObjectLostError, SerializationError
@@ -48,6 +50,10 @@ class _Entries(list[Entry]):
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         super().__init__([ref._entry for ref in refs])
         self._refs = refs
+
+
+class _Exact(ClassVersions):
+    """The classes that a value passed to `put` contains, as opposed to those that a task's result may contain."""
 
 
 class Values:
@@ -84,7 +90,8 @@ class Values:
                 "put() takes a value, not an ObjectRef: pass the ref itself to tasks, or put([ref]) to store it"
             )
         self._reactor.check_usable()
-        status, packed, inside, _ = self.pack(value, "value of put()", inline=replicas == 1)
+        found: list[type[Any]] = []
+        status, packed, inside, _ = self.pack(value, "value of put()", inline=replicas == 1, found=found)
         reactor, owned = self._reactor, False
         try:
             site = calls.call_site() if status == STORED else ""
@@ -104,6 +111,8 @@ class Values:
             raise
         if reactor.signalled is not None:
             reactor.raise_signal()
+        if found:
+            ref._classes = _Exact(class_versions.current(found))
         if replicas > 1:
             self._replicate(entry, replicas)
         return ref
@@ -122,7 +131,13 @@ class Values:
                 self._core.effects.append(fx.Warn(text))
 
     def pack(
-        self, value: Any, what: str, *, inline: bool = True, known: Mapping[str, Any] | None = None
+        self,
+        value: Any,
+        what: str,
+        *,
+        inline: bool = True,
+        known: Mapping[str, Any] | None = None,
+        found: list[type[Any]] | None = None,
     ) -> tuple[int, Any, list[Entry], int]:
         """Serialize a value.
 
@@ -132,11 +147,12 @@ class Values:
         Args:
             inline: whether small values may be sent in messages. If False, they go to shared memory too.
             known: the functions and classes that the reader already has in `__main__`, by name.
+            found: collects the classes in the value; see `serialization.pack`.
         """
         plain = calls.pack_plain_value(value) if inline else None
         if plain is not None:
             return INLINE, plain, [], len(plain)
-        packed = serialization.pack(value, what, known)
+        packed = serialization.pack(value, what, known, found)
         inside: list[Entry] = []
         if packed.refs:
             inside = _Entries(packed.refs)
@@ -146,8 +162,20 @@ class Values:
             return INLINE, blob, inside, len(blob)
         return STORED, self._write_segment(packed), inside, 64
 
-    def pack_call(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
+    def pack_call(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        versions: ClassVersions | None = None,
+        captured_refs: Sequence[ObjectRef[Any]] = (),
+    ) -> tuple[Any, Inputs | None]:
         """Serialize call arguments of any kind, replacing each top-level ObjectRef with a placeholder.
+
+        Args:
+            versions: For a task, the versions of the script's classes that its function includes. Those of its
+                arguments are added. None for an actor.
+            captured_refs: The refs that the task's function includes.
 
         Returns:
             (payload, inputs). `inputs` lists the objects that the task waits for or keeps alive. It is None if there
@@ -164,16 +192,24 @@ class Values:
             return value
 
         call = (args, kwargs)
-        if kwargs or any(map(isinstance, args, repeat(ObjectRef))):
+        updates = []
+        if kwargs or captured_refs or any(map(isinstance, args, repeat(ObjectRef))):
             positional = tuple(map(substitute, args))
             call = (positional, {name: substitute(value) for name, value in kwargs.items()})
-            plain = None if kwargs else calls.pack_plain(positional)
+            updates = _class_updates((*deps, *captured_refs), spec, versions)
+            plain = None if kwargs or updates else calls.pack_plain(positional)
             if plain is not None:
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
+        what = f"arguments of {spec.name}"
+        found: list[type[Any]] = []
         try:
-            packed = serialization.pack(call, f"arguments of {spec.name}", spec.defined)
+            packed = serialization.pack(after(updates, call) if updates else call, what, spec.defined, found)
+            if packed.refs and versions is not None and (of_nested := _class_updates(packed.refs, spec, versions)):
+                packed = serialization.pack(after(updates + of_nested, call), what, spec.defined)
         except SerializationError as error:
             raise _in_terms_of_the_call(error, spec.name, args, kwargs) from None
+        if found and versions is not None:
+            versions |= class_versions.current(found)
         held: list[Entry] = []
         if packed.refs:
             held = [ref._entry for ref in packed.refs]
@@ -351,6 +387,17 @@ class Values:
             if new:
                 nested.append(entry)
             return entry
+
+
+def _class_updates(refs: Iterable[object], spec: Spec, versions: ClassVersions | None) -> list[Any]:
+    """Return what a call needs to replace the outdated classes in these objects; see class_versions.py."""
+    stored = [ref._classes for ref in refs if isinstance(ref, ObjectRef) and ref._classes]
+    if not stored:
+        return []
+    if versions is None:
+        # A class that an actor receives replaces the actor's own, so send only those that the objects surely contain.
+        return class_versions.updates([one for one in stored if type(one) is _Exact], {}, spec.defined)
+    return class_versions.updates(stored, versions, spec.defined)
 
 
 def _in_terms_of_the_call(

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
-from zmesh._base.pickling import Call
+from zmesh._base.pickling import Call, after
 from zmesh._runtime.values import (
     classes,
     definitions,
@@ -80,6 +80,7 @@ def dumps(
     known: Mapping[str, Any] | None = None,
     captured: CapturedGlobals | None = None,
     reducer: Callable[[Any], Any] | None = None,
+    found: list[type[Any]] | None = None,
 ) -> bytes:
     """Pickle a value. Functions and classes that cannot be imported are pickled by value. Thread-safe; runs user code.
 
@@ -87,13 +88,16 @@ def dumps(
         known: The functions and classes of `__main__` that the receiver already has, by name.
         captured: Records the script's variables that are pickled with the value.
         reducer: a `reducer_override` that is tried first. It must see every object, so no cached pickles are used.
+        found: Collects the classes in the value, except those in `known`.
     """
     arguments = buffer_callback is not None, known, captured, reducer
     data, buffers, pickler = _dump(_Pickler, value, *arguments)
+    if found is not None:
+        found += pickler.classes
     if pickler.lists_subclasses:
         subclasses = _subclasses_of(pickler.classes, captured)
         if subclasses:
-            data, buffers, _ = _dump(_Pickler, _after(subclasses, value), *arguments)
+            data, buffers, _ = _dump(_Pickler, after(subclasses, value), *arguments)
     for buffer in buffers:
         buffer_callback(buffer)
     return data
@@ -329,11 +333,6 @@ class _Splitter(_Pickler):
 
 def _left_out(index: int) -> Any:
     return THREAD.left_out[index]
-
-
-def _after(first: Any, value: Any) -> Call:
-    """Wrap `value` so that the receiver unpickles `first` before it. The unpickled result is just `value`."""
-    return Call(operator.getitem, (first, value), 1)
 
 
 def _is_by_value(reduced: Any) -> bool:

@@ -23,7 +23,7 @@ from zmesh._runtime.program import notebook
 from zmesh._runtime.program.files import is_installed
 from zmesh._runtime.values.registrations import virtual_subclasses
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
-from zmesh._runtime.values.state import PROCESS
+from zmesh._runtime.values.state import PROCESS, ClassVersions
 
 _PYTHON_PREFIXES = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
@@ -43,6 +43,7 @@ class CapturedGlobals:
             variable is checked before every call, with no time limit.
 
     Attributes:
+        class_versions: The versions of the classes in `defined`; see class_versions.py.
         defined: The functions and classes that workers define in `__main__`, by name.
         used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
@@ -57,6 +58,7 @@ class CapturedGlobals:
         "_readings",
         "_snapshots",
         "_values",
+        "class_versions",
         "defined",
         "refs",
         "since",
@@ -64,6 +66,7 @@ class CapturedGlobals:
     )
 
     def __init__(self, previous: "CapturedGlobals | None" = None) -> None:
+        self.class_versions: ClassVersions = {}
         self.defined: dict[str, Any] = {}
         self.used: dict[str, Any] = {}
         self.refs: list[Any] = []

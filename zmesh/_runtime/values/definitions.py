@@ -5,6 +5,8 @@ every pickle creates its own globals dict. Class attributes and the names in `__
 process. Before a remote function runs, `install` therefore swaps in that function's class attributes and names.
 """
 
+import contextlib
+import pickle
 import weakref
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -42,6 +44,15 @@ def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
         THREAD.loading = outer
 
 
+def load_for_call(blob: bytes) -> None:
+    """Load the current version of a class; see class_versions.py. Older objects cannot replace it during a task."""
+    # The call's arguments may not contain the class. If they do, loading them raises the same ImportError.
+    with contextlib.suppress(ImportError):
+        _, definitions = load(lambda: pickle.loads(blob), is_private=False)
+        if PROCESS.running is not None:
+            PROCESS.call_classes.update(definitions.classes)
+
+
 def is_loading_private() -> bool:
     """Return whether this thread is unpickling a remote function's or trial's own copy of the script's definitions."""
     return THREAD.loading is not None and THREAD.loading.is_private
@@ -54,6 +65,7 @@ def run_with(definitions: Definitions | None) -> None:
     `definitions` is None, every unpickled instance updates its class. Actors need this because they are long-lived.
     """
     PROCESS.running = definitions
+    PROCESS.call_classes.clear()
     if definitions is not None:
         install(definitions)
 
@@ -100,7 +112,9 @@ def _owner_of(cls: type[Any]) -> Definitions | None:
 
 
 def _is_in_use(cls: type[Any]) -> bool:
-    return cls in PROCESS.pool_classes or (PROCESS.running is not None and _owner_of(cls) is PROCESS.running)
+    if cls in PROCESS.pool_classes or cls in PROCESS.call_classes:
+        return True
+    return PROCESS.running is not None and _owner_of(cls) is PROCESS.running
 
 
 def _release(cls: type[Any]) -> None:

@@ -86,13 +86,16 @@ def current_pickle() -> object | None:
     return THREAD.ref_lists[-1] if THREAD.ref_lists else None
 
 
-def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None) -> Packed:
+def pack(
+    value: Any, what: str = "value", known: Mapping[str, Any] | None = None, found: list[type[Any]] | None = None
+) -> Packed:
     """Pickle a value. Functions and classes of the script are pickled by value. Thread-safe; runs user code.
 
     Args:
         value: the value to pickle. Non-contiguous arrays are copied into the stream; contiguous arrays are not copied.
         what: the name of the value in errors, e.g. "args".
         known: the functions and classes that the reader already has in `__main__`, by name.
+        found: collects the classes in the value, if it contains anything that is pickled by value.
 
     Raises:
         SerializationError: a part of the value cannot be pickled; the error's message and `path` attribute identify
@@ -103,7 +106,7 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
     stack = THREAD.ref_lists
     stack.append(refs)
     try:
-        data = _dump(value, refs, pickle_buffers, known=known)
+        data = _dump(value, refs, pickle_buffers, known=known, found=found)
         if not pickle_buffers:
             return Packed(data, [], refs, len(data))
         buffers = list(map(pickle.PickleBuffer.raw, pickle_buffers))
@@ -155,6 +158,7 @@ def _dump(
     is_error: bool = False,
     known: Mapping[str, Any] | None = None,
     captured: CapturedGlobals | None = None,
+    found: list[type[Any]] | None = None,
 ) -> bytes:
     """Pickle functions and classes by name if the reader can import them, else by value.
 
@@ -188,7 +192,7 @@ def _dump(
         pickle_buffers.clear()
     from zmesh._runtime.values import by_value  # like cloudpickle, it is imported only if it is needed
 
-    return by_value.dumps(value, buffer_callback, known, captured)
+    return by_value.dumps(value, buffer_callback, known, captured, found=found)
 
 
 class _ErrorPickler(pickle.Pickler):

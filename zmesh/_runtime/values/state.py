@@ -17,6 +17,7 @@ from zmesh._base.pickling import DispatchTable
 from zmesh.exceptions import TaskError
 
 CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): the arguments of `by_value._open`
+ClassVersions = dict[Any, bytes]  # the digest of a class, by its `class_versions.TrackedClass`
 
 
 class Pool:
@@ -137,7 +138,11 @@ class ProcessState:
         self.sent_attributes: WeakKeyDictionary[type[Any], set[str]] = WeakKeyDictionary()
         self.class_hooks_lock = threading.RLock()
 
+        # class_versions.py
+        self.tracked_classes: WeakValueDictionary[type[Any], Any] = WeakValueDictionary()
+
         # definitions.py
+        self.call_classes: set[type[Any]] = set()  # the classes that `load_for_call` has loaded for the running task
         self.running: Definitions | None = None  # the definitions of the running task or trial
         self.class_owners: WeakKeyDictionary[type[Any], ReferenceType[Definitions]] = WeakKeyDictionary()
         self.pool_classes: WeakSet[type[Any]] = WeakSet()  # classes whose attributes pool_globals.py manages
