@@ -97,7 +97,7 @@ def test_a_worker_moves_between_the_shapes_of_a_client_without_a_handshake():
     mesh = Mesh(0, {}, 1)
     tasks = [submit(mesh, 9000 + number) for number in range(100)]
     mesh.run_until(lambda: is_done(tasks), 2)
-    assert mesh.message_counts.get("Unsteal", 0) < 10 < mesh.message_counts["Detach"]
+    assert sum(mesh.message_counts.get(name, 0) for name in ("Unsteal", "Detach")) < 10 < mesh.message_counts["Attach"]
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "8"))))

@@ -76,9 +76,7 @@ def parse(given: Mapping[str, Any], base: TaskOptions | None = None) -> TaskOpti
     Raises:
         ConfigError: An option is unknown or has an invalid value.
     """
-    if base is not None and len(given) == 1 and is_text(given.get("name")):  # often set for each single task
-        options = TaskOptions(*_all_fields(base))
-        options.name = given["name"]
+    if base is not None and (options := _with_simple_changes(base, given)) is not None:
         return options
     values = dict(zip(VALID, _all_fields(base), strict=True)) if base is not None else {}
     for given_name, value in translate_ray_options(given).items():
@@ -90,6 +88,20 @@ def parse(given: Mapping[str, Any], base: TaskOptions | None = None) -> TaskOpti
     values["memo"] = memo_folder(values.get("memo"))
     options = TaskOptions(**values)
     _check(options)
+    return options
+
+
+def _with_simple_changes(base: TaskOptions, given: Mapping[str, Any]) -> TaskOptions | None:
+    """Apply the options that programs often set for each single task. Return None if a full check is needed."""
+    options = TaskOptions(*_all_fields(base))
+    for name, value in given.items():
+        if name in ("num_cpus", "memory"):  # in a placement group, they would have to fit the bundle
+            is_valid = base.scheduling_strategy is None and type(value) in (int, float) and is_amount(value)
+        else:
+            is_valid = name == "name" and is_text(value)
+        if not is_valid:
+            return None
+        setattr(options, name, value)
     return options
 
 

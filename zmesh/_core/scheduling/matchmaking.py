@@ -620,6 +620,9 @@ class Matchmaking:
         demand.promised = max(0, demand.promised - 1)
         demand.claiming = demand.is_remote and demand.claiming and demand.promised > 0
         demand.attached[worker.peer] = worker
+        match self._effects:
+            case [*_, Send(worker.peer, Detach(returned=True))]:
+                self._effects.pop()  # Attach implies it
         self._effects.append(
             Send(
                 worker.peer,

@@ -116,11 +116,10 @@ class Attachment:
 
     def attach(self, message: Attach) -> None:
         """Start requesting tasks from the owner to which the node has assigned this worker."""
-        assert self.state is FREE
+        self._become_free()  # if the previous owner has returned this worker, the node may send no Detach
         self.state = ATTACHED
         self.victim, self.epoch, self.shape, self.job = message.victim, message.epoch, message.shape, message.job
         self._withdrawn = self.victim_dead = self._has_run = False
-        self._specs, self._digests, self._ran = {}, {}, {}
         is_remote = message.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
         if not is_remote and message.victim not in self._links:
             self._link(message.victim)
