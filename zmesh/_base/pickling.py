@@ -8,7 +8,6 @@ Source: https://docs.python.org/3/library/pickle.html#dispatch-tables
 import copyreg
 import functools
 import io
-import operator
 from collections import ChainMap
 from collections.abc import Callable
 from typing import Any
@@ -53,8 +52,3 @@ class Call:
 
     def __reduce__(self) -> Any:
         return self._reduced
-
-
-def after(first: Any, value: Any) -> Call:
-    """Wrap `value` so that the receiver unpickles `first` before it. The unpickled result is just `value`."""
-    return Call(operator.getitem, (first, value), 1)

@@ -113,13 +113,13 @@ class Offers:
         plain = {name: amount for name, amount in spare.items() if not in_group(name)}
         offers = self._choose(spare, plain, now) if self._backlogs else {}
         for victim in list(self._parked):
+            if victim not in offers and (backlog := self._backlogs.get(victim)) and now < backlog.lease_due_s:
+                backlog.lease_due_s = inf  # an offer that is withdrawn or no longer fits needs no reply
             if victim not in offers and len(offers) < PARKED_AT_MAX:
                 offers[victim] = FreeResources(plain, [])
             elif victim not in offers:
                 self._send(victim, NOTHING)
                 self._unpark(victim)
-                if (backlog := self._backlogs.get(victim)) is not None and now < backlog.lease_due_s:
-                    backlog.lease_due_s = inf  # a withdrawn offer needs no reply
         for victim, offer in offers.items():
             self._send(victim, offer)
 
