@@ -563,7 +563,8 @@ def _restore_sigint() -> None:
 def _is_finalizing(frame: FrameType | None) -> bool:
     """Return whether a finalizer is running. Python would ignore an exception that is raised in it."""
     while frame is not None:
-        if frame.f_code.co_name == "__del__" or frame.f_globals.get("__name__") in ("weakref", "_weakrefset"):
+        name, module = frame.f_code.co_name, frame.f_globals.get("__name__")
+        if name == "__del__" or (module in ("weakref", "_weakrefset") and name in ("__call__", "remove", "_remove")):
             return True
         frame = frame.f_back
     return False
