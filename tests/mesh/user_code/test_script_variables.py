@@ -64,16 +64,46 @@ def test_a_class_that_a_result_does_not_contain_cannot_affect_its_consumers(run)
                 return Helper().read()
 
         setting = 1
-        reader, result = Reader.remote(), zmesh.remote(lambda: Helper().read()).remote()
+        reader, result = Reader.remote(), zmesh.remote(lambda: bytes(100_000 * Helper().read())).remote()
 
         class FailsToLoad:
             def __reduce__(self):
                 return __import__, ("no_such_package",)
 
-        for setting in (2, FailsToLoad(), threading.Lock(), threading.Lock(), reader):
-            assert zmesh.get([zmesh.remote(abs).remote(result), reader.read.remote(result)]) == [1, 1]
+        for setting in (2, FailsToLoad(), *[threading.Lock()] * 2, reader):
+            assert zmesh.get([zmesh.remote(len).remote(result), reader.read.remote(result)]) == [100_000, 1]
     """)
     assert stderr.count("can no longer be pickled") == 1
+    assert "cannot be loaded" in stderr
+
+
+def test_updates_of_a_stored_class_keep_its_state_in_workers_and_hold_no_actor(run):
+    run("""
+        zmesh.init(num_cpus=1)
+
+        class Model:
+            calls = 0
+            def step(self):
+                type(self).calls += 1
+                return self.calls, setting
+
+        @zmesh.remote(num_cpus=1)
+        class Runner:
+            def step(self, model):
+                return model.step()
+
+        setting, step = 1, zmesh.remote(lambda model: model.step())
+        trained = zmesh.remote(lambda: Model().step() and Model()).remote()
+        stored = zmesh.put(Model())
+        assert zmesh.get(step.remote(trained)) == (2, 1), "pickling an instance is no change of its class"
+        setting, runner = 2, Runner.remote()
+        assert zmesh.get([runner.step.remote(stored) for _ in range(3)]) == [(1, 2), (2, 2), (3, 2)]
+        setting = runner
+        result = zmesh.remote(num_cpus=0, max_calls=1)(lambda model: 1).remote(stored)
+        zmesh.get(result)
+        setting = runner = None
+        assert zmesh.get(zmesh.remote(abs).remote(result), timeout=60) == 1, "it needs the actor's CPU"
+    """)
 
 
 @pytest.mark.slow

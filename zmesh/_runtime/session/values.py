@@ -12,7 +12,6 @@ from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.pickling import after
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.program import ray_mode
@@ -192,24 +191,22 @@ class Values:
             return value
 
         call = (args, kwargs)
-        updates = []
         if kwargs or captured_refs or any(map(isinstance, args, repeat(ObjectRef))):
             positional = tuple(map(substitute, args))
             call = (positional, {name: substitute(value) for name, value in kwargs.items()})
-            updates = _class_updates((*deps, *captured_refs), spec, versions)
-            plain = None if kwargs or updates else calls.pack_plain(positional)
+            deps += self._class_updates((*deps, *captured_refs), spec, versions)
+            plain = None if kwargs else calls.pack_plain(positional)
             if plain is not None:
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
-        what = f"arguments of {spec.name}"
         found: list[type[Any]] = []
         try:
-            packed = serialization.pack(after(updates, call) if updates else call, what, spec.defined, found)
-            if packed.refs and versions is not None and (of_nested := _class_updates(packed.refs, spec, versions)):
-                packed = serialization.pack(after(updates + of_nested, call), what, spec.defined)
+            packed = serialization.pack(call, f"arguments of {spec.name}", spec.defined, found)
         except SerializationError as error:
             raise _in_terms_of_the_call(error, spec.name, args, kwargs) from None
-        if found and versions is not None:
-            versions |= class_versions.current(found)
+        if versions is not None and (found or packed.refs):
+            # A chain of tasks would accumulate the local classes of all its calls.
+            versions |= class_versions.current(cls for cls in found if "<locals>" not in cls.__qualname__)
+            deps += self._class_updates(packed.refs, spec, versions)
         held: list[Entry] = []
         if packed.refs:
             held = [ref._entry for ref in packed.refs]
@@ -227,6 +224,31 @@ class Values:
         if not deps and not held:
             return payload, None
         return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs))
+
+    def _class_updates(
+        self, refs: Iterable[object], spec: Spec, versions: ClassVersions | None
+    ) -> list[ObjectRef[Any]]:
+        """Return the dependencies that replace the outdated classes in these objects; see class_versions.py."""
+        stored = [
+            ref._classes
+            for ref in refs
+            if isinstance(ref, ObjectRef) and ref._classes and _may_hold_classes(ref._entry)
+        ]
+        if not stored:
+            return []
+        if versions is None:
+            # A class that an actor receives replaces the actor's own, so send only those that the objects do contain.
+            stored, versions = [of_object for of_object in stored if type(of_object) is _Exact], {}
+        updates = []
+        for tracked in class_versions.outdated(stored, versions, spec.defined):
+            update, digest = tracked.stored
+            if digest != versions[tracked] or update._session is not self._session:
+                _, nested = value = tracked.update()
+                update = self.put(value)
+                if not nested:
+                    tracked.stored = update, versions[tracked]
+            updates.append(update)
+        return updates
 
     def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
         """Copy a serialized value into shared memory, and return (segment ID, size, this process's ID)."""
@@ -389,15 +411,10 @@ class Values:
             return entry
 
 
-def _class_updates(refs: Iterable[object], spec: Spec, versions: ClassVersions | None) -> list[Any]:
-    """Return what a call needs to replace the outdated classes in these objects; see class_versions.py."""
-    stored = [ref._classes for ref in refs if isinstance(ref, ObjectRef) and ref._classes]
-    if not stored:
-        return []
-    if versions is None:
-        # A class that an actor receives replaces the actor's own, so send only those that the objects surely contain.
-        return class_versions.updates([one for one in stored if type(one) is _Exact], {}, spec.defined)
-    return class_versions.updates(stored, versions, spec.defined)
+def _may_hold_classes(entry: Entry) -> bool:
+    """Return False if the object is known to contain nothing that was pickled by value."""
+    data = entry.value  # read once, because another thread may resolve the object
+    return type(data) is not bytes or b"zmesh._runtime.values." in data
 
 
 def _in_terms_of_the_call(

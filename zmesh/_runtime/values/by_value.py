@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
-from zmesh._base.pickling import Call, after
+from zmesh._base.pickling import Call
 from zmesh._runtime.values import (
     classes,
     definitions,
@@ -33,10 +33,8 @@ from zmesh._runtime.values import (
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
 from zmesh._runtime.values.errors import reduce_error
-from zmesh._runtime.values.state import PROCESS, THREAD, Capsule, CapsuleContent
+from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CAPSULES_MAX, PROCESS, THREAD, Capsule, CapsuleContent
 from zmesh._runtime.values.state import Pool as Pool
-
-CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 _Cached = type(functools.cache(len))
 # Definitions in modules with these prefixes exist in every process, so cloudpickle's slow check of whether they can be
@@ -97,7 +95,7 @@ def dumps(
     if pickler.lists_subclasses:
         subclasses = _subclasses_of(pickler.classes, captured)
         if subclasses:
-            data, buffers, _ = _dump(_Pickler, after(subclasses, value), *arguments)
+            data, buffers, _ = _dump(_Pickler, _after(subclasses, value), *arguments)
     for buffer in buffers:
         buffer_callback(buffer)
     return data
@@ -333,6 +331,11 @@ class _Splitter(_Pickler):
 
 def _left_out(index: int) -> Any:
     return THREAD.left_out[index]
+
+
+def _after(first: Any, value: Any) -> Call:
+    """Wrap `value` so that the receiver unpickles `first` before it. The unpickled result is just `value`."""
+    return Call(operator.getitem, (first, value), 1)
 
 
 def _is_by_value(reduced: Any) -> bool:

@@ -5,17 +5,20 @@ every pickle creates its own globals dict. Class attributes and the names in `__
 process. Before a remote function runs, `install` therefore swaps in that function's class attributes and names.
 """
 
-import contextlib
 import pickle
 import weakref
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from zmesh._base.digest import blake2b
+from zmesh._base.log import Log
 from zmesh._runtime.values import classes, main_module
-from zmesh._runtime.values.state import PROCESS, THREAD
+from zmesh._runtime.values.state import CAPSULES_MAX, PROCESS, THREAD
 from zmesh._runtime.values.state import Definitions as Definitions
 
 T = TypeVar("T")
+
+_log = Log("zmesh")
 
 
 def install(definitions: Definitions) -> None:
@@ -44,13 +47,29 @@ def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
         THREAD.loading = outer
 
 
-def load_for_call(blob: bytes) -> None:
-    """Load the current version of a class; see class_versions.py. Older objects cannot replace it during a task."""
-    # The call's arguments may not contain the class. If they do, loading them raises the same ImportError.
-    with contextlib.suppress(ImportError):
-        _, definitions = load(lambda: pickle.loads(blob), is_private=False)
-        if PROCESS.running is not None:
-            PROCESS.call_classes.update(definitions.classes)
+def load_for_call(blob: bytes, digest: bytes = b"") -> None:
+    """Install the current version of some classes; see class_versions.py. During a task, objects cannot replace it.
+
+    Args:
+        digest: If given, the definitions are cached under it, like those of a capsule.
+    """
+    try:
+        _, definitions = loaded = PROCESS.opened_capsules.get(digest) or load(
+            lambda: pickle.loads(blob), is_private=False
+        )
+    except Exception as error:  # the call may not even use the classes, so it must not fail
+        _log.warning("stored objects keep the version of a class whose current one cannot be loaded: %r", error)
+        return
+    if digest and len(PROCESS.opened_capsules) < CAPSULES_MAX:
+        PROCESS.opened_capsules[digest] = loaded
+    install(definitions)
+    if PROCESS.running is not None:
+        PROCESS.call_classes.update(definitions.classes)
+
+
+def open_for_call(blob: bytes) -> None:
+    """Like `load_for_call`, but unpickle the classes only once, so that what they cache survives the call."""
+    load_for_call(blob, blake2b(blob, digest_size=16).digest())
 
 
 def is_loading_private() -> bool:

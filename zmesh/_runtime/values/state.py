@@ -16,8 +16,10 @@ from weakref import ReferenceType, WeakKeyDictionary, WeakSet, WeakValueDictiona
 from zmesh._base.pickling import DispatchTable
 from zmesh.exceptions import TaskError
 
+CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
+
 CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): the arguments of `by_value._open`
-ClassVersions = dict[Any, bytes]  # the digest of a class, by its `class_versions.TrackedClass`
+ClassVersions = dict[Any, bytes]  # a digest for each `class_versions.TrackedClasses`
 
 
 class Pool:
@@ -139,7 +141,7 @@ class ProcessState:
         self.class_hooks_lock = threading.RLock()
 
         # class_versions.py
-        self.tracked_classes: WeakValueDictionary[type[Any], Any] = WeakValueDictionary()
+        self.tracked_classes: WeakValueDictionary[tuple[int, ...], Any] = WeakValueDictionary()  # by id() of members
 
         # definitions.py
         self.call_classes: set[type[Any]] = set()  # the classes that `load_for_call` has loaded for the running task
