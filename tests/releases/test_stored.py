@@ -61,7 +61,6 @@ def test_every_loader_of_values_has_a_stable_name():
         "annotations",
         "arguments",
         "arrays",
-        "class_versions",
         "code_names",
         "definitions",
         "importability",

@@ -17,10 +17,10 @@ from zmesh._base.extras import missing_package
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
 from zmesh._memo.keys import join_digests, keys_of
-from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
-from zmesh._runtime.values.state import PROCESS
+from zmesh._runtime.values.state import PROCESS, ClassVersions
 from zmesh._wire.messages import PENDING
 from zmesh.exceptions import ConfigError, LocalProtocolError, MeshError, SerializationError
 
@@ -46,15 +46,19 @@ class MemoizedRef(ObjectRef[Any]):
 
     Args:
         call: The call's key, which is the same in every run, or "" if this process cannot compute it.
+        versions: The versions of the script's classes that the call used. `call` is valid while they are current.
         resolve: Returns a regular ref to the value.
     """
 
-    __slots__ = ("_resolve", "_resolved", "call")
+    __slots__ = ("_resolve", "_resolved", "call", "versions")
 
-    def __init__(self, session: "Session", call: str, resolve: Callable[[], ObjectRef[Any]]) -> None:
+    def __init__(
+        self, session: "Session", call: str, versions: ClassVersions, resolve: Callable[[], ObjectRef[Any]]
+    ) -> None:
         self._session = session
-        self._classes = None  # `call` stands for the value in later keys, so the value's classes must not be updated
+        self._classes = ANY_CLASS
         self.call = call
+        self.versions = versions
         self._resolve = resolve
         self._resolved: list[ObjectRef[Any]] = []  # if two threads resolve it at once, the first wins
 
@@ -110,14 +114,19 @@ class Memo:
             submit: Submits a task that calls this object.
         """
         names = self._names(args, kwargs)
-        digests = {name: _digest_or_none(value) for name, value in names.items()}
+        refs: list[Any] = []
+        classes: list[type[Any]] = []
+        digests = {name: _digest_or_none(value, refs, classes) for name, value in names.items()}
         known = self.function_digest() | {name: found for name, found in digests.items() if found is not None}
         file, call = self._locate(known) if None not in digests.values() else ("", "")
         run = functools.partial(submit, file or known, *args, **kwargs)
+        assert self._excerpt is not None
+        versions = session.values.classes.current(dict.fromkeys(classes + self._excerpt.classes))
+        versions |= _class_versions(refs + self._excerpt.refs)
         if file and self._folder.has(file):
-            return MemoizedRef(session, call, lambda: self._load_or_run(session, file, run))
+            return MemoizedRef(session, call, versions, lambda: self._load_or_run(session, file, run))
         ref = run()
-        return MemoizedRef(session, call, lambda: ref)
+        return MemoizedRef(session, call, versions, lambda: ref)
 
     def function_digest(self) -> dict[str, str]:
         """Return the digest of the function and everything it refers to, which may change between calls."""
@@ -221,7 +230,7 @@ def read_marker(folder: Folder, *, create: bool = True) -> bytearray | None:
     return mark
 
 
-def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
+def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None) -> str:
     """Return a string that identifies a value."""
     if type(value) in _PLAIN:
         return f"{type(value).__name__} {value!r}"
@@ -232,7 +241,7 @@ def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
     except ImportError as error:
         raise missing_package("memo=", "joblib") from error
     try:
-        return digest(value, of_ref)
+        return digest(value, of_ref, classes)
     except Exception as error:
         if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
             raise  # of a ref whose value is needed
@@ -243,10 +252,15 @@ def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
         ) from error
 
 
-def _digest_or_none(value: Any) -> str | None:
-    """Return the digest of an argument, or None if it contains a ref that has no value yet."""
+def _digest_or_none(value: Any, refs: list[Any], classes: list[type[Any]]) -> str | None:
+    """Return the digest of an argument, or None if a ref in it has no value yet. Collect its refs and classes."""
+
+    def of_ref(ref: ObjectRef[Any]) -> str:
+        refs.append(ref)
+        return _ref_digest_nowait(ref)
+
     try:
-        return _digest(value, _ref_digest_nowait)
+        return _digest(value, of_ref, classes)
     except _PendingRefError:
         return None
 
@@ -257,22 +271,31 @@ def _ref_digest_nowait(ref: ObjectRef[Any]) -> str:
     A task's ref counts as pending even after the task has finished. Otherwise the digest would depend on timing.
     """
     if isinstance(ref, MemoizedRef) and ref.call:
+        if _class_versions([ref]) != ref.versions:
+            raise _PendingRefError
         return ref.call
     if isinstance(ref._entry, Task) or ref._entry.status == PENDING:
         raise _PendingRefError
     return _ref_digest(ref)
 
 
+def _class_versions(refs: list[Any]) -> ClassVersions:
+    """Return the current versions of the script's classes that these objects may contain."""
+    refs = [ref for ref in refs if isinstance(ref, ObjectRef)]
+    recorded = [ref.versions if isinstance(ref, MemoizedRef) and ref.call else ref._classes for ref in refs]
+    return refs[0]._session.values.classes.latest(recorded) if refs else {}
+
+
 def _class_digests(refs: list[Any]) -> bytes:
     """Return bytes that change whenever one of the script's classes in these objects does."""
-    return b"".join(tracked.digest() for ref in refs if isinstance(ref, ObjectRef) for tracked in ref._classes or ())
+    return b"".join(_class_versions(refs).values())
 
 
 def _ref_digest(ref: ObjectRef[Any]) -> str:
     """Return the digest of a ref's value, waiting for it if necessary."""
     from zmesh._api import functions as api
 
-    if PROCESS.call_classes:  # this task sees newer classes than those stored with the value
+    if PROCESS.class_updates:  # this task sees newer classes than those stored with the value
         return _digest(api.get(ref), _ref_digest)
     name = ref.binary() + _class_digests([ref])
     known = _ref_digests.get(name)

@@ -27,11 +27,12 @@ from zmesh._memo import released
 from zmesh._memo.keys import Scheme, join_digests, split_digests
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.sent_classes import recorded_by
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import resolve_lazy_imports
 from zmesh._runtime.values.reducers import is_global_generator
-from zmesh.exceptions import LocalProtocolError, MeshError
+from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 
 _PYTHON = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "platstdlib"))
 _PACKAGES = ("/site-packages/", "/dist-packages/")  # also of other environments
@@ -50,22 +51,26 @@ class _Pass:
     of_ref: Callable[[ObjectRef[Any]], str]
     scheme: Scheme
     differing: set[Scheme] = field(default_factory=set)
+    classes: list[type[Any]] = field(default_factory=list)
 
 
 @ray_mode.durable_pickle()
-def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
+def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None) -> str:
     """Return a digest of a value, 32 hexadecimal digits. Thread-safe; runs user code.
 
     A value that earlier releases hashed differently has several digests; see keys.py.
 
     Args:
         of_ref: Returns the digest of a ref inside the value.
+        classes: Collects the classes in the value that are pickled by value.
 
     Raises:
         Exception: The value cannot be pickled, or `of_ref` raised an exception.
     """
     first = _Pass(of_ref, Scheme.CURRENT)
     digests = [_digest(value, first, [])]
+    if classes is not None:
+        classes += first.classes
     for scheme in Scheme.SEEDED, Scheme.FORMAT_1:
         digests.append(digests[-1])
         if scheme in first.differing:
@@ -159,11 +164,17 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             _, known_globals, known_digest, differing = known
             if not known_globals.outdated():
                 self._pass.differing |= differing
+                self._pass.classes += known_globals.classes
                 return known_digest
         own = _Pass(self._pass.of_ref, self._pass.scheme)
         captured, inner = CapturedGlobals(), _Hasher(own, [thing])
         if held:
-            serialization.dumps_function(thing, captured=captured)
+            _, refs = serialization.dumps_function(thing, captured=captured)
+            held = not recorded_by(refs)  # `captured` does not notice changes to the classes behind a ref
+        else:
+            with contextlib.suppress(SerializationError):
+                serialization.dumps_function(thing, captured=captured)
+        self._pass.classes += captured.classes
         found: str = inner.hash(inner._code_of(thing))
         self._pass.differing |= own.differing
         if held:

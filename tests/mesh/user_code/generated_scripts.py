@@ -33,6 +33,22 @@ def produce(value):
 class Applier:
     def apply(self, function):
         return function(0)
+    def apply_nested(self, refs):
+        return zmesh.get(refs[0])(0)
+    def echo(self, value):
+        return value
+
+@zmesh.remote(num_cpus=0)
+class AsyncApplier:
+    def __init__(self, refs):
+        self.refs = refs
+    async def apply(self):
+        return (await self.refs[0])(0)
+
+echo = zmesh.remote(lambda value: value)
+store = zmesh.remote(lambda value: [zmesh.put(value)])
+delegate = zmesh.remote(lambda refs: zmesh.get(apply.remote(refs[0])))
+ask = zmesh.remote(lambda actor, value: zmesh.get(actor.echo.remote(value)))
 
 def in_joblib(function):
     import joblib
@@ -114,12 +130,6 @@ ROUTES = {
     "argument": "later_ref(apply.remote(fN))",
     "actor": "later_ref(AN.remote().run.remote())",
     "argument of a method": "later_ref(applier.apply.remote(fN))",
-    "stored instance": "later_ref(apply.remote(storedN))",
-    "stored instance for a method": "later_ref(applier.apply.remote(storedN))",
-    "nested stored instance": "later_ref(apply_nested.remote([storedN]))",
-    "captured stored instance": "later_ref(vN.remote())",
-    "instance from a task": "later_ref(apply.remote(madeN))",
-    "instance from a generator": "later_ref(apply.remote(yieldedN))",
     "map": "list(zmesh.map(fN, [0])).pop",
     "Executor.submit": "later(executor.submit(fN, 0))",
     "Executor.map": "executor.map(fN, [0]).__next__",
@@ -136,9 +146,48 @@ class AN:
 class SN:
     def __call__(self, _):
         return fN(0)
-storedN, yieldedN = zmesh.put(SN()), next(produce.remote(SN()))
-madeN = zmesh.remote(lambda value: value).remote(zmesh.remote(lambda: SN()).remote())
-vN = zmesh.remote(lambda: zmesh.get(storedN)(0))"""
+def localN():
+    class Local:
+        def __call__(self, _):
+            return fN(0)
+    return Local
+LN = localN()
+storedN = SOURCE
+outerN, returnedN = zmesh.put([storedN]), echo.remote([storedN])
+vN = zmesh.remote(lambda: zmesh.get(storedN)(0))
+@zmesh.remote(num_cpus=0)
+class GN:
+    def run(self):
+        return zmesh.get(storedN)(0)"""
+
+# Expressions for a ref to an instance of the class SN, and the routes on which that ref reaches a call.
+SOURCES = (
+    "zmesh.put(SN())",
+    "next(produce.remote(SN()))",
+    "echo.remote(zmesh.remote(lambda: SN()).remote())",
+    "applier.echo.remote(SN())",
+    "echo.remote(applier.echo.remote(SN()))",
+    "ask.remote(applier, SN())",
+    "zmesh.get(store.remote(SN()))[0]",
+    "zmesh.get(echo.remote([zmesh.put(SN())]))[0]",
+)
+REF_ROUTES = (
+    "apply.remote(storedN)",
+    "apply.remote(function=echo.remote(storedN))",
+    "applier.apply.remote(storedN)",
+    "vN.remote()",
+    "GN.remote().run.remote()",
+    *(
+        call.replace("REFS", refs)
+        for call in (
+            "apply_nested.remote(REFS)",
+            "applier.apply_nested.remote(REFS)",
+            "delegate.remote(REFS)",
+            "AsyncApplier.remote(REFS).apply.remote()",
+        )
+        for refs in ("[storedN]", "outerN", "returnedN")
+    ),
+)
 
 
 def fill(template, number, rng):
@@ -165,7 +214,8 @@ def readers(seed, routes):
     for number in numbers:
         body = f"repr([{', '.join(rng.sample(reads, rng.randint(1, len(reads))))}])"
         template = rng.choice(list(CALLABLES.values()))
-        lines += [template.replace("N", number).replace("BODY", body), REMOTES.replace("N", number)]
+        remotes = REMOTES.replace("SOURCE", rng.choice(SOURCES).replace("SN", rng.choice(["SN", "LN"])))
+        lines += [template.replace("N", number).replace("BODY", body), remotes.replace("N", number)]
         if "pN" in template:
             changes.append(("pN[0] = V", number))
     lines.append("expected, pending = [], []")
@@ -209,7 +259,7 @@ def pools(seed, _):
 
 
 def main(kind, first, count, *libraries):
-    routes = [LIBRARIES[name] for name in libraries] or list(ROUTES.values())
+    routes = [LIBRARIES[name] for name in libraries] or [*ROUTES.values(), *map("later_ref({})".format, REF_ROUTES)]
     seeds = range(int(first), int(first) + int(count))
     scripts = {seed: {"readers": readers, "pools": pools}[kind](seed, routes) for seed in seeds}
     space = vars(sys.modules["__main__"])

@@ -74,7 +74,60 @@ def test_a_class_that_a_result_does_not_contain_cannot_affect_its_consumers(run)
             assert zmesh.get([zmesh.remote(len).remote(result), reader.read.remote(result)]) == [100_000, 1]
     """)
     assert stderr.count("can no longer be pickled") == 1
-    assert "cannot be loaded" in stderr
+    assert "cannot be loaded" not in stderr
+
+
+def test_an_update_covers_enum_members_and_leaves_the_other_classes_of_an_actor_alone(run):
+    run("""
+        import enum
+
+        class Kind(enum.Enum):
+            A = 1
+
+        class Helper:
+            def read(self):
+                return settings[0]
+
+        class Model:
+            kind = Kind.A
+            def read(self):
+                return settings[0], self.kind.rate
+
+        @zmesh.remote
+        class Reader:
+            def make(self):
+                return Model()
+            def read(self, model):
+                return Helper().read(), *model.read()
+
+        settings, Kind.A.rate = [1], 1
+        reader = Reader.remote()
+        model = reader.make.remote()
+        settings[0] = Kind.A.rate = 2
+        assert zmesh.get(reader.read.remote(model)) == (1, 2, 2)
+    """)
+
+
+@pytest.mark.slow
+def test_a_chain_of_local_classes_is_freed_but_the_class_of_a_stored_instance_still_updates(run):
+    run("""
+        import weakref
+
+        def make():
+            class Step:
+                def read(self):
+                    return setting
+            alive.add(Step)
+            return Step()
+
+        alive, setting, last = weakref.WeakSet(), 1, None
+        stored, second = zmesh.put(make()), zmesh.remote(lambda _, step: step)
+        for _ in range(1200):
+            last = second.remote(last, make())
+        assert len(alive) < 200, len(alive)
+        setting, read = 2, zmesh.remote(lambda step: step.read())
+        assert zmesh.get([read.remote(stored), read.remote(last)]) == [2, 2]
+    """)
 
 
 def test_updates_of_a_stored_class_keep_its_state_in_workers_and_hold_no_actor(run):
@@ -119,9 +172,20 @@ def test_a_cached_call_on_a_stored_instance_follows_the_variables_of_its_class(r
         captured = zmesh.remote(memo="cache")(lambda: zmesh.get(model).energy())
         nested = zmesh.remote(memo="cache")(lambda refs: zmesh.get(refs[0]).energy())
         made = zmesh.remote(lambda: Model()).remote()
+        cached = zmesh.remote(memo="cache")(lambda: Model())
+        copied = zmesh.remote(memo="cache")(lambda model: model)
+        results = [cached.remote(), copied.remote(Model()), copied.remote(model)]
+        zmesh.get(results)
+        results += [cached.remote(), copied.remote(cached.remote())]
+
+        def helper():
+            return zmesh.get(model).energy()
+
+        uncached, call = zmesh.remote(energy.function), zmesh.remote(memo="cache")(lambda function: function())
         for temperature in (2, 1, 3, 2):
             refs = [energy.remote(model), energy.remote(made), captured.remote(), nested.remote([made])]
-            assert zmesh.get(refs) == [temperature] * 4
+            refs += [task.remote(result) for result in results for task in (energy, uncached)] + [call.remote(helper)]
+            assert zmesh.get(refs) == [temperature] * len(refs), (temperature, zmesh.get(refs))
     """)
 
 

@@ -303,10 +303,11 @@ class Actors:
 
     def pack(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
         """Serialize constructor or method arguments. Also return the objects that they depend on, or None."""
-        payload: Any = None if kwargs else calls.pack_plain(args)
+        payload: Any = None if kwargs or spec.held else calls.pack_plain(args)
         inputs = None
         if payload is None:
-            payload, inputs = self._session.values.pack_call(spec, args, kwargs)
+            session = self._session
+            payload, inputs = session.values.pack_call(spec, args, kwargs, {}, session.tasks.captured(spec))
         return payload, with_captured(spec, inputs) if spec.held else inputs
 
     def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:

@@ -8,7 +8,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._base.digest import blake2b
 from zmesh._core.records import Siblings
 from zmesh._runtime.program import preload
-from zmesh._runtime.values import change_detection, class_versions, serialization
+from zmesh._runtime.values import change_detection, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 
 VARIANTS_MAX = 16  # the number of option sets for which a copy of the remote function is cached
@@ -72,8 +72,6 @@ class FunctionCache:
         # An actor definition is a tuple that holds its class and a description.
         parts = function if isinstance(function, tuple) else (function,)
         modules = preload.heavy_modules((*parts, *captured.used.values()))
-        if not isinstance(function, tuple):
-            captured.class_versions = class_versions.current(captured.defined.values())
         self.name = self.name or name
         pickled = PickledFunction(
             blob,

@@ -27,6 +27,8 @@ Ref: TypeAlias = Any  # stands for ObjectRef, which cannot be imported here with
 class ValuesInterface(Protocol):
     """Stores and reads values. See values.py."""
 
+    classes: Any  # see sent_classes.py
+
     def put(self, value: Any, replicas: int = 1) -> Ref: ...
     def pack(
         self, value: Any, what: str, *, inline: bool = True, known: Mapping[str, Any] | None = None
@@ -36,8 +38,8 @@ class ValuesInterface(Protocol):
         spec: Spec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        versions: ClassVersions | None = None,
-        captured_refs: Sequence[Ref] = (),
+        versions: ClassVersions,
+        captured_refs: Sequence[Ref],
     ) -> tuple[Any, Inputs | None]: ...
     def note(self, ref: Ref) -> bytes: ...
     def read(self, entry: Entry) -> Any: ...
@@ -70,6 +72,7 @@ class TasksInterface(Protocol):
         previous: change_detection.CapturedGlobals | None = None,
         cache: FunctionCache | None = None,
     ) -> tuple[Spec, change_detection.CapturedGlobals | None]: ...
+    def captured(self, spec: Spec) -> list[Ref]: ...
     def refs_of(self, entries: Sequence[Entry]) -> list[Ref]: ...
 
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 T = TypeVar("T", covariant=True)  # covariant, so an ObjectRef[int] is also an ObjectRef[object]
 Item = TypeVar("Item")
 
+ANY_CLASS: "ClassVersions" = {None: b""}  # it is unknown which classes an object contains; see sent_classes.py
+
 
 class ActorExit(SystemExit):  # asyncio tasks let a SystemExit propagate out of the event loop
     """Raised by `zmesh.actor.exit_actor()` to stop the actor. User code must not catch it."""
@@ -49,11 +51,11 @@ class ObjectRef(Generic[T]):
     __module__ = "zmesh"
     __slots__ = ("__weakref__", "_classes", "_entry", "_session")
 
-    def __init__(self, entry: "Entry", session: "SessionInterface") -> None:
+    def __init__(self, entry: "Entry", session: "SessionInterface", classes: "ClassVersions" = ANY_CLASS) -> None:
         # The caller has already incremented the object's reference count for this ref.
         self._session = session
         self._entry = entry
-        self._classes: ClassVersions | None = None  # see _runtime/values/class_versions.py
+        self._classes = classes
 
     def __del__(self) -> None:
         # Only queue the release, because the garbage collector may call this method in any thread, including a thread
@@ -182,9 +184,9 @@ class ObjectRefGenerator:
 
     __module__ = "zmesh"
 
-    def __init__(self, task: "Task", session: "SessionInterface") -> None:
+    def __init__(self, task: "Task", session: "SessionInterface", classes: "ClassVersions" = ANY_CLASS) -> None:
         self._taken = 0
-        self._classes: ClassVersions | None = None  # as in ObjectRef
+        self._classes = classes
         self._session = session
         self._task = task
 
@@ -213,9 +215,7 @@ class ObjectRefGenerator:
 
     def _take(self, entry: "Entry") -> ObjectRef[Any]:
         self._taken += 1
-        ref: ObjectRef[Any] = ObjectRef(entry, self._session)
-        ref._classes = self._classes
-        return ref
+        return ObjectRef(entry, self._session, self._classes)
 
     def is_finished(self) -> bool:
         """Return whether the task has finished and all its values have been consumed."""
@@ -247,11 +247,11 @@ class ObjectRefGenerator:
         return f"ObjectRefGenerator(taken={self._taken})"
 
 
-def handles_of(task: "Task", session: "SessionInterface") -> Any:
+def handles_of(task: "Task", session: "SessionInterface", classes: "ClassVersions" = ANY_CLASS) -> Any:
     """Return what `.remote()` returns for a task: a ref, a list of refs, a generator of refs, or None."""
     returns = task.spec.num_returns
     if returns == 1:
-        return ObjectRef(task, session)
+        return ObjectRef(task, session, classes)
     if returns == STREAMING:
-        return ObjectRefGenerator(task, session)
-    return [ObjectRef(output, session) for output in task.outputs or ()] if returns else None
+        return ObjectRefGenerator(task, session, classes)
+    return [ObjectRef(output, session, classes) for output in task.outputs or ()] if returns else None

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.session.function_cache import FunctionCache
-from zmesh._runtime.session.object_ref import ObjectRef, handles_of
+from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef, handles_of
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection
 from zmesh.exceptions import LocalProtocolError
@@ -74,6 +74,10 @@ class Tasks:
             self.has_user_code = not str(getattr(code, "__module__", "")).startswith("zmesh._jobs.")
         pickled = (cache or FunctionCache()).pickle(function, options.pop("retry_classes", ()), name, previous)
         captured = pickled.captured
+        if captured.classes:
+            # An actor's own class is captured once, and its instance stays in the actor.
+            of_actor = function[0].__mro__ if isinstance(function, tuple) else ()
+            captured.class_versions = session.values.classes.current(c for c in captured.classes if c not in of_actor)
         held = [ref._entry for ref in captured.refs]
         if held:
             session.promote(held)
@@ -166,11 +170,11 @@ class Tasks:
             StoreFullError: large arguments do not fit into the object store.
         """
         session, reactor, core = self._session, self._reactor, self._core
-        payload: Any = None if kwargs else calls.pack_plain(args)
+        payload: Any = None if kwargs or spec.held else calls.pack_plain(args)
         inputs = None
-        versions = captured.class_versions if captured else None
-        if payload is None or spec.held:
-            versions = versions.copy() if versions else {}
+        versions = captured.class_versions if captured else ANY_CLASS
+        if payload is None:
+            versions = versions.copy()
             payload, inputs = session.values.pack_call(spec, args, kwargs, versions, captured.refs if captured else ())
         if spec.held:
             inputs = with_captured(spec, inputs)
@@ -181,7 +185,7 @@ class Tasks:
                 task = core.submission.submit(spec, payload, inputs, session.depth, now)
                 # Create the refs while `reactor.holder` is set, which defers Ctrl-C. An interrupt between submitting
                 # the task and creating its refs would leave results that are never freed.
-                handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
+                handles: Any = (ObjectRef if spec.num_returns == 1 else handles_of)(task, session, versions)
                 if task.spec.stores:
                     task.need_share().call_site = calls.call_site()
                 if now - reactor.last_pump > reactor.poll_interval_s:
@@ -192,9 +196,6 @@ class Tasks:
                 reactor.holder = 0
         if reactor.signalled is not None:
             reactor.raise_signal()
-        if versions and handles is not None:
-            for handle in handles if isinstance(handles, list) else (handles,):
-                handle._classes = versions
         return handles
 
 

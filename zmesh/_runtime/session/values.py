@@ -7,7 +7,7 @@ _core/objects/replicas.py.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -17,10 +17,11 @@ from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.view_pin import ViewPin
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.sent_classes import SentClasses
 from zmesh._runtime.values import arguments as calls
-from zmesh._runtime.values import class_versions, serialization, task_errors
+from zmesh._runtime.values import definitions, serialization, task_errors
 from zmesh._runtime.values.errors import build_error
-from zmesh._runtime.values.state import ClassVersions
+from zmesh._runtime.values.state import PROCESS, THREAD, ClassVersions
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError, ObjectLostError, SerializationError
@@ -48,11 +49,7 @@ class _Entries(list[Entry]):
 
     def __init__(self, refs: list[ObjectRef[Any]]) -> None:
         super().__init__([ref._entry for ref in refs])
-        self._refs = refs
-
-
-class _Exact(ClassVersions):
-    """The classes that a value passed to `put` contains, as opposed to those that a task's result may contain."""
+        self.refs = refs
 
 
 class Values:
@@ -67,6 +64,7 @@ class Values:
         self._pickled_by_user: dict[bytes, object] = {}
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
         self._reading = _Reading()
+        self.classes = SentClasses(session)
         self.borrows = 0  # the number of refs that have been deserialized from values and functions
         # (copies requested, copies made) for the last `put` with replicas, kept to avoid repeating a warning.
         self._last_replication: tuple[int, int] | None = None
@@ -110,8 +108,8 @@ class Values:
             raise
         if reactor.signalled is not None:
             reactor.raise_signal()
-        if found:
-            ref._classes = _Exact(class_versions.current(found))
+        nested = inside.refs if isinstance(inside, _Entries) else ()
+        ref._classes = self.classes.of_value(found, nested) if found or nested else {}
         if replicas > 1:
             self._replicate(entry, replicas)
         return ref
@@ -166,15 +164,14 @@ class Values:
         spec: Spec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        versions: ClassVersions | None = None,
-        captured_refs: Sequence[ObjectRef[Any]] = (),
+        versions: ClassVersions,
+        captured_refs: Sequence[ObjectRef[Any]],
     ) -> tuple[Any, Inputs | None]:
         """Serialize call arguments of any kind, replacing each top-level ObjectRef with a placeholder.
 
         Args:
-            versions: For a task, the versions of the script's classes that its function includes. Those of its
-                arguments are added. None for an actor.
-            captured_refs: The refs that the task's function includes.
+            versions: The versions of the script's classes that the function includes. Those of the arguments are added.
+            captured_refs: The refs that the function or actor class includes.
 
         Returns:
             (payload, inputs). `inputs` lists the objects that the task waits for or keeps alive. It is None if there
@@ -192,9 +189,12 @@ class Values:
 
         call = (args, kwargs)
         if kwargs or captured_refs or any(map(isinstance, args, repeat(ObjectRef))):
+            # The worker must load the updates before the objects to which they apply.
+            deps += self.classes.updates((*args, *kwargs.values()), versions, nested=False)
+            if captured_refs:
+                deps += self.classes.updates(captured_refs, versions, nested=True)
             positional = tuple(map(substitute, args))
             call = (positional, {name: substitute(value) for name, value in kwargs.items()})
-            deps += self._class_updates((*deps, *captured_refs), spec, versions)
             plain = None if kwargs else calls.pack_plain(positional)
             if plain is not None:
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
@@ -203,12 +203,11 @@ class Values:
             packed = serialization.pack(call, f"arguments of {spec.name}", spec.defined, found)
         except SerializationError as error:
             raise _in_terms_of_the_call(error, spec.name, args, kwargs) from None
-        if versions is not None and (found or packed.refs):
-            # A chain of tasks would accumulate the local classes of all its calls.
-            versions |= class_versions.current(cls for cls in found if "<locals>" not in cls.__qualname__)
-            deps += self._class_updates(packed.refs, spec, versions)
+        if found:
+            versions |= self.classes.current(found)
         held: list[Entry] = []
         if packed.refs:
+            deps += self.classes.updates(packed.refs, versions, nested=True)
             held = [ref._entry for ref in packed.refs]
             self._session.promote(held)
         payload: Any
@@ -224,31 +223,6 @@ class Values:
         if not deps and not held:
             return payload, None
         return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs))
-
-    def _class_updates(
-        self, refs: Iterable[object], spec: Spec, versions: ClassVersions | None
-    ) -> list[ObjectRef[Any]]:
-        """Return the dependencies that replace the outdated classes in these objects; see class_versions.py."""
-        stored = [
-            ref._classes
-            for ref in refs
-            if isinstance(ref, ObjectRef) and ref._classes and _may_hold_classes(ref._entry)
-        ]
-        if not stored:
-            return []
-        if versions is None:
-            # A class that an actor receives replaces the actor's own, so send only those that the objects do contain.
-            stored, versions = [of_object for of_object in stored if type(of_object) is _Exact], {}
-        updates = []
-        for tracked in class_versions.outdated(stored, versions, spec.defined):
-            update, digest = tracked.stored
-            if digest != versions[tracked] or update._session is not self._session:
-                _, nested = value = tracked.update()
-                update = self.put(value)
-                if not nested:
-                    tracked.stored = update, versions[tracked]
-            updates.append(update)
-        return updates
 
     def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
         """Copy a serialized value into shared memory, and return (segment ID, size, this process's ID)."""
@@ -308,6 +282,8 @@ class Values:
 
     def read(self, entry: Entry) -> Any:
         """Return the value of a ready object, or raise its error. The caller may safely mutate the value."""
+        if PROCESS.class_updates and THREAD.is_superseded is None:
+            return definitions.with_updates(PROCESS.class_updates, self.read, entry)
         status = entry.status
         if status == INLINE:
             if entry.share is None or entry.share.oid is None:
@@ -324,6 +300,8 @@ class Values:
 
     def read_only(self, entry: Entry) -> Any:
         """Like `read`, but the arrays in the value are read-only."""
+        if PROCESS.class_updates and THREAD.is_superseded is None:
+            return definitions.with_updates(PROCESS.class_updates, self.read_only, entry)
         if entry.status not in (INLINE, STORED):
             return self.read(entry)
         if entry.share is None or entry.share.oid is None:
@@ -409,12 +387,6 @@ class Values:
             if new:
                 nested.append(entry)
             return entry
-
-
-def _may_hold_classes(entry: Entry) -> bool:
-    """Return False if the object is known to contain nothing that was pickled by value."""
-    data = entry.value  # read once, because another thread may resolve the object
-    return type(data) is not bytes or b"zmesh._runtime.values." in data
 
 
 def _in_terms_of_the_call(

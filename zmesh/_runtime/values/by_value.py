@@ -471,23 +471,16 @@ def _open(digest: bytes, blob: bytes, name: str) -> Any:
     """
     if definitions.is_loading_private():
         return pickle.loads(blob)
-    opened = PROCESS.opened_capsules.get(digest)
-    if opened is not None:
-        definition, defined = opened
-        definitions.install(defined)
-        return definition
-    if len(PROCESS.opened_capsules) >= CAPSULES_MAX:
-        PROCESS.opened_capsules.clear()
-    existing = vars(sys.modules["__main__"]).get(name)
 
     def read() -> Any:
+        existing = vars(sys.modules["__main__"]).get(name)
         definition = pickle.loads(blob)
         if type(definition) in (types.FunctionType, _Cached) and _are_equal(existing, definition, set()):
             definitions.define(name, existing)
             return existing
         return definition
 
-    definition, _ = PROCESS.opened_capsules[digest] = definitions.load(read, is_private=False)
+    definition, _ = definitions.load_once(digest, read)
     return definition
 
 

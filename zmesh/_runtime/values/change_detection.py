@@ -43,7 +43,8 @@ class CapturedGlobals:
             variable is checked before every call, with no time limit.
 
     Attributes:
-        class_versions: The versions of the classes in `defined`; see class_versions.py.
+        classes: The classes that are pickled by value.
+        class_versions: Their versions; see session/sent_classes.py.
         defined: The functions and classes that workers define in `__main__`, by name.
         used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
@@ -59,6 +60,7 @@ class CapturedGlobals:
         "_snapshots",
         "_values",
         "class_versions",
+        "classes",
         "defined",
         "refs",
         "since",
@@ -66,6 +68,7 @@ class CapturedGlobals:
     )
 
     def __init__(self, previous: "CapturedGlobals | None" = None) -> None:
+        self.classes: list[type[Any]] = []
         self.class_versions: ClassVersions = {}
         self.defined: dict[str, Any] = {}
         self.used: dict[str, Any] = {}
@@ -117,6 +120,7 @@ class CapturedGlobals:
 
     def add_class(self, cls: type[Any]) -> None:
         """Track a class that is pickled by value."""
+        self.classes.append(cls)
         self._watch(vars(cls).values)
         if isinstance(cls, abc.ABCMeta):
             self._watch(lambda: virtual_subclasses(cls))

@@ -57,7 +57,7 @@ def recipe_of(cls: type[Any], arguments: tuple[Any, ...], body: dict[str, Any]) 
     """
     identity = identity_in(arguments)
     PROCESS.class_by_identity[identity] = cls
-    PROCESS.by_value_classes.add(cls)
+    PROCESS.by_value_classes[cls] = identity
     inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
     attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
     # This attribute, new in Python 3.14, cannot be sent because it refers to the namespace of the class body.
@@ -123,7 +123,7 @@ def make_class(create: Callable[..., type[Any]], arguments: tuple[Any, ...]) -> 
 
         # Register the tracking ID with cloudpickle too, so that the class keeps its ID when it is pickled again.
         cls = PROCESS.class_by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
-        PROCESS.by_value_classes.add(cls)
+        PROCESS.by_value_classes[cls] = identity
         PROCESS.received_classes[cls] = frozenset(vars(cls))
     return cls
 

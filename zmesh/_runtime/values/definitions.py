@@ -5,13 +5,16 @@ every pickle creates its own globals dict. Class attributes and the names in `__
 process. Before a remote function runs, `install` therefore swaps in that function's class attributes and names.
 """
 
+import importlib
+import operator
 import pickle
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from typing import Any, TypeVar
 
 from zmesh._base.digest import blake2b
 from zmesh._base.log import Log
+from zmesh._base.pickling import Call
 from zmesh._runtime.values import classes, main_module
 from zmesh._runtime.values.state import CAPSULES_MAX, PROCESS, THREAD
 from zmesh._runtime.values.state import Definitions as Definitions
@@ -24,7 +27,7 @@ _log = Log("zmesh")
 def install(definitions: Definitions) -> None:
     """Restore the class attributes and `__main__` names that came with an earlier pickle."""
     for cls, attributes in definitions.classes.items():
-        if _owner_of(cls) is not definitions and (definitions.is_private or not _is_in_use(cls)):
+        if (definitions.is_private or not _is_in_use(cls)) and _owner_of(cls) is not definitions:
             _acquire(definitions, cls, attributes)
     for function, arguments in definitions.steps:
         function(*arguments)
@@ -47,29 +50,87 @@ def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
         THREAD.loading = outer
 
 
-def load_for_call(blob: bytes, digest: bytes = b"") -> None:
-    """Install the current version of some classes; see class_versions.py. During a task, objects cannot replace it.
+class ClassUpdate:
+    """The current version of some classes, which replaces the one in stored objects. See session/sent_classes.py.
 
     Args:
-        digest: If given, the definitions are cached under it, like those of a capsule.
+        blob: The pickled classes.
+        refs: The refs in `blob`, which must stay alive until it is loaded.
+        is_reusable: Whether a process may load `blob` only once, like a capsule.
     """
+
+    def __init__(self, identities: list[str], blob: Any, refs: list[Any], is_reusable: bool) -> None:
+        self.identities = identities
+        self.forwarded: Any = None  # the ref under which this process passes the update to its own calls
+        self._blob, self._refs, self._is_reusable = blob, refs, is_reusable
+        self._definitions: Definitions | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A worker of an earlier release lacks this class. It builds an Exception instead, which it ignores.
+        create = Call(getattr, Call(importlib.import_module, __name__), "ClassUpdate", Exception)
+        return operator.call, (create, self.identities, pickle.PickleBuffer(self._blob), self._refs, self._is_reusable)
+
+    def apply(self, wanted: Container[type[Any]]) -> bool:
+        """Install the classes, and return whether that succeeded. An actor keeps its version of those not `wanted`."""
+
+        def is_kept(cls: type[Any]) -> bool:
+            return PROCESS.running is None and cls in known and cls not in wanted
+
+        members = filter(None, map(PROCESS.class_by_identity.get, self.identities))
+        known = [cls for cls in members if cls in PROCESS.sent_attributes]
+        outer, THREAD.is_superseded = THREAD.is_superseded, is_kept
+        try:
+            self._definitions = self._definitions or self._load()
+            install(self._definitions)
+        except Exception as error:  # the cause may be one of the other classes, which the call does not use
+            _log.warning("stored objects keep the version of a class whose current one cannot be loaded: %r", error)
+            return False
+        finally:
+            THREAD.is_superseded = outer
+        return True
+
+    def _load(self) -> Definitions:
+        def read() -> Any:
+            return pickle.loads(self._blob)
+
+        if self._is_reusable:
+            _, definitions = load_once(blake2b(self._blob, digest_size=16).digest(), read)
+        else:
+            _, definitions = load(read, is_private=False)
+        return definitions
+
+
+def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *arguments: Any) -> T:
+    """Call `read` to unpickle a stored value, and give its classes their versions from `updates`, by identity."""
+    updated: dict[type[Any], ClassUpdate] = {}
+
+    def is_superseded(cls: type[Any]) -> bool:
+        update = updates.get(PROCESS.by_value_classes[cls])
+        if update is not None and cls not in updated and update.apply((cls,)):
+            updated[cls] = update
+        return cls in updated
+
+    outer, THREAD.is_superseded = THREAD.is_superseded, is_superseded
     try:
-        _, definitions = loaded = PROCESS.opened_capsules.get(digest) or load(
-            lambda: pickle.loads(blob), is_private=False
-        )
-    except Exception as error:  # the call may not even use the classes, so it must not fail
-        _log.warning("stored objects keep the version of a class whose current one cannot be loaded: %r", error)
-        return
-    if digest and len(PROCESS.opened_capsules) < CAPSULES_MAX:
-        PROCESS.opened_capsules[digest] = loaded
-    install(definitions)
-    if PROCESS.running is not None:
-        PROCESS.call_classes.update(definitions.classes)
+        return read(*arguments)
+    finally:
+        THREAD.is_superseded = outer
+        # The value's pickle may since have reset enum members, or other classes that the updated ones use.
+        for update in dict.fromkeys(updated.values()):
+            update.apply(updated)
 
 
-def open_for_call(blob: bytes) -> None:
-    """Like `load_for_call`, but unpickle the classes only once, so that what they cache survives the call."""
-    load_for_call(blob, blake2b(blob, digest_size=16).digest())
+def load_once(digest: bytes, read: Callable[[], Any]) -> tuple[Any, Definitions]:
+    """Like `load`, but reuse and install the result of an earlier call with the same digest."""
+    opened = PROCESS.opened_capsules.get(digest)
+    if opened is not None:
+        _, definitions = opened
+        install(definitions)
+        return opened
+    if len(PROCESS.opened_capsules) >= CAPSULES_MAX:
+        PROCESS.opened_capsules.clear()
+    opened = PROCESS.opened_capsules[digest] = load(read, is_private=False)
+    return opened
 
 
 def is_loading_private() -> bool:
@@ -84,7 +145,6 @@ def run_with(definitions: Definitions | None) -> None:
     `definitions` is None, every unpickled instance updates its class. Actors need this because they are long-lived.
     """
     PROCESS.running = definitions
-    PROCESS.call_classes.clear()
     if definitions is not None:
         install(definitions)
 
@@ -115,7 +175,7 @@ def _define_unless_in_use(name: str, definition: Any) -> None:
 def fill_class(cls: type[Any], attributes: dict[str, Any]) -> None:
     """Set the attributes of an unpickled class, unless the running function is using its own version of them."""
     definitions = THREAD.loading
-    if _is_in_use(cls) and not is_loading_private():
+    if not is_loading_private() and _is_in_use(cls):
         if definitions is not None:
             definitions.classes[cls] = attributes
     elif definitions is not None:
@@ -131,9 +191,9 @@ def _owner_of(cls: type[Any]) -> Definitions | None:
 
 
 def _is_in_use(cls: type[Any]) -> bool:
-    if cls in PROCESS.pool_classes or cls in PROCESS.call_classes:
+    if cls in PROCESS.pool_classes or (PROCESS.running is not None and _owner_of(cls) is PROCESS.running):
         return True
-    return PROCESS.running is not None and _owner_of(cls) is PROCESS.running
+    return THREAD.is_superseded is not None and THREAD.is_superseded(cls)
 
 
 def _release(cls: type[Any]) -> None:

@@ -19,7 +19,7 @@ from zmesh.exceptions import TaskError
 CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): the arguments of `by_value._open`
-ClassVersions = dict[Any, bytes]  # a digest for each `class_versions.TrackedClasses`
+ClassVersions = dict[Any, bytes]  # a digest for each group of classes; see session/sent_classes.py
 
 
 class Pool:
@@ -133,18 +133,16 @@ class ProcessState:
 
         # classes.py
         self.class_by_identity: WeakValueDictionary[str, type[Any]] = WeakValueDictionary()
-        self.by_value_classes: WeakSet[type[Any]] = WeakSet()  # classes that were sent or received by value
+        # The identity of each class that was sent or received by value.
+        self.by_value_classes: WeakKeyDictionary[type[Any], str] = WeakKeyDictionary()
         # For each class received from another process, the attribute names that it had before its body was filled in.
         self.received_classes: WeakKeyDictionary[type[Any], frozenset[str]] = WeakKeyDictionary()
         # For each received class, the names of the attributes that any sender has supplied.
         self.sent_attributes: WeakKeyDictionary[type[Any], set[str]] = WeakKeyDictionary()
         self.class_hooks_lock = threading.RLock()
 
-        # class_versions.py
-        self.tracked_classes: WeakValueDictionary[tuple[int, ...], Any] = WeakValueDictionary()  # by id() of members
-
         # definitions.py
-        self.call_classes: set[type[Any]] = set()  # the classes that `load_for_call` has loaded for the running task
+        self.class_updates: dict[str, Any] = {}  # the ClassUpdates of the running task or actor, by class identity
         self.running: Definitions | None = None  # the definitions of the running task or trial
         self.class_owners: WeakKeyDictionary[type[Any], ReferenceType[Definitions]] = WeakKeyDictionary()
         self.pool_classes: WeakSet[type[Any]] = WeakSet()  # classes whose attributes pool_globals.py manages
@@ -180,6 +178,7 @@ class ThreadState(threading.local):
 
         # definitions.py
         self.loading: Definitions | None = None
+        self.is_superseded: Callable[[type[Any]], bool] | None = None  # see `with_updates`
 
         # tensors.py
         self.uses_torch_format = False

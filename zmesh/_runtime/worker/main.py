@@ -135,7 +135,7 @@ class Worker:
         )
         self.session: Session = WorkerSession(self)
         self._functions = LoadedFunctions(self.core, self.reactor, self.session.values, lambda spec: self._load(spec))
-        self._arguments = TaskArguments(self.core, self.reactor, self.store)
+        self._arguments = TaskArguments(self.core, self.reactor, self.store, self.session.values)
         self.environment = Environment(self._fetch_package)
 
     def begin(self, start: WorkerStart) -> None:
@@ -282,6 +282,8 @@ class Worker:
             self._in_user_code = self._interrupt = None
             if os.getpid() != self.pid:
                 os._exit(0)  # user code has forked, and the child must not continue as this worker
+            if PROCESS.class_updates:
+                PROCESS.class_updates = {}
             if self.output.unfinished:
                 self.output.finish_lines()
             self._leave()
@@ -293,7 +295,7 @@ class Worker:
                 self._enter_environment(spec)  # do this first: unpickling the function may import runtime_env modules
             loaded = self._functions.of(spec)
             function = loaded.function
-            if loaded.definitions is not self._definitions or PROCESS.call_classes:
+            if loaded.definitions is not self._definitions:
                 self._definitions = loaded.definitions
                 definitions.run_with(loaded.definitions)
             args, kwargs = self._arguments.read(running)

@@ -11,6 +11,7 @@ Each top-level ObjectRef argument is a placeholder for an item of `Running.deps`
 tuple.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 from zmesh._core.records import Copy
@@ -18,11 +19,13 @@ from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.view_pin import ViewPin
+from zmesh._runtime.session.values import Values
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values import arguments as calls
-from zmesh._runtime.values import serialization, task_errors
+from zmesh._runtime.values import definitions, serialization, task_errors
 from zmesh._runtime.values.errors import build_error
+from zmesh._runtime.values.state import PROCESS
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, INLINE, STORED
 from zmesh._wire.messages.tasks import Key
@@ -48,10 +51,11 @@ class ArgumentLost(Exception):
 class TaskArguments:
     """Deserializes task arguments for one worker. Thread-safe."""
 
-    def __init__(self, core: WorkerCore, reactor: Reactor, store: Store) -> None:
+    def __init__(self, core: WorkerCore, reactor: Reactor, store: Store, values: Values) -> None:
         self._core = core
         self._reactor = reactor
         self._store = store
+        self._values = values
 
     def read(self, running: Running) -> Arguments:
         """Return (args, kwargs), with each top-level ObjectRef replaced by its value.
@@ -75,12 +79,19 @@ class TaskArguments:
 
     def _deserialize(self, running: Running) -> Arguments:
         values = []
+        updates: dict[str, definitions.ClassUpdate] = {}
+        borrows = self._values.borrows
         for status, value, key in running.deps:
-            if status == INLINE:
-                values.append(serialization.unpack_inline(value))
-            else:
+            unpack: Callable[[Any], Any] = serialization.unpack_inline
+            if status != INLINE:
                 segment, nbytes, producer = value
-                values.append(serialization.unpack_segment(self._view(running, segment, nbytes, producer, key)))
+                unpack, value = serialization.unpack_segment, self._view(running, segment, nbytes, producer, key)
+            before = self._values.borrows
+            value = definitions.with_updates(updates, unpack, value) if updates else unpack(value)
+            if type(value) is definitions.ClassUpdate:
+                updates |= dict.fromkeys(value.identities, value)
+                borrows += self._values.borrows - before
+            values.append(value)
         if type(running.args) is bytes:
             args, kwargs = serialization.unpack_inline(running.args)
         else:
@@ -88,6 +99,9 @@ class TaskArguments:
             key = (source, 0) if isinstance(source, int) else source
             view = self._store.copy(segment, nbytes) if nbytes <= COPY_BYTES_MAX else None
             args, kwargs = serialization.unpack_segment(view or self._view(running, segment, nbytes, producer, key))
+        # Keep the updates for `get`. An actor keeps them for its lifetime, so only if the arguments contain refs.
+        if updates and ("method" not in running.spec.options or self._values.borrows != borrows):
+            PROCESS.class_updates |= updates
         if values:
             args = calls.fill(args, values)
             kwargs = kwargs and dict(zip(kwargs, calls.fill(tuple(kwargs.values()), values), strict=True))
