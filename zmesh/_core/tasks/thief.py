@@ -199,14 +199,17 @@ class Attachment:
         """Queue the tasks that the owner sent, or send them back if they cannot start soon."""
         if peer != self.victim:
             return
+        unused = []
         for record in message.specs:
             match record:
                 case (index,):
-                    self._forget(index)
+                    unused.append(index)
                 case (index, base_index, name):
                     self._learn(self._specs[base_index].renamed(index, name))
                 case _:
                     self._learn(WorkSpec(record))
+        if unused:
+            self._forget(unused)
         self._queue.extend(message.tasks)
         self._arguments.fetch(peer, message.tasks)
         if self.blocked or self.victim_dead:
@@ -220,12 +223,15 @@ class Attachment:
         self._specs[spec.index] = spec
         self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
 
-    def _forget(self, index: int) -> None:
-        """Drop a function that the task owner no longer references.
+    def _forget(self, indexes: list[int]) -> None:
+        """Drop the functions that the task owner no longer references.
 
-        The function is kept if a queued task still needs it, which happens if the owner has abandoned that task.
+        A function is kept if a queued task still needs it, which happens if the owner has abandoned that task.
         """
-        if index in self._specs and index not in map(spec_index_of, self._queue):
+        needed = dict.fromkeys(map(spec_index_of, self._queue))
+        for index in indexes:
+            if index in needed or index not in self._specs:
+                continue
             gone = self._specs.pop(index)
             self._digests[gone.digest] -= 1
             if not self._digests[gone.digest]:
