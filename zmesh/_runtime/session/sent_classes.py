@@ -157,6 +157,8 @@ class SentClasses:
             versions |= ANY_CLASS
             if PROCESS.class_updates:
                 updates = list(map(self._forward, dict.fromkeys(PROCESS.class_updates.copy().values())))
+        if not self._all:
+            return updates
         digests = versions.copy()
         changed: dict[_Group, None] = {}
         for group, digest in self._expand(recorded):

@@ -8,7 +8,6 @@ _core/objects/replicas.py.
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -178,23 +177,21 @@ class Values:
             are no such objects.
         """
         self._reactor.check_usable()
-        deps: list[ObjectRef[Any]] = []
-
-        def substitute(value: Any) -> Any:
-            if isinstance(value, ObjectRef):
-                value._session.check_open()
-                deps.append(value)
-                return calls.Placeholder(len(deps) - 1)
-            return value
-
+        given = [*args, *kwargs.values()]
+        deps = [value for value in given if isinstance(value, ObjectRef)]
         call = (args, kwargs)
-        if kwargs or captured_refs or any(map(isinstance, args, repeat(ObjectRef))):
+        if deps or captured_refs:
             # The worker must load the updates before the objects to which they apply.
-            deps += self.classes.updates((*args, *kwargs.values()), versions, nested=False)
+            deps = self.classes.updates(deps, versions, nested=False)
             if captured_refs:
                 deps += self.classes.updates(captured_refs, versions, nested=True)
-            positional = tuple(map(substitute, args))
-            call = (positional, {name: substitute(value) for name, value in kwargs.items()})
+            for position, value in enumerate(given):
+                if isinstance(value, ObjectRef):
+                    value._session.check_open()
+                    given[position] = calls.Placeholder(len(deps))
+                    deps.append(value)
+            positional = tuple(given[: len(args)])
+            call = (positional, kwargs and dict(zip(kwargs, given[len(args) :], strict=True)))
             plain = None if kwargs else calls.pack_plain(positional)
             if plain is not None:
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
