@@ -1,6 +1,6 @@
 """When a wait spins before it sleeps, and how often the runnable threads are counted."""
 
-from zmesh._runtime.reactor.spinning import COUNT_INTERVAL_S, SHORT_WAIT_S, SPIN_MAX_S, SPIN_S, Spinning
+from zmesh._runtime.reactor.spinning import COUNT_INTERVAL_S, SHORT_WAIT_S, Spinning
 from zmesh._system import running_threads
 
 
@@ -12,28 +12,26 @@ class Machine:
         self.counted = 0
         self.spinning = Spinning(2, 2, self.count)
         self.spinning.waited(0.0)
+        self.spinning.waited(0.0)
 
     def count(self) -> int:
         self.counted += 1
         return self.running
 
 
-def test_busy_waiting_is_used_only_if_the_previous_wait_was_short() -> None:
+def test_busy_waiting_is_used_only_if_the_previous_two_waits_were_short() -> None:
     spinning = Spinning(2, 2, lambda: 2)
     assert spinning.seconds(0.0) == 0.0
-    spinning.waited(SPIN_S / 4)
-    assert spinning.seconds(1.0) == SPIN_S
-    spinning.waited(SHORT_WAIT_S * 0.9)
-    assert spinning.seconds(2.0) == SPIN_MAX_S
-    spinning.waited(SHORT_WAIT_S)
-    assert spinning.seconds(3.0) == 0.0
+    for share, expected_s in (0.9, 0.0), (0.1, SHORT_WAIT_S), (1, 0.0), (0.1, 0.0), (0.9, SHORT_WAIT_S):
+        spinning.waited(share * SHORT_WAIT_S)
+        assert spinning.seconds(1.0) == expected_s
 
 
 def test_busy_waiting_is_disabled_while_the_machine_is_overloaded() -> None:
     machine = Machine(running=4)  # two others, this one, and a thread of ZeroMQ
     assert machine.spinning.seconds(1.0) == 0.0
     machine.running = 3
-    assert machine.spinning.seconds(1.0 + COUNT_INTERVAL_S) == SPIN_S
+    assert machine.spinning.seconds(1.0 + COUNT_INTERVAL_S) == SHORT_WAIT_S
 
 
 def test_system_load_is_sampled_periodically_and_only_before_busy_waiting() -> None:
@@ -48,6 +46,7 @@ def test_system_load_is_sampled_periodically_and_only_before_busy_waiting() -> N
 
 def test_busy_waiting_is_disabled_on_a_single_cpu() -> None:
     spinning = Spinning(8, 1, lambda: 1)
+    spinning.waited(0.0)
     spinning.waited(0.0)
     assert spinning.seconds(1.0) == 0.0
 

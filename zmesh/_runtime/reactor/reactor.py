@@ -599,7 +599,7 @@ class Reactor:
         if in_foreground:
             self._last_full = self.last_pump = now = monotonic()
             # If the event loop's own I/O ended the wait, its duration says nothing about how soon zmesh messages
-            # arrive. Report an infinite wait in that case, which disables busy-polling for the next wait.
+            # arrive. Report an infinite wait in that case, which disables busy-polling for the next waits.
             self.spinning.waited(inf if loop_fd in ready else now - started_s)
         for fd in ready:
             if fd == wake:

@@ -10,12 +10,12 @@ Source: perf/benchmarks/roundtrip.py, alone and with `--busy 2`. Precedents: ada
 """
 
 from collections.abc import Callable
+from math import inf
 
 from zmesh import _system
 
-# After a short wait, the next wait busy-polls for twice that duration, within these limits. The upper limit covers the
-# round trip of a task on another host. The thread yields the CPU between polls.
-SPIN_S, SPIN_MAX_S = 0.0001, 0.0006
+# After two waits shorter than this, the next wait busy-polls for up to this long. The limit covers the round trip of a
+# task on another host. The thread yields the CPU between polls.
 SHORT_WAIT_S = 0.0006
 COUNT_INTERVAL_S = 0.02  # time between counts of the runnable threads; counting is too slow to do for every round trip
 # The machine counts as overloaded only if its runnable threads exceed its CPUs by more than this. The margin allows for
@@ -37,24 +37,24 @@ class Spinning:
         self._cpus = cpus
         self._enabled = usable_cpus > 1
         self._count_running = count_running
-        self._spin_s = 0.0  # how long the next wait busy-polls; 0 if the last wait took SHORT_WAIT_S or more
+        self._last_s = self._earlier_s = inf  # the durations of the last two waits
         self._counted_s = -COUNT_INTERVAL_S  # when the runnable threads were last counted
         self._is_overloaded = False
 
     def seconds(self, now: float) -> float:
         """Return how many seconds a wait that begins now should busy-poll before it blocks."""
-        if not self._spin_s:
+        # One short wait is not enough: it is usually followed by a long one if several workers finish together.
+        if self._last_s >= SHORT_WAIT_S or self._earlier_s >= SHORT_WAIT_S or not self._enabled:
             return 0.0
         if now - self._counted_s >= COUNT_INTERVAL_S:
             self._counted_s = now
             self._is_overloaded = self._count_running() > self._cpus + IO_THREADS
-        return 0.0 if self._is_overloaded else self._spin_s
+        return 0.0 if self._is_overloaded else SHORT_WAIT_S
 
     def stop(self) -> None:
         """Disable spinning, for a process in which CPU time matters more than latency."""
         self._enabled = False
 
     def waited(self, seconds: float) -> None:
-        """Set the next wait's busy-polling time from the duration of the wait that has just ended."""
-        short = self._enabled and seconds < SHORT_WAIT_S
-        self._spin_s = min(SPIN_MAX_S, max(SPIN_S, 2 * seconds)) if short else 0.0
+        """Record the duration of the wait that has just ended."""
+        self._earlier_s, self._last_s = self._last_s, seconds
