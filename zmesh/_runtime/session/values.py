@@ -181,13 +181,16 @@ class Values:
         deps = [value for value in given if isinstance(value, ObjectRef)]
         call = (args, kwargs)
         if deps or captured_refs:
-            # The worker must load the updates before the objects to which they apply.
-            deps = self.classes.updates(deps, versions, nested=False)
+            for ref in deps:
+                ref._session.check_open()
+            updates = self.classes.updates(deps, versions, nested=False)
             if captured_refs:
-                deps += self.classes.updates(captured_refs, versions, nested=True)
+                updates += self.classes.updates(captured_refs, versions, nested=True)
+            if len(deps) == len(args) and not (updates or kwargs) and (plain := calls.ONLY_REFS.get(len(deps))):
+                return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
+            deps = updates  # the worker must load them before the objects to which they apply
             for position, value in enumerate(given):
                 if isinstance(value, ObjectRef):
-                    value._session.check_open()
                     given[position] = calls.Placeholder(len(deps))
                     deps.append(value)
             positional = tuple(given[: len(args)])

@@ -32,6 +32,9 @@ class Placeholder:
         return Placeholder, (self.index,)
 
 
+# The pickled arguments of calls that take only refs, by their number. Such calls need no pickling on either side.
+ONLY_REFS = {count: _dumps((tuple(map(Placeholder, range(count))), _NO_KEYWORDS)) for count in range(1, 5)}
+
 _SMALL = frozenset((int, float, bool, type(None), Placeholder))
 _PLAIN = _SMALL | {str, bytes}
 

@@ -92,6 +92,8 @@ class TaskArguments:
                 updates |= dict.fromkeys(value.identities, value)
                 borrows += self._values.borrows - before
             values.append(value)
+        if running.args == calls.ONLY_REFS.get(len(values)):
+            return tuple(values), {}
         if type(running.args) is bytes:
             args, kwargs = serialization.unpack_inline(running.args)
         else:
