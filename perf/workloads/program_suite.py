@@ -21,8 +21,9 @@ import numpy as np
 from perf.support import program_systems
 from perf.workloads import task_bench
 
-REPEATS = 3  # timed runs after one warm-up
-REPEATS_S = 1.5  # no further run starts after this time
+# After one warm-up, a program is repeated for this long. A fixed number of runs would measure a fast system so briefly
+# that one disturbance of the host could decide its figure.
+REPEATS_S = 1.5
 
 Program = Iterator[tuple[Callable[[], Any], Any]]
 PROGRAMS: dict[str, tuple[Callable[[Any], Program], bool]] = {}  # {title: (program, whether Dask can express it)}
@@ -325,7 +326,7 @@ def _progress(api: Any) -> Program:
 def measure(title: str, run: Callable[[], Any], expected: Any) -> list[float]:
     """Return the seconds of the warm-up and of each later run."""
     times: list[float] = []
-    while len(times) <= REPEATS and sum(times[1:]) < REPEATS_S:
+    while sum(times[1:]) < REPEATS_S:
         began = time.perf_counter()
         result = run()
         times.append(time.perf_counter() - began)
