@@ -135,6 +135,30 @@ def test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs(host, commit, ver
     assert "unknown" not in errors
 
 
+CHANGED_CLASS = """
+import zmesh
+
+class Model:
+    rate = 1
+
+zmesh.init("new")
+model = zmesh.put(Model())
+Model.rate = 2
+for node in "old", "new":
+    describe = zmesh.remote(resources={node: 1})(lambda *values: [type(value).__name__ for value in values])
+    print(*zmesh.get(describe.remote(model, 1, [model]), timeout=60))
+print(zmesh.get(zmesh.remote(resources={"new": 1})(lambda model: model.rate).remote(model), timeout=60))
+"""
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_a_call_with_class_updates_has_the_same_arguments_on_a_released_node(host, commit, tmp_path):
+    host.up(extract_release(commit, tmp_path), "old", "--resources", '{"old": 1}')
+    host.up(CURRENT, "new", "--join", "old", "--resources", '{"new": 1}')
+    done = host.python(CURRENT, "-c", CHANGED_CLASS)
+    assert done.stdout == "Model int list\n" * 2 + "2\n", done.stderr
+
+
 DETACHED = """
 import sys, zmesh
 zmesh.init(sys.argv[1])

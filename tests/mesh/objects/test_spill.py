@@ -162,6 +162,12 @@ def test_put_fails_when_the_spill_quota_is_exhausted(start: Any) -> None:
     assert_intact(put(7), 7)
 
 
+def test_the_error_for_a_value_larger_than_the_store_advises_splitting_it(start):
+    start(spill_bytes_max=0)
+    with pytest.raises(StoreFullError, match="Split the value"):
+        zmesh.put(numpy.zeros(1 << 26))
+
+
 def test_a_full_store_raises_if_spilling_is_disabled(start: Any) -> None:
     start(spill_bytes_max=0)
     with pytest.raises(StoreFullError, match="Delete refs and arrays") as caught:

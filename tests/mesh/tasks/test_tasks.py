@@ -276,6 +276,27 @@ def test_cancellation_does_not_interrupt_an_import(
     assert len(imports.read_text().split()) == 2
 
 
+@pytest.mark.slow
+def test_cancellation_eventually_interrupts_an_import_that_never_ends(mesh, tmp_path, monkeypatch):
+    started = tmp_path / "started"
+    (tmp_path / "endless.py").write_text(f"import time\nopen({str(started)!r}, 'w').close()\ntime.sleep(600)")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def load():
+        try:
+            importlib.import_module("endless")
+        except KeyboardInterrupt:
+            (tmp_path / "interrupted").touch()
+            raise
+
+    ref = zmesh.remote(load).remote()
+    until(started.exists)
+    zmesh.cancel(ref)
+    with pytest.raises(TaskCancelledError):
+        zmesh.get(ref, timeout=60)
+    until((tmp_path / "interrupted").exists)
+
+
 @pytest.mark.parametrize("where", ["missed", "__del__", "weakref"])
 def test_cancellation_interrupts_a_task_once_even_if_the_first_signal_cannot(mesh, tmp_path, where):
     def wait_for_signal():

@@ -154,7 +154,7 @@ def test_unrelated_event_loop_activity_does_not_enable_busy_waiting(mesh: Any, l
     mesh.reactor.spinning.waited(0.0)
     os.eventfd_write(loop_fd, 1)
     assert mesh.reactor.sleep_for_event_loop(Waiter(1, condition=bool), loop_fd, time.monotonic() + 600)
-    assert mesh.reactor.spinning._spin_s == 0.0
+    assert mesh.reactor.spinning._last_s == float("inf")
 
 
 @pytest.mark.parametrize("by_mesh", [True, False])
