@@ -315,6 +315,7 @@ class Inputs:
     starved: int = 0  # how often a worker has failed to fetch these inputs
     # ObjectRefs that keep the inputs alive until `submit` has incremented their reference counts.
     refs: Sequence[Any] = ()
+    internal: Sequence[Entry] = ()  # those `deps` that zmesh has added, and to which the program has no ref
 
 
 class Task(Entry):

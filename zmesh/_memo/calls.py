@@ -5,6 +5,7 @@ a task. A ref returned by a memoized call is identified by that call's key, so i
 are identified by their value; if that is not ready yet, the worker computes its digest when the call runs.
 """
 
+import contextlib
 import functools
 import inspect
 import logging
@@ -17,6 +18,7 @@ from zmesh._base.extras import missing_package
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
 from zmesh._memo.keys import join_digests, keys_of
+from zmesh._runtime.session.class_updates import ANY_VERSION
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
@@ -56,7 +58,7 @@ class MemoizedRef(ObjectRef[Any]):
         self, session: "Session", call: str, versions: ClassVersions, resolve: Callable[[], ObjectRef[Any]]
     ) -> None:
         self._session = session
-        self._classes = ANY_CLASS
+        self._classes = dict.fromkeys(versions, ANY_VERSION) | ({} if call else ANY_CLASS)
         self.call = call
         self.versions = versions
         self._resolve = resolve
@@ -121,7 +123,7 @@ class Memo:
         file, call = self._locate(known) if None not in digests.values() else ("", "")
         run = functools.partial(submit, file or known, *args, **kwargs)
         assert self._excerpt is not None
-        versions = session.values.classes.current(dict.fromkeys(classes + self._excerpt.classes))
+        versions = session.values.classes.sent.current(dict.fromkeys(classes + self._excerpt.classes))
         versions |= _class_versions(refs + self._excerpt.refs)
         if file and self._folder.has(file):
             return MemoizedRef(session, call, versions, lambda: self._load_or_run(session, file, run))
@@ -266,12 +268,12 @@ def _digest_or_none(value: Any, refs: list[Any], classes: list[type[Any]]) -> st
 
 
 def _ref_digest_nowait(ref: ObjectRef[Any]) -> str:
-    """Return the digest of a ref in the submitting process, which must not block.
+    """Return the digest of a ref in the submitting process, which should not block.
 
     A task's ref counts as pending even after the task has finished. Otherwise the digest would depend on timing.
     """
     if isinstance(ref, MemoizedRef) and ref.call:
-        if _class_versions([ref]) != ref.versions:
+        if _class_versions([ref]) != ref.versions and _holds_classes(ref):
             raise _PendingRefError
         return ref.call
     if isinstance(ref._entry, Task) or ref._entry.status == PENDING:
@@ -279,11 +281,24 @@ def _ref_digest_nowait(ref: ObjectRef[Any]) -> str:
     return _ref_digest(ref)
 
 
+def _holds_classes(ref: MemoizedRef) -> bool:
+    """Return whether a result contains a class of the script. Waits for it, so that no key depends on timing."""
+    from zmesh._api import functions as api
+
+    found: list[type[Any]] = []
+    with contextlib.suppress(Exception):  # the call that receives the ref will fail in the same way
+        serialization.pack(api.get(ref), found=found)
+    if any(cls in PROCESS.by_value_classes for cls in found):
+        return True
+    ref.versions = ref._classes = {}
+    return False
+
+
 def _class_versions(refs: list[Any]) -> ClassVersions:
     """Return the current versions of the script's classes that these objects may contain."""
     refs = [ref for ref in refs if isinstance(ref, ObjectRef)]
     recorded = [ref.versions if isinstance(ref, MemoizedRef) and ref.call else ref._classes for ref in refs]
-    return refs[0]._session.values.classes.latest(recorded) if refs else {}
+    return refs[0]._session.values.classes.sent.latest(recorded) if refs else {}
 
 
 def _class_digests(refs: list[Any]) -> bytes:
@@ -295,7 +310,7 @@ def _ref_digest(ref: ObjectRef[Any]) -> str:
     """Return the digest of a ref's value, waiting for it if necessary."""
     from zmesh._api import functions as api
 
-    if PROCESS.class_updates:  # this task sees newer classes than those stored with the value
+    if ref._session.values.classes.attached(ref._entry):  # the value has newer classes than those stored with it
         return _digest(api.get(ref), _ref_digest)
     name = ref.binary() + _class_digests([ref])
     known = _ref_digests.get(name)

@@ -26,8 +26,8 @@ from zmesh._base import pickling
 from zmesh._memo import released
 from zmesh._memo.keys import Scheme, join_digests, split_digests
 from zmesh._runtime.program import ray_mode
+from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.session.sent_classes import recorded_by
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import resolve_lazy_imports

@@ -663,6 +663,18 @@ def test_lineage_keeps_large_arguments_until_the_store_is_full(owner: Owner) -> 
     assert "the store needed the space" in lost(owner, task)
 
 
+def test_lineage_keeps_an_internal_dependency_until_the_result_is_freed(owner):
+    owner.steal()
+    update = owner.core.references.put(m.STORED, (3, 1000, D), [])
+    task = owner.submit(update)
+    task.inputs.internal = [update]
+    owner.core.references.drop(update)
+    owner.done(task)
+    assert Recycle([3]) not in owner.core.effects
+    owner.core.references.drop(task)
+    assert Recycle([3]) in owner.core.effects
+
+
 def test_rerun_reuses_stored_arguments(owner: Owner) -> None:
     owner.steal()
     args = owner.core.references.put(m.STORED, (3, 1000, D), [])

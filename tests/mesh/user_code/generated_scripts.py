@@ -165,6 +165,9 @@ SOURCES = (
     "zmesh.put(SN())",
     "next(produce.remote(SN()))",
     "echo.remote(zmesh.remote(lambda: SN()).remote())",
+)
+# The script does not update these for actors, and only warns if the class is large.
+SOURCES_FOR_TASKS = (
     "applier.echo.remote(SN())",
     "echo.remote(applier.echo.remote(SN()))",
     "ask.remote(applier, SN())",
@@ -210,16 +213,18 @@ def states_of(seed, rng, kinds):
 def readers(seed, routes):
     rng = random.Random(seed)
     lines, reads, changes = states_of(seed, rng, list(STATES))
+    routes = rng.sample(routes, min(3, len(routes)))  # few, so that each is used again after a change
+    has_actors = any("pplier" in route or "GN" in route for route in routes)
+    sources = SOURCES if has_actors or "numpy" in "".join(lines) else SOURCES + SOURCES_FOR_TASKS
     numbers = [f"{seed}_f{index}" for index in range(rng.randint(1, 3))]
     for number in numbers:
         body = f"repr([{', '.join(rng.sample(reads, rng.randint(1, len(reads))))}])"
         template = rng.choice(list(CALLABLES.values()))
-        remotes = REMOTES.replace("SOURCE", rng.choice(SOURCES).replace("SN", rng.choice(["SN", "LN"])))
+        remotes = REMOTES.replace("SOURCE", rng.choice(sources).replace("SN", rng.choice(["SN", "LN"])))
         lines += [template.replace("N", number).replace("BODY", body), remotes.replace("N", number)]
         if "pN" in template:
             changes.append(("pN[0] = V", number))
     lines.append("expected, pending = [], []")
-    routes = rng.sample(routes, min(3, len(routes)))  # few, so that each is used again after a change
     for _ in range(12):
         if rng.random() < 0.7:
             lines.append(fill(*rng.choice(changes), rng))

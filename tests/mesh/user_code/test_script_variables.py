@@ -73,8 +73,102 @@ def test_a_class_that_a_result_does_not_contain_cannot_affect_its_consumers(run)
         for setting in (2, FailsToLoad(), *[threading.Lock()] * 2, reader):
             assert zmesh.get([zmesh.remote(len).remote(result), reader.read.remote(result)]) == [100_000, 1]
     """)
-    assert stderr.count("can no longer be pickled") == 1
-    assert "cannot be loaded" not in stderr
+    assert "old script variables" not in stderr
+
+
+@pytest.mark.parametrize(
+    ("value", "reason"),
+    [("threading.Lock()", "cannot be sent"), ("FailsToLoad()", "cannot be loaded"), ("bytes(2 << 20)", "too large")],
+)
+def test_a_class_that_cannot_be_updated_is_reported(run, value, reason):
+    stderr = run(f"""
+        import threading
+
+        class Model:
+            def read(self):
+                return setting
+
+        class FailsToLoad:
+            def __reduce__(self):
+                return __import__, ("no_such_package",)
+
+        setting = 1
+        model = zmesh.remote(list).remote([Model()]).pop.remote()
+        setting = {value}
+        assert zmesh.get(zmesh.remote(lambda model: model.read()).remote(model)) == 1
+    """)
+    assert "a stored Model may use old script variables" in stderr
+    assert reason in stderr
+
+
+def test_a_task_updates_the_classes_of_its_own_stored_instances(run):
+    run("""
+        class Model:
+            def read(self):
+                return rate
+
+        @zmesh.remote
+        def sweep():
+            global rate
+            model, refs = zmesh.put(Model()), []
+            for rate in 2, 3, 1:
+                refs.append(zmesh.remote(lambda model: model.read()).remote(model))
+            return zmesh.get(refs)
+
+        rate = 1
+        assert [zmesh.get(sweep.remote()) for _ in range(3)] == [[2, 3, 1]] * 3
+    """)
+
+
+def test_class_updates_reset_no_state_of_an_actor_and_apply_only_to_their_refs(run):
+    run("""
+        class Agent:
+            count = 0
+            def read(self):
+                return rate
+
+        class Vocabulary:
+            words = []
+
+        @zmesh.remote
+        class World:
+            def add(self, _):
+                Agent.count += 1
+                Vocabulary.words.append(Agent.count)
+                return Agent(), Vocabulary()
+            def keep(self, refs):
+                self.refs = refs
+            def round_trip(self, agent):
+                return zmesh.get(zmesh.remote(lambda value: value).remote(agent)).read()
+
+        rate, last = 1, None
+        world, stored, method = World.remote(), zmesh.put(Agent()), zmesh.put(Agent().read)
+        for rate in 1, 2, 3:
+            last = world.add.remote(last)
+        assert zmesh.get(zmesh.remote(lambda both: (both[0].read(), both[1].words)).remote(last)) == (3, [1, 2, 3])
+        world.keep.remote([stored])
+        rate = 4
+        assert zmesh.get([world.round_trip.remote(Agent()), zmesh.remote(lambda read: read()).remote(method)]) == [4, 4]
+        with zmesh.Executor(1) as executor:
+            assert executor.submit(lambda refs: zmesh.get(refs[0]).read(), [stored]).result() == 4
+    """)
+
+
+@pytest.mark.slow
+def test_a_cached_result_without_classes_keeps_its_key_when_a_class_changes(run):
+    pytest.importorskip("joblib")
+    run("""
+        import os
+
+        class Model:
+            rate = 1
+
+        rate = zmesh.remote(memo="cache")(lambda: Model.rate).remote()
+        draw = zmesh.remote(memo="cache")(lambda _: os.urandom(8))
+        first = zmesh.get(draw.remote(rate))
+        Model.rate = 2
+        assert zmesh.get(draw.remote(rate)) == first
+    """)
 
 
 def test_an_update_covers_enum_members_and_leaves_the_other_classes_of_an_actor_alone(run):
@@ -95,14 +189,12 @@ def test_an_update_covers_enum_members_and_leaves_the_other_classes_of_an_actor_
 
         @zmesh.remote
         class Reader:
-            def make(self):
-                return Model()
             def read(self, model):
                 return Helper().read(), *model.read()
 
         settings, Kind.A.rate = [1], 1
         reader = Reader.remote()
-        model = reader.make.remote()
+        model = zmesh.remote(lambda: Helper() and Model()).remote()
         settings[0] = Kind.A.rate = 2
         assert zmesh.get(reader.read.remote(model)) == (1, 2, 2)
     """)
@@ -344,6 +436,26 @@ def test_a_tune_trial_starts_with_the_variables_and_classes_of_the_script(run):
         trainable = tune.with_parameters(train, helper=count)
         results = tune.Tuner(trainable, param_space={"a": tune.grid_search([1, 2, 3])}, run_config=run).fit()
         assert [result.metrics["seen"] for result in results] == [[1] * 6] * 3
+    """)
+
+
+@pytest.mark.slow
+def test_a_tune_parameter_follows_the_variables_of_its_class(run):
+    run("""
+        from zmesh import tune
+
+        class Model:
+            def step(self):
+                rates.append(0)
+                return rates[0], len(rates)
+
+        rates = [1]
+        zmesh.init(num_cpus=1)
+        trainable = tune.with_parameters(lambda config, model: {"seen": list(model.step())}, model=Model())
+        rates = [2]
+        run = tune.RunConfig(storage_path=".", verbose=0)
+        results = tune.Tuner(trainable, param_space={"a": tune.grid_search([1, 2])}, run_config=run).fit()
+        assert [result.metrics["seen"] for result in results] == [[2, 2]] * 2
     """)
 
 

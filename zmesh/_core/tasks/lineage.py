@@ -72,6 +72,7 @@ class LineageRecord:
     deps: list[Source] = field(default_factory=list)
     nested: list[Entry] = field(default_factory=list)  # refs inside the arguments; the record does not keep them alive
     large: Entry | None = None  # holds the serialized arguments, if they are in the object store
+    internal: Sequence[Entry] = ()  # the stored `Inputs.internal`, which the record keeps alive
     nbytes: int = 0
     # The task's stored results that this process still references, by result index.
     entries: dict[int, Entry] = field(default_factory=dict)
@@ -112,6 +113,7 @@ class Lineage:
         self._recipes: dict[int, LineageRecord] = {}  # lineage records, by task seq
         self._runnable: dict[int, LineageRecord] = {}  # records of tasks that can be rerun, oldest first
         self._nbytes = 0  # the total size of the records in `_runnable`
+        self._counted_seq = 0  # the newest internal input whose size is part of a record's size
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
         self._is_finishing = False  # whether `_ended` is running; keeps it from being re-entered
         # Lost borrowed objects, each with the callbacks that are waiting for it. The owner's node has been asked for
@@ -173,6 +175,13 @@ class Lineage:
                 parent.children += 1
             else:
                 recipe.deps.append(entry)
+        if inputs is not None and inputs.internal:
+            recipe.internal = [entry for entry in inputs.internal if entry.status == STORED]
+        for entry in recipe.internal:
+            entry.refs += 1
+            if entry.seq > self._counted_seq:  # many tasks share one
+                self._counted_seq, (_, nbytes, _) = entry.seq, entry.value
+                recipe.nbytes += nbytes
         self._runnable[recipe.seq] = recipe
         self._nbytes += recipe.nbytes
 
@@ -190,7 +199,7 @@ class Lineage:
 
     def free_space(self) -> None:
         """Evict the lineage records whose arguments occupy the object store. Called when the store is full."""
-        for recipe in [recipe for recipe in self._runnable.values() if recipe.large is not None]:
+        for recipe in [recipe for recipe in self._runnable.values() if recipe.large is not None or recipe.internal]:
             self._evict(recipe)
 
     def _empty(self, recipe: LineageRecord) -> list[LineageRecord]:
@@ -205,6 +214,9 @@ class Lineage:
         recipe.args, recipe.deps, recipe.nested, recipe.nbytes = None, [], [], 0
         if large is not None:
             self._references.drop(large)
+        internal, recipe.internal = recipe.internal, ()
+        for entry in internal:
+            self._references.drop(entry)
         return parents
 
     def _drop_unused(self, todo: list[LineageRecord]) -> None:

@@ -306,8 +306,8 @@ class Actors:
         payload: Any = None if kwargs or spec.held else calls.pack_plain(args)
         inputs = None
         if payload is None:
-            captured = self._session.tasks.refs_of(spec.held) if spec.held else ()
-            payload, inputs = self._session.values.pack_call(spec, args, kwargs, {}, captured)
+            captured = self._session.tasks.captured(spec) if spec.held else ()
+            payload, inputs = self._session.values.pack_call(spec, args, kwargs, None, captured)
         return payload, with_captured(spec, inputs) if spec.held else inputs
 
     def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:

@@ -27,7 +27,8 @@ Ref: TypeAlias = Any  # stands for ObjectRef, which cannot be imported here with
 class ValuesInterface(Protocol):
     """Stores and reads values. See values.py."""
 
-    classes: Any  # see sent_classes.py
+    classes: Any  # see class_updates.py
+    reading: Any
 
     def put(self, value: Any, replicas: int = 1) -> Ref: ...
     def pack(
@@ -38,7 +39,7 @@ class ValuesInterface(Protocol):
         spec: Spec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        versions: ClassVersions,
+        versions: ClassVersions | None,
         captured_refs: Sequence[Ref],
     ) -> tuple[Any, Inputs | None]: ...
     def note(self, ref: Ref) -> bytes: ...
@@ -72,6 +73,7 @@ class TasksInterface(Protocol):
         previous: change_detection.CapturedGlobals | None = None,
         cache: FunctionCache | None = None,
     ) -> tuple[Spec, change_detection.CapturedGlobals | None]: ...
+    def captured(self, spec: Spec) -> list[Ref]: ...
     def refs_of(self, entries: Sequence[Entry]) -> list[Ref]: ...
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 T = TypeVar("T", covariant=True)  # covariant, so an ObjectRef[int] is also an ObjectRef[object]
 Item = TypeVar("Item")
 
-ANY_CLASS: "ClassVersions" = {None: b""}  # it is unknown which classes an object contains; see sent_classes.py
+ANY_CLASS: "ClassVersions" = {None: b""}  # it is unknown which classes an object contains; see class_updates.py
 
 
 class ActorExit(SystemExit):  # asyncio tasks let a SystemExit propagate out of the event loop
@@ -159,7 +159,10 @@ class ObjectRef(Generic[T]):
 def _borrow(oid: bytes) -> "ObjectRef[Any]":
     """Rebuild a ref that was pickled inside a value."""
     current = active.require()
-    return ObjectRef(current.values.borrow(oid), current)
+    ref: ObjectRef[Any] = ObjectRef(current.values.borrow(oid), current)
+    if current.values.reading.refs is not None:
+        current.values.reading.refs.append(ref)
+    return ref
 
 
 class ObjectRefGenerator:

@@ -13,6 +13,7 @@ from zmesh._runtime.session.function_cache import FunctionCache
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef, handles_of
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection
+from zmesh._runtime.values.state import ClassVersions
 from zmesh.exceptions import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ class Tasks:
         # name) for a renamed spec.
         self._recent: OrderedDict[Hashable, Spec] = OrderedDict()
         self._recent_bytes = 0
+        # What the refs of each spec's `held` objects have recorded; see class_updates.py.
+        self._held_classes: weakref.WeakKeyDictionary[Spec, list[ClassVersions]] = weakref.WeakKeyDictionary()
         # Whether a function or class of the user has been registered. Those of zmesh._jobs do not count.
         self.has_user_code = False
 
@@ -77,7 +80,8 @@ class Tasks:
         if captured.classes:
             # An actor's own class is captured once, and its instance stays in the actor.
             of_actor = function[0].__mro__ if isinstance(function, tuple) else ()
-            captured.class_versions = session.values.classes.current(c for c in captured.classes if c not in of_actor)
+            others = [cls for cls in captured.classes if cls not in of_actor]
+            captured.class_versions = session.values.classes.sent.current(others)
         held = [ref._entry for ref in captured.refs]
         if held:
             session.promote(held)
@@ -109,6 +113,8 @@ class Tasks:
                 )
                 spec.join(pickled.siblings)
             spec.held = tuple(held)
+            if held:
+                self._held_classes[spec] = [ref._classes if isinstance(ref, ObjectRef) else {} for ref in captured.refs]
             spec.defined = captured.defined
             spec.modules = pickled.modules
             self._mark_recent(spec.index, spec)
@@ -147,7 +153,12 @@ class Tasks:
 
     def captured(self, spec: Spec) -> list[ObjectRef[Any]]:
         """Return new refs to the objects that a function captured, so that the caller can keep the objects alive."""
-        return self.refs_of(spec.held) if spec.held else []
+        if not spec.held:
+            return []
+        refs = self.refs_of(spec.held)
+        for ref, classes in zip(refs, self._held_classes.get(spec, ()), strict=False):
+            ref._classes = classes
+        return refs
 
     def refs_of(self, entries: Sequence[Entry]) -> list[ObjectRef[Any]]:
         """Return a new ObjectRef for each object table entry."""

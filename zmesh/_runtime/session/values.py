@@ -9,18 +9,20 @@ _core/objects/replicas.py.
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
+from types import MethodType
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.pickling import Call
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.view_pin import ViewPin
+from zmesh._runtime.session.class_updates import ClassUpdates
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.session.sent_classes import SentClasses
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import definitions, serialization, task_errors
 from zmesh._runtime.values.errors import build_error
-from zmesh._runtime.values.state import PROCESS, THREAD, ClassVersions
+from zmesh._runtime.values.state import THREAD, ClassVersions
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError, ObjectLostError, SerializationError
@@ -37,6 +39,7 @@ class _Reading(threading.local):
     """Collects the nested ObjectRefs that a thread finds while deserializing a value that another process owns."""
 
     entries: list[Entry] | None = None
+    refs: list[ObjectRef[Any]] | None = None  # all deserialized refs, while `Values.with_refs` runs
 
 
 class _Entries(list[Entry]):
@@ -62,8 +65,8 @@ class Values:
         # pickles are discarded.
         self._pickled_by_user: dict[bytes, object] = {}
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
-        self._reading = _Reading()
-        self.classes = SentClasses(session)
+        self.reading = _Reading()
+        self.classes = ClassUpdates(session)
         self.borrows = 0  # the number of refs that have been deserialized from values and functions
         # (copies requested, copies made) for the last `put` with replicas, kept to avoid repeating a warning.
         self._last_replication: tuple[int, int] | None = None
@@ -86,6 +89,8 @@ class Values:
                 "put() takes a value, not an ObjectRef: pass the ref itself to tasks, or put([ref]) to store it"
             )
         self._reactor.check_usable()
+        if type(value) is MethodType and _is_method_of_class(value):
+            value = Call(getattr, value.__self__, value.__name__)  # a copy of its function would miss class updates
         found: list[type[Any]] = []
         status, packed, inside, _ = self.pack(value, "value of put()", inline=replicas == 1, found=found)
         reactor, owned = self._reactor, False
@@ -163,13 +168,14 @@ class Values:
         spec: Spec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        versions: ClassVersions,
+        versions: ClassVersions | None,
         captured_refs: Sequence[ObjectRef[Any]],
     ) -> tuple[Any, Inputs | None]:
         """Serialize call arguments of any kind, replacing each top-level ObjectRef with a placeholder.
 
         Args:
             versions: The versions of the script's classes that the function includes. Those of the arguments are added.
+                None for an actor.
             captured_refs: The refs that the function or actor class includes.
 
         Returns:
@@ -179,16 +185,17 @@ class Values:
         self._reactor.check_usable()
         given = [*args, *kwargs.values()]
         deps = [value for value in given if isinstance(value, ObjectRef)]
+        updates: list[ObjectRef[Any]] = []
         call = (args, kwargs)
         if deps or captured_refs:
             for ref in deps:
                 ref._session.check_open()
-            updates = self.classes.updates(deps, versions, nested=False)
+            updates = self.classes.for_call(deps, versions, nested=False)
             if captured_refs:
-                updates += self.classes.updates(captured_refs, versions, nested=True)
+                updates += self.classes.for_call(captured_refs, versions, nested=True)
             if len(deps) == len(args) and not (updates or kwargs) and (plain := calls.ONLY_REFS.get(len(deps))):
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
-            deps = updates  # the worker must load them before the objects to which they apply
+            deps = updates.copy()  # the worker must load them before the objects to which they apply
             for position, value in enumerate(given):
                 if isinstance(value, ObjectRef):
                     given[position] = calls.Placeholder(len(deps))
@@ -196,7 +203,7 @@ class Values:
             positional = tuple(given[: len(args)])
             call = (positional, kwargs and dict(zip(kwargs, given[len(args) :], strict=True)))
             plain = None if kwargs else calls.pack_plain(positional)
-            if plain is not None:
+            if plain is not None and not updates:
                 return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
         found: list[type[Any]] = []
         try:
@@ -204,10 +211,14 @@ class Values:
         except SerializationError as error:
             raise _in_terms_of_the_call(error, spec.name, args, kwargs) from None
         if found:
-            versions |= self.classes.current(found)
+            current = self.classes.sent.current(found)
+            if versions is not None:
+                versions |= current | versions
         held: list[Entry] = []
         if packed.refs:
-            deps += self.classes.updates(packed.refs, versions, nested=True)
+            of_nested = self.classes.for_call(packed.refs, versions, nested=True)
+            deps += of_nested
+            updates += of_nested
             held = [ref._entry for ref in packed.refs]
             self._session.promote(held)
         payload: Any
@@ -222,7 +233,8 @@ class Values:
             payload = (*location, entry.seq)
         if not deps and not held:
             return payload, None
-        return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs))
+        internal = [ref._entry for ref in updates]
+        return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs), internal=internal)
 
     def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
         """Copy a serialized value into shared memory, and return (segment ID, size, this process's ID)."""
@@ -282,8 +294,8 @@ class Values:
 
     def read(self, entry: Entry) -> Any:
         """Return the value of a ready object, or raise its error. The caller may safely mutate the value."""
-        if PROCESS.class_updates and THREAD.is_superseded is None:
-            return definitions.with_updates(PROCESS.class_updates, self.read, entry)
+        if self.classes.has_received and THREAD.is_superseded is None and (updates := self.classes.attached(entry)):
+            return self.read_updated(updates, self.read, entry)
         status = entry.status
         if status == INLINE:
             if entry.share is None or entry.share.oid is None:
@@ -300,13 +312,28 @@ class Values:
 
     def read_only(self, entry: Entry) -> Any:
         """Like `read`, but the arrays in the value are read-only."""
-        if PROCESS.class_updates and THREAD.is_superseded is None:
-            return definitions.with_updates(PROCESS.class_updates, self.read_only, entry)
+        if self.classes.has_received and THREAD.is_superseded is None and (updates := self.classes.attached(entry)):
+            return self.read_updated(updates, self.read_only, entry)
         if entry.status not in (INLINE, STORED):
             return self.read(entry)
         if entry.share is None or entry.share.oid is None:
             return self._open(entry, read_only=True)
         return self._borrowed(entry, lambda: self._open(entry, read_only=True))
+
+    def read_updated(self, updates: Mapping[str, Any], read: Callable[[Any], Any], source: Any) -> Any:
+        """Return `read(source)`, with class updates applied to the value and attached to the refs in it."""
+        value, refs = self.with_refs(definitions.with_updates, updates, read, source)
+        self.classes.attach(refs, updates)
+        return value
+
+    def with_refs(self, read: Callable[..., Any], *arguments: Any) -> tuple[Any, list[ObjectRef[Any]]]:
+        """Call a function that deserializes a value. Return the value and the refs in it."""
+        refs: list[ObjectRef[Any]] = []
+        outer, self.reading.refs = self.reading.refs, refs
+        try:
+            return read(*arguments), refs
+        finally:
+            self.reading.refs = outer
 
     def _open(self, entry: Entry, *, read_only: bool = False, may_recover: bool = True) -> Any:
         if entry.status == INLINE:
@@ -362,7 +389,7 @@ class Values:
 
         The refs found so far are registered even if deserialization fails.
         """
-        reading = self._reading
+        reading = self.reading
         before = reading.entries
         nested: list[Entry] = []
         reading.entries = nested
@@ -380,13 +407,19 @@ class Values:
             self.borrows += 1
             if (known := self._core.references.borrow_again(oid)) is not None:
                 return known
-            nested = self._reading.entries
+            nested = self.reading.entries
             if nested is None:
                 return self._core.references.borrow(oid, caller=self._session.caller())
             entry, new = self._core.nested.borrow_inside(oid)
             if new:
                 nested.append(entry)
             return entry
+
+
+def _is_method_of_class(method: MethodType) -> bool:
+    """Return whether a bound method can be found under its name in the class of its instance."""
+    name, instance = getattr(method, "__name__", ""), method.__self__
+    return getattr(type(instance), name, None) is method.__func__ and getattr(instance, name) == method
 
 
 def _in_terms_of_the_call(

@@ -101,6 +101,32 @@ def dumps(
     return data
 
 
+class _LimitedFile(io.BytesIO):
+    """Discards what is written, and raises OverflowError after `bytes_left` bytes."""
+
+    bytes_left = 0
+
+    def write(self, data: Any) -> int:
+        nbytes = memoryview(data).nbytes
+        self.bytes_left -= nbytes
+        if self.bytes_left < 0:
+            raise OverflowError
+        return nbytes
+
+
+def is_larger_than(value: Any, nbytes: int) -> bool:
+    """Return whether a value's pickle would exceed a size, without pickling the rest. Ignores pickling errors."""
+    file = _LimitedFile()
+    file.bytes_left = nbytes
+    THREAD.ref_lists.append([])
+    try:
+        with contextlib.suppress(Exception):
+            _with_cloudpickle(_Pickler)(file, None, None, CapturedGlobals()).dump(value)
+    finally:
+        THREAD.ref_lists.pop()
+    return file.bytes_left < 0
+
+
 def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
     """Pickle a value without its by-value functions and classes, which are returned separately. See `join`."""
     data, buffers, pickler = _dump(_Splitter, value, True)

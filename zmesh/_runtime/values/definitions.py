@@ -9,7 +9,7 @@ import importlib
 import operator
 import pickle
 import weakref
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, TypeVar
 
 from zmesh._base.digest import blake2b
@@ -51,24 +51,34 @@ def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
 
 
 class ClassUpdate:
-    """The current version of some classes, which replaces the one in stored objects. See session/sent_classes.py.
+    """The current version of some classes, which replaces the one in stored objects. See session/class_updates.py.
 
     Args:
-        blob: The pickled classes.
-        refs: The refs in `blob`, which must stay alive until it is loaded.
-        is_reusable: Whether a process may load `blob` only once, like a capsule.
+        problem: Why there are no `parts`. It is logged if one of the classes is needed.
+        parts: The pickle of the classes, followed by its buffers.
+        refs: The refs in the pickle, which must stay alive until it is loaded.
+        is_reusable: Whether a process may load the pickle only once, like a capsule.
     """
 
-    def __init__(self, identities: list[str], blob: Any, refs: list[Any], is_reusable: bool) -> None:
+    def __init__(
+        self,
+        identities: list[str],
+        problem: str,
+        parts: Sequence[Any] = (),
+        refs: Sequence[Any] = (),
+        is_reusable: bool = False,
+    ) -> None:
         self.identities = identities
+        self.problem = problem
         self.forwarded: Any = None  # the ref under which this process passes the update to its own calls
-        self._blob, self._refs, self._is_reusable = blob, refs, is_reusable
+        self._parts, self._refs, self._is_reusable = parts, refs, is_reusable
         self._definitions: Definitions | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A worker of an earlier release lacks this class. It builds an Exception instead, which it ignores.
         create = Call(getattr, Call(importlib.import_module, __name__), "ClassUpdate", Exception)
-        return operator.call, (create, self.identities, pickle.PickleBuffer(self._blob), self._refs, self._is_reusable)
+        parts = list(map(pickle.PickleBuffer, self._parts))
+        return operator.call, (create, self.identities, self.problem, parts, self._refs, self._is_reusable)
 
     def apply(self, wanted: Container[type[Any]]) -> bool:
         """Install the classes, and return whether that succeeded. An actor keeps its version of those not `wanted`."""
@@ -76,6 +86,8 @@ class ClassUpdate:
         def is_kept(cls: type[Any]) -> bool:
             return PROCESS.running is None and cls in known and cls not in wanted
 
+        if self.problem:
+            return False
         members = filter(None, map(PROCESS.class_by_identity.get, self.identities))
         known = [cls for cls in members if cls in PROCESS.sent_attributes]
         outer, THREAD.is_superseded = THREAD.is_superseded, is_kept
@@ -83,18 +95,25 @@ class ClassUpdate:
             self._definitions = self._definitions or self._load()
             install(self._definitions)
         except Exception as error:  # the cause may be one of the other classes, which the call does not use
-            _log.warning("stored objects keep the version of a class whose current one cannot be loaded: %r", error)
+            self.problem = f"its current version cannot be loaded: {error!r}"
             return False
         finally:
             THREAD.is_superseded = outer
         return True
 
+    def load_copy(self) -> None:
+        """Unpickle the classes into the private definitions that are being loaded."""
+        blob, *buffers = self._parts
+        pickle.loads(blob, buffers=map(bytearray, buffers))
+
     def _load(self) -> Definitions:
+        blob, *buffers = self._parts
+
         def read() -> Any:
-            return pickle.loads(self._blob)
+            return pickle.loads(blob, buffers=buffers)
 
         if self._is_reusable:
-            _, definitions = load_once(blake2b(self._blob, digest_size=16).digest(), read)
+            _, definitions = load_once(blake2b(blob, digest_size=16).digest(), read)
         else:
             _, definitions = load(read, is_private=False)
         return definitions
@@ -106,13 +125,22 @@ def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *ar
 
     def is_superseded(cls: type[Any]) -> bool:
         update = updates.get(PROCESS.by_value_classes[cls])
-        if update is not None and cls not in updated and update.apply((cls,)):
-            updated[cls] = update
+        if update is not None and cls not in updated:
+            if update.apply((cls,)):
+                updated[cls] = update
+            elif cls not in PROCESS.reported_classes:
+                PROCESS.reported_classes.add(cls)
+                _log.warning("a stored %s may use old script variables, because %s", cls.__name__, update.problem)
         return cls in updated
 
     outer, THREAD.is_superseded = THREAD.is_superseded, is_superseded
     try:
-        return read(*arguments)
+        value = read(*arguments)
+        if THREAD.loading is not None and THREAD.loading.is_private:
+            needed = [cls for cls in list(THREAD.loading.classes) if is_superseded(cls)]
+            for update in dict.fromkeys(map(updated.pop, needed)):
+                update.load_copy()
+        return value
     finally:
         THREAD.is_superseded = outer
         # The value's pickle may since have reset enum members, or other classes that the updated ones use.

@@ -280,7 +280,12 @@ def loads(data: bytes) -> Any:
     return pickle.loads(data)
 
 
-def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | None = None) -> tuple[bytes, list[Any]]:
+def dumps_function(
+    function: Any,
+    what: str = "",
+    captured: CapturedGlobals | None = None,
+    buffers: list[pickle.PickleBuffer] | None = None,
+) -> tuple[bytes, list[Any]]:
     """Pickle a function or class: by name if it can be imported, else by value. Thread-safe; runs user code.
 
     Any arrays that the function refers to are copied into the pickle. In a notebook, the reader first reloads edited
@@ -290,6 +295,7 @@ def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | No
         function: a function or class, or a tuple that begins with one.
         what: the name to use in error messages. Defaults to the function's qualified name.
         captured: records the script's globals that are pickled with the function.
+        buffers: collects the data of arrays, instead of copying it.
 
     Returns:
         The pickle, and a list of the ObjectRefs that the function refers to.
@@ -305,7 +311,7 @@ def dumps_function(function: Any, what: str = "", captured: CapturedGlobals | No
     THREAD.ref_lists.append(refs)
     try:
         data = _dump(
-            change_detection.reload_first(edited, function) if edited else function, refs, None, captured=captured
+            change_detection.reload_first(edited, function) if edited else function, refs, buffers, captured=captured
         )
     except Exception as error:
         name = what or getattr(first, "__qualname__", None) or type(first).__qualname__

@@ -142,7 +142,7 @@ class ProcessState:
         self.class_hooks_lock = threading.RLock()
 
         # definitions.py
-        self.class_updates: dict[str, Any] = {}  # the ClassUpdates of the running task or actor, by class identity
+        self.reported_classes: WeakSet[type[Any]] = WeakSet()  # classes that could not be updated
         self.running: Definitions | None = None  # the definitions of the running task or trial
         self.class_owners: WeakKeyDictionary[type[Any], ReferenceType[Definitions]] = WeakKeyDictionary()
         self.pool_classes: WeakSet[type[Any]] = WeakSet()  # classes whose attributes pool_globals.py manages

@@ -27,6 +27,7 @@ class Loaded(NamedTuple):
     retry_classes: Sequence[type[BaseException]]  # the exception types that cause a retry; all types, if empty
     # The classes and globals that were captured from the driver's script and pickled with the function.
     definitions: Definitions | None
+    refs: Sequence[Any] = ()  # the ObjectRefs that the function has captured
 
 
 class LoadedFunctions:

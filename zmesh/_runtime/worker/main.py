@@ -51,7 +51,6 @@ from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
 from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.values.spawn import install_main
-from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.worker import exit_handlers, host_errors
 from zmesh._runtime.worker.actor import ActorProcess, Outcome, stream_ended
 from zmesh._runtime.worker.environments import Environment
@@ -282,8 +281,6 @@ class Worker:
             self._in_user_code = self._interrupt = None
             if os.getpid() != self.pid:
                 os._exit(0)  # user code has forked, and the child must not continue as this worker
-            if PROCESS.class_updates:
-                PROCESS.class_updates = {}
             if self.output.unfinished:
                 self.output.finish_lines()
             self._leave()
@@ -298,7 +295,7 @@ class Worker:
             if loaded.definitions is not self._definitions:
                 self._definitions = loaded.definitions
                 definitions.run_with(loaded.definitions)
-            args, kwargs = self._arguments.read(running)
+            args, kwargs = self._arguments.read(running, loaded.refs)
         except ArgumentLost as lost:
             # Report the lost argument to the task's owner, which may find another copy or reconstruct the object. This
             # does not use up one of the task's retries.
@@ -339,10 +336,12 @@ class Worker:
         # Unpickling replaces the active classes and globals of the driver's script, so the next task must activate its
         # own again.
         self._definitions = None
-        (function, retry), defined = definitions.load(read, is_private=True)
+        ((function, retry), refs), defined = definitions.load(
+            lambda: self.session.values.with_refs(read), is_private=True
+        )
         if self.interrupted:
             raise KeyboardInterrupt
-        return Loaded(function, retry, defined)
+        return Loaded(function, retry, defined, refs)
 
     def _enter_environment(self, spec: WorkSpec) -> None:
         """Set up a task's directory, import path and runtime_env, unless the previous task left them in place."""

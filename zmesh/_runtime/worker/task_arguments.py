@@ -11,7 +11,7 @@ Each top-level ObjectRef argument is a placeholder for an item of `Running.deps`
 tuple.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from zmesh._core.records import Copy
@@ -25,7 +25,6 @@ from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import definitions, serialization, task_errors
 from zmesh._runtime.values.errors import build_error
-from zmesh._runtime.values.state import PROCESS
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, INLINE, STORED
 from zmesh._wire.messages.tasks import Key
@@ -57,13 +56,18 @@ class TaskArguments:
         self._store = store
         self._values = values
 
-    def read(self, running: Running) -> Arguments:
+    def read(self, running: Running, captured: Sequence[Any] = ()) -> Arguments:
         """Return (args, kwargs), with each top-level ObjectRef replaced by its value.
+
+        Args:
+            captured: The refs in the task's function, to which the task's class updates also apply.
 
         Raises:
             ArgumentLost: The data of an argument is lost.
             MeshError: A dependency failed, the arguments could not be fetched, or the store is full.
         """
+        if captured and self._values.classes.has_received:
+            self._values.classes.attach(captured, {})
         if running.deps == () and type(running.args) is bytes:
             arguments: Arguments = serialization.unpack_inline(running.args)
             return arguments
@@ -75,39 +79,41 @@ class TaskArguments:
                 raise build_error(value) if status == ERROR else task_errors.unpack_error(value)
         if isinstance(running.args, Copy):
             raise build_error(running.args.value)
-        return retry_while_full(lambda: self._deserialize(running)) if uses_store else self._deserialize(running)
+        if uses_store:
+            return retry_while_full(lambda: self._deserialize(running, captured))
+        return self._deserialize(running, captured)
 
-    def _deserialize(self, running: Running) -> Arguments:
+    def _deserialize(self, running: Running, captured: Sequence[Any]) -> Arguments:
         values = []
         updates: dict[str, definitions.ClassUpdate] = {}
-        borrows = self._values.borrows
         for status, value, key in running.deps:
             unpack: Callable[[Any], Any] = serialization.unpack_inline
             if status != INLINE:
                 segment, nbytes, producer = value
                 unpack, value = serialization.unpack_segment, self._view(running, segment, nbytes, producer, key)
-            before = self._values.borrows
-            value = definitions.with_updates(updates, unpack, value) if updates else unpack(value)
+            value = self._values.read_updated(updates, unpack, value) if updates else unpack(value)
             if type(value) is definitions.ClassUpdate:
-                updates |= dict.fromkeys(value.identities, value)
-                borrows += self._values.borrows - before
+                updates = updates | dict.fromkeys(value.identities, value)
             values.append(value)
         if running.args == calls.ONLY_REFS.get(len(values)):
             return tuple(values), {}
-        if type(running.args) is bytes:
-            args, kwargs = serialization.unpack_inline(running.args)
+        if updates:
+            (args, kwargs), refs = self._values.with_refs(self._payload, running)
+            self._values.classes.attach([*captured, *refs], updates)
         else:
-            segment, nbytes, producer, source = running.args
-            key = (source, 0) if isinstance(source, int) else source
-            view = self._store.copy(segment, nbytes) if nbytes <= COPY_BYTES_MAX else None
-            args, kwargs = serialization.unpack_segment(view or self._view(running, segment, nbytes, producer, key))
-        # Keep the updates for `get`. An actor keeps them for its lifetime, so only if the arguments contain refs.
-        if updates and ("method" not in running.spec.options or self._values.borrows != borrows):
-            PROCESS.class_updates |= updates
+            args, kwargs = self._payload(running)
         if values:
             args = calls.fill(args, values)
             kwargs = kwargs and dict(zip(kwargs, calls.fill(tuple(kwargs.values()), values), strict=True))
         return args, kwargs
+
+    def _payload(self, running: Running) -> Any:
+        if type(running.args) is bytes:
+            return serialization.unpack_inline(running.args)
+        segment, nbytes, producer, source = running.args
+        key = (source, 0) if isinstance(source, int) else source
+        view = self._store.copy(segment, nbytes) if nbytes <= COPY_BYTES_MAX else None
+        return serialization.unpack_segment(view or self._view(running, segment, nbytes, producer, key))
 
     def _view(self, running: Running, segment: int, nbytes: int, producer: PeerID, key: Key | Copy) -> memoryview:
         """Return a view of an argument in shared memory.
