@@ -24,7 +24,7 @@ from zmesh._base import pickling
 from zmesh._base.formats import check_format
 from zmesh._moved import current_path
 from zmesh._runtime.program import ray_mode
-from zmesh._runtime.values import by_value, serialization, task_errors, tensors
+from zmesh._runtime.values import by_value, foreign_classes, serialization, task_errors, tensors
 from zmesh._version import __version__
 from zmesh.exceptions import ConfigError, RemoteTraceback, SerializationError, TaskError
 
@@ -241,7 +241,7 @@ def unpack(content: memoryview) -> Any:
     return _ThawingUnpickler(io.BytesIO(stream), buffers=map(numpy.asarray, buffers)).load()
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(foreign_classes.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         """Follow the internal paths of format 1 to where their names are today."""
         module = current_path(module)

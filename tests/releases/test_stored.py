@@ -63,6 +63,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "arrays",
         "code_names",
         "definitions",
+        "foreign_classes",
         "importability",
         "pool_globals",
         "serialization",

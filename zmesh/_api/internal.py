@@ -16,6 +16,7 @@ from zmesh._runtime.program import generators, preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import definitions, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
+from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
 
 if TYPE_CHECKING:
     import asyncio

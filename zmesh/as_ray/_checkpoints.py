@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Self
 
-from zmesh import cloudpickle
+from zmesh._api import internal
 from zmesh._base import pickling
 from zmesh._base.urls import redact
 from zmesh._runs.checkpoints import Checkpoint
@@ -66,7 +66,7 @@ class FrameworkCheckpoint(Checkpoint):
     def get_preprocessor(self) -> Any:
         """Return the stored preprocessor, or None."""
         text = self.get_metadata().get("preprocessor_pkl")
-        return None if text is None else cloudpickle.loads(base64.b64decode(text))
+        return None if text is None else internal.cloud_loads(base64.b64decode(text))
 
     def _model_file(self) -> str:
         return os.path.join(self.path, self.MODEL_FILENAME)

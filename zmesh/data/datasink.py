@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import pyarrow as pa
 
-from zmesh import cloudpickle
+from zmesh._api import internal
 from zmesh._base import pickling
 from zmesh.data._engine import exchange
 from zmesh.data._engine.batch_formats import with_structs
@@ -103,7 +103,7 @@ def write(dataset: "Dataset", sink: Datasink[Any], options: Mapping[str, Any]) -
     try:
         calls = [call for block in written._run_for(dataset) for call in block.table().to_pylist()]
         writer.start(None)
-        returns = [cloudpickle.loads(call["returned"]) for call in calls]
+        returns = [internal.cloud_loads(call["returned"]) for call in calls]
         rows, size = (sum(call[key] for call in calls) for key in ("rows", "bytes"))
         sink.on_write_complete(WriteResult(rows, size, returns))
     except Exception as error:

@@ -459,6 +459,32 @@ def test_a_tune_parameter_follows_the_variables_of_its_class(run):
     """)
 
 
+@pytest.mark.slow
+def test_loading_objects_from_a_dataset_or_a_study_leaves_the_scripts_classes_alone(run):
+    pytest.importorskip("polars")
+    run("""
+        import enum, zmesh.data, zmesh.stored
+
+        class Kind(enum.Enum):
+            A = 1
+            def read(self):
+                return rate
+
+        class Model:
+            kind = Kind.A
+            def read(self):
+                return [rate, self.kind.read()]
+
+        rate = 1
+        rows, saved = zmesh.data.from_items([{"model": Model()}]), zmesh.stored.cloud_dumps(Model())
+        assert rows.map(lambda row: {"seen": row["model"].read()}).take_all() == [{"seen": [1, 1]}]
+        models = [Model(), rows.take_all()[0]["model"], zmesh.stored.loads(saved)]
+        rate = 2
+        assert [model.read() for model in models] == [[2, 2]] * 3
+        assert rows.map(lambda row: {"seen": Model.read(row["model"])}).take_all() == [{"seen": [2, 2]}]
+    """)
+
+
 def test_global_random_generators_are_independent_in_each_worker(run):
     run("""
         import functools, random as module

@@ -34,7 +34,7 @@ def install(definitions: Definitions) -> None:
 
 
 def _acquire(definitions: Definitions, cls: type[Any], attributes: dict[str, Any]) -> None:
-    _release(cls)
+    release(cls)
     PROCESS.class_owners[cls] = weakref.ref(definitions)
     definitions.classes[cls] = attributes
     classes.set_attributes(cls, attributes, replace=definitions.is_private)
@@ -209,7 +209,7 @@ def fill_class(cls: type[Any], attributes: dict[str, Any]) -> None:
     elif definitions is not None:
         _acquire(definitions, cls, attributes)
     else:
-        _release(cls)
+        release(cls)
         classes.set_attributes(cls, attributes, replace=False)
 
 
@@ -224,7 +224,7 @@ def _is_in_use(cls: type[Any]) -> bool:
     return THREAD.is_superseded is not None and THREAD.is_superseded(cls)
 
 
-def _release(cls: type[Any]) -> None:
+def release(cls: type[Any]) -> None:
     """Deactivate the current version of a class, saving its attributes so that `install` can restore them."""
     owner = _owner_of(cls)
     if owner is not None:

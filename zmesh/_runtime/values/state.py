@@ -141,6 +141,9 @@ class ProcessState:
         self.sent_attributes: WeakKeyDictionary[type[Any], set[str]] = WeakKeyDictionary()
         self.class_hooks_lock = threading.RLock()
 
+        # foreign_classes.py
+        self.foreign_classes: WeakSet[type[Any]] = WeakSet()  # classes that were created from pickles of cloudpickle
+
         # definitions.py
         self.reported_classes: WeakSet[type[Any]] = WeakSet()  # classes that could not be updated
         self.running: Definitions | None = None  # the definitions of the running task or trial

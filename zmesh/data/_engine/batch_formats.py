@@ -3,10 +3,10 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import cloudpickle
 import numpy as np
 import pyarrow as pa
 
+from zmesh._api import internal
 from zmesh._base.extras import require
 from zmesh.data._engine import arrow_numpy, categories
 from zmesh.data._engine.aliases import Table
@@ -186,7 +186,7 @@ def _ragged(chunks: pa.ChunkedArray) -> Iterator[Any]:
 def _objects(chunks: pa.ChunkedArray) -> Iterator[Any]:
     for chunk in chunks.chunks:
         for cell in chunk.storage:
-            yield cloudpickle.loads(cell.as_buffer()) if cell.is_valid else None
+            yield internal.cloud_loads(cell.as_buffer()) if cell.is_valid else None
 
 
 def to_arrays(table: Table, column: str | None) -> Any:

@@ -9,6 +9,7 @@ import pandas as pd
 import pyarrow as pa
 
 from zmesh import cloudpickle
+from zmesh._api import internal
 from zmesh.data.aggregate import Aggregate
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor
@@ -89,7 +90,7 @@ def value_counts(ds: Dataset, columns: list[str], *, split_lists: bool = False) 
 
     totals: dict[str, Counter[Any]] = {name: Counter() for name in columns}
     for row in ds.select_columns(columns).map_batches(count, batch_format="pandas").iter_rows():
-        for name, counts in cloudpickle.loads(row["counts"]).items():
+        for name, counts in internal.cloud_loads(row["counts"]).items():
             totals[name].update(counts)
     return totals
 
