@@ -67,6 +67,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "importability",
         "pool_globals",
         "serialization",
+        "shared_variables",
         "slices",
         "snapshots",
         "spawn",

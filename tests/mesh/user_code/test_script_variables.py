@@ -78,7 +78,12 @@ def test_a_class_that_a_result_does_not_contain_cannot_affect_its_consumers(run)
 
 @pytest.mark.parametrize(
     ("value", "reason"),
-    [("threading.Lock()", "cannot be sent"), ("FailsToLoad()", "cannot be loaded"), ("bytes(2 << 20)", "too large")],
+    [
+        ("threading.Lock()", "cannot be sent"),
+        ("FailsToLoad()", "cannot be loaded"),
+        ("bytes(2 << 20)", "too large"),
+        ("list(map(zmesh.put, range(40)))", "too large"),
+    ],
 )
 def test_a_class_that_cannot_be_updated_is_reported(run, value, reason):
     stderr = run(f"""
@@ -117,6 +122,39 @@ def test_a_task_updates_the_classes_of_its_own_stored_instances(run):
 
         rate = 1
         assert [zmesh.get(sweep.remote()) for _ in range(3)] == [[2, 3, 1]] * 3
+    """)
+
+
+def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warning(run):
+    stderr = run("""
+        MISSING, rate = object(), 1
+
+        class Node:
+            def read(self):
+                return self.value is MISSING, self.next is Node.END, rate
+
+        Node.END, node = Node(), Node()
+        node.value, node.next = MISSING, Node.END
+        stored, read = zmesh.put(node), zmesh.remote(lambda node: node.read())
+        for rate in 1, 2, 2, 3:
+            assert zmesh.get(read.remote(stored)) == (True, True, 1)
+    """)
+    assert "shares END, MISSING" in stderr
+
+
+def test_a_forwarded_update_does_not_override_a_newer_stored_instance(run):
+    run("""
+        class Model:
+            rate = 1
+
+        @zmesh.remote
+        def outer(refs):
+            Model.rate = 3
+            return zmesh.get(zmesh.remote(lambda _, model: model.rate).remote(refs[0], zmesh.put(Model())))
+
+        refs = [zmesh.put(bytes(100_000)), zmesh.put(Model())]
+        Model.rate = 2
+        assert zmesh.get(outer.remote(refs)) == 3
     """)
 
 

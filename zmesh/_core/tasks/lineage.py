@@ -176,7 +176,9 @@ class Lineage:
             else:
                 recipe.deps.append(entry)
         if inputs is not None and inputs.internal:
-            recipe.internal = [entry for entry in inputs.internal if entry.status == STORED]
+            # One that contains refs is not kept, because lineage must not keep actors alive.
+            stored = [entry for entry in inputs.internal if entry.status == STORED]
+            recipe.internal = [entry for entry in stored if entry.share is None or not entry.share.inside]
         for entry in recipe.internal:
             entry.refs += 1
             if entry.seq > self._counted_seq:  # many tasks share one

@@ -85,8 +85,7 @@ class ClassUpdates:
             return []
         pool, THREAD.pool = THREAD.pool, None
         try:
-            received = [update for one in recorded if type(one) is _Received for update in one.updates.values()]
-            return [*map(self._forward, dict.fromkeys(received)), *self._own(recorded, versions, nested=nested)]
+            return [*map(self._forward, _to_forward(refs, recorded)), *self._own(recorded, versions, nested=nested)]
         finally:
             THREAD.pool = pool
 
@@ -139,6 +138,16 @@ class ClassUpdates:
             self.sent.watch(group)
         group.was_used = True
         return ref
+
+
+def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list[ClassUpdate]:
+    """Return the updates that came with these refs, except for classes that this process has stored in the others."""
+    received = {update: None for one in recorded if type(one) is _Received for update in one.updates.values()}
+    if not received:
+        return []
+    versions = [ref._classes for ref in refs if isinstance(ref, ObjectRef)]
+    own = {PROCESS.by_value_classes.get(cls) for one in versions if type(one) is _Contained for cls in one.classes}
+    return [update for update in received if own.isdisjoint(update.identities)]
 
 
 def _pickled(identities: list[str], members: list[type[Any]]) -> ClassUpdate:

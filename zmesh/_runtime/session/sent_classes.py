@@ -23,7 +23,7 @@ WATCH_S = 1.0
 # where each group counts as at least GROUP_BYTES_MIN.
 COLLECT_BYTES, GROUP_BYTES_MIN = 64 << 20, 512 << 10
 RECENT_MAX = 64  # the number of small groups that are kept alive, because their instances may outlive them in the store
-SMALL_BYTES_MAX = 1 << 20  # larger classes are checked only for the refs that record them
+SMALL_BYTES_MAX, SMALL_REFS_MAX = 128 << 10, 32  # larger classes are checked only for the refs that record them
 
 
 class Group:
@@ -172,7 +172,7 @@ class SentClasses:
                 for part in parts:
                     hasher.update(part)
                 digest, nbytes = hasher.digest(), sum(map(len, parts))
-                group.is_large = group.is_large or nbytes > SMALL_BYTES_MAX
+                group.is_large = group.is_large or nbytes > SMALL_BYTES_MAX or len(captured.refs) > SMALL_REFS_MAX
                 if before is None:
                     self._new_bytes += nbytes
                     if nbytes <= CAPSULE_BYTES_MAX and not captured.refs:

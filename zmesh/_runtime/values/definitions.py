@@ -121,6 +121,8 @@ class ClassUpdate:
 
 def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *arguments: Any) -> T:
     """Call `read` to unpickle a stored value, and give its classes their versions from `updates`, by identity."""
+    from zmesh._runtime.values.shared_variables import shared_names  # few processes need it
+
     updated: dict[type[Any], ClassUpdate] = {}
 
     def is_superseded(cls: type[Any]) -> bool:
@@ -128,24 +130,37 @@ def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *ar
         if update is not None and cls not in updated:
             if update.apply((cls,)):
                 updated[cls] = update
-            elif cls not in PROCESS.reported_classes:
-                PROCESS.reported_classes.add(cls)
-                _log.warning("a stored %s may use old script variables, because %s", cls.__name__, update.problem)
+            else:
+                _report_outdated(cls, update.problem)
         return cls in updated
 
     outer, THREAD.is_superseded = THREAD.is_superseded, is_superseded
     try:
-        value = read(*arguments)
         if THREAD.loading is not None and THREAD.loading.is_private:
-            needed = [cls for cls in list(THREAD.loading.classes) if is_superseded(cls)]
-            for update in dict.fromkeys(map(updated.pop, needed)):
-                update.load_copy()
-        return value
+            value, stored = read(*arguments), THREAD.loading
+            for cls in list(stored.classes):
+                is_superseded(cls)
+        else:
+            value, stored = load(lambda: read(*arguments), is_private=False)
     finally:
         THREAD.is_superseded = outer
-        # The value's pickle may since have reset enum members, or other classes that the updated ones use.
-        for update in dict.fromkeys(updated.values()):
+    for cls in updated.keys() & stored.classes.keys():
+        if names := ", ".join(shared_names(value, stored.classes[cls])):
+            _report_outdated(cls, f"it shares {names} with its class, which has changed. Store the instance again")
+            install(stored)
+            return value
+    for update in dict.fromkeys(updated.values()):
+        if stored.is_private:
+            update.load_copy()
+        else:  # the value's pickle may since have reset enum members, or other classes that the updated ones use
             update.apply(updated)
+    return value
+
+
+def _report_outdated(cls: type[Any], reason: str) -> None:
+    if cls not in PROCESS.reported_classes:
+        PROCESS.reported_classes.add(cls)
+        _log.warning("a stored %s may use old script variables, because %s", cls.__name__, reason)
 
 
 def load_once(digest: bytes, read: Callable[[], Any]) -> tuple[Any, Definitions]:
