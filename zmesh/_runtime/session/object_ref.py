@@ -51,11 +51,11 @@ class ObjectRef(Generic[T]):
     __module__ = "zmesh"
     __slots__ = ("__weakref__", "_classes", "_entry", "_session")
 
-    def __init__(self, entry: "Entry", session: "SessionInterface", classes: "ClassVersions" = ANY_CLASS) -> None:
+    def __init__(self, entry: "Entry", session: "SessionInterface") -> None:
         # The caller has already incremented the object's reference count for this ref.
         self._session = session
         self._entry = entry
-        self._classes = classes
+        self._classes = ANY_CLASS
 
     def __del__(self) -> None:
         # Only queue the release, because the garbage collector may call this method in any thread, including a thread
@@ -187,9 +187,9 @@ class ObjectRefGenerator:
 
     __module__ = "zmesh"
 
-    def __init__(self, task: "Task", session: "SessionInterface", classes: "ClassVersions" = ANY_CLASS) -> None:
+    def __init__(self, task: "Task", session: "SessionInterface") -> None:
         self._taken = 0
-        self._classes = classes
+        self._classes = ANY_CLASS
         self._session = session
         self._task = task
 
@@ -218,7 +218,9 @@ class ObjectRefGenerator:
 
     def _take(self, entry: "Entry") -> ObjectRef[Any]:
         self._taken += 1
-        return ObjectRef(entry, self._session, self._classes)
+        ref: ObjectRef[Any] = ObjectRef(entry, self._session)
+        ref._classes = self._classes
+        return ref
 
     def is_finished(self) -> bool:
         """Return whether the task has finished and all its values have been consumed."""
@@ -250,11 +252,11 @@ class ObjectRefGenerator:
         return f"ObjectRefGenerator(taken={self._taken})"
 
 
-def handles_of(task: "Task", session: "SessionInterface", classes: "ClassVersions" = ANY_CLASS) -> Any:
+def handles_of(task: "Task", session: "SessionInterface") -> Any:
     """Return what `.remote()` returns for a task: a ref, a list of refs, a generator of refs, or None."""
     returns = task.spec.num_returns
     if returns == 1:
-        return ObjectRef(task, session, classes)
+        return ObjectRef(task, session)
     if returns == STREAMING:
-        return ObjectRefGenerator(task, session, classes)
-    return [ObjectRef(output, session, classes) for output in task.outputs or ()] if returns else None
+        return ObjectRefGenerator(task, session)
+    return [ObjectRef(output, session) for output in task.outputs or ()] if returns else None

@@ -196,7 +196,7 @@ class Tasks:
                 task = core.submission.submit(spec, payload, inputs, session.depth, now)
                 # Create the refs while `reactor.holder` is set, which defers Ctrl-C. An interrupt between submitting
                 # the task and creating its refs would leave results that are never freed.
-                handles: Any = (ObjectRef if spec.num_returns == 1 else handles_of)(task, session, versions)
+                handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
                 if task.spec.stores:
                     task.need_share().call_site = calls.call_site()
                 if now - reactor.last_pump > reactor.poll_interval_s:
@@ -207,6 +207,11 @@ class Tasks:
                 reactor.holder = 0
         if reactor.signalled is not None:
             reactor.raise_signal()
+        if type(handles) is list:
+            for handle in handles:
+                handle._classes = versions
+        elif handles is not None:
+            handles._classes = versions
         return handles
 
 
