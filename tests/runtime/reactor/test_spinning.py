@@ -28,10 +28,12 @@ def test_busy_waiting_is_used_only_if_the_previous_two_waits_were_short() -> Non
 
 
 def test_busy_waiting_is_disabled_while_the_machine_is_overloaded() -> None:
-    machine = Machine(running=4)  # two others, this one, and a thread of ZeroMQ
-    assert machine.spinning.seconds(1.0) == 0.0
-    machine.running = 3
-    assert machine.spinning.seconds(1.0 + COUNT_INTERVAL_S) == SHORT_WAIT_S
+    machine = Machine(running=0)
+    counts = [4, 3, 4, 4, 5, 3]  # 4: two others, this one, and a thread of ZeroMQ
+    spins = []
+    for now, machine.running in enumerate(counts):
+        spins.append(machine.spinning.seconds(now) > 0)
+    assert spins == [True, True, True, False, False, True]
 
 
 def test_system_load_is_sampled_periodically_and_only_before_busy_waiting() -> None:

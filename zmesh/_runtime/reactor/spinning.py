@@ -21,6 +21,8 @@ COUNT_INTERVAL_S = 0.02  # time between counts of the runnable threads; counting
 # The machine counts as overloaded only if its runnable threads exceed its CPUs by more than this. The margin allows for
 # ZeroMQ's I/O thread, which runs briefly in each round trip.
 IO_THREADS = 1
+# It must do so in this many consecutive counts. A single count often includes the peer's I/O thread as well.
+HIGH_COUNTS_MIN = 2
 
 
 class Spinning:
@@ -39,7 +41,7 @@ class Spinning:
         self._count_running = count_running
         self._last_s = self._earlier_s = inf  # the durations of the last two waits
         self._counted_s = -COUNT_INTERVAL_S  # when the runnable threads were last counted
-        self._is_overloaded = False
+        self._high_counts = 0  # how many counts in a row have exceeded the limit
 
     def seconds(self, now: float) -> float:
         """Return how many seconds a wait that begins now should busy-poll before it blocks."""
@@ -48,8 +50,8 @@ class Spinning:
             return 0.0
         if now - self._counted_s >= COUNT_INTERVAL_S:
             self._counted_s = now
-            self._is_overloaded = self._count_running() > self._cpus + IO_THREADS
-        return 0.0 if self._is_overloaded else SHORT_WAIT_S
+            self._high_counts = self._high_counts + 1 if self._count_running() > self._cpus + IO_THREADS else 0
+        return 0.0 if self._high_counts >= HIGH_COUNTS_MIN else SHORT_WAIT_S
 
     def stop(self) -> None:
         """Disable spinning, for a process in which CPU time matters more than latency."""
