@@ -457,8 +457,12 @@ class Victim:
             if head.spec.peak_s is None:
                 head.spec.inherit_times()
             first, batch_min = head.spec, _batch_min(queue, head.spec)
-            if batch_min > share and (queue.count < batch_min or not _is_rapid_stream(queue, head)):
+            if batch_min > share and not _is_rapid_stream(queue, head):
                 batch_min = min(batch_min, _quickest_batch(queue.count, first))
+            elif batch_min > queue.count:
+                # Splitting the rest into smaller batches than the one that is still running would not end any sooner.
+                running = queue.thieves.get(queue.last_batch, thief).leased
+                batch_min = max(_quickest_batch(queue.count, first), 0 if running is leased else len(running))
             share = max(share, batch_min)
             expected_thieves = queue.reported_workers - len(queue.thieves)
             # Send extra tasks to cover the round trip, unless the workers that are about to attach can take all the
