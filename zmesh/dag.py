@@ -42,6 +42,7 @@ class DAGNode:
     def __init__(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> None:
         self._args, self._kwargs = tuple(args), dict(kwargs or {})
         self._position = next(_bind_order)
+        self._takes_only_nodes = not kwargs and all(isinstance(value, DAGNode) for value in self._args)
 
     def get_args(self) -> tuple[Any, ...]:
         """Return the positional arguments that were bound."""
@@ -84,6 +85,8 @@ class DAGNode:
         raise NotImplementedError
 
     def _submit(self, target: Any, results: _Results) -> Any:
+        if self._takes_only_nodes:
+            return target.remote(*map(results.__getitem__, self._args))
         args = [_replaced(value, results) for value in self._args]
         return target.remote(*args, **_replaced(self._kwargs, results)) if self._kwargs else target.remote(*args)
 

@@ -104,9 +104,13 @@ def _show_at_prompt(kind: type[BaseException], error: BaseException, trace: Trac
     sys.__excepthook__(kind, error, trace)
 
 
-def call_site() -> str:
-    """Return the file:line of the user code that called zmesh, or "" if there is none."""
-    frame = _caller()
+def call_site(skipped: int = 0) -> str:
+    """Return the file:line of the user code that called zmesh, or "" if there is none.
+
+    Args:
+        skipped: How many of the innermost frames are known to be zmesh's own, and need not be inspected.
+    """
+    frame = _caller(skipped)
     return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
@@ -116,8 +120,8 @@ def is_called_at_module_level() -> bool:
     return frame is not None and frame.f_code.co_name == "<module>"
 
 
-def _caller() -> FrameType | None:
-    frame: FrameType | None = sys._getframe(2)
+def _caller(skipped: int = 0) -> FrameType | None:
+    frame: FrameType | None = sys._getframe(1 + skipped).f_back
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
         if module[:6] != "zmesh." and module != "contextlib":

@@ -86,10 +86,9 @@ class OutgoingCalls:
         if not actor.peer or actor.paused:
             return
         queue, sent = actor.queue, actor.sent
-        while queue and (not actor.ordered or len(sent) < sent_max):
-            batch_max = min(BATCH_TASKS_MAX, sent_max - len(sent)) if actor.ordered else BATCH_TASKS_MAX
+        while queue and (room := sent_max - len(sent) if actor.ordered else BATCH_TASKS_MAX) > 0:
             batch = Batch()
-            while queue and len(batch.tasks) < batch_max and batch.size < BATCH_BYTES_MAX:
+            while queue:
                 call = queue[0]
                 if call.state is WAITING:
                     break
@@ -100,6 +99,8 @@ class OutgoingCalls:
                 call.thief = actor
                 sent[call.seq] = call
                 batch.add(call, actor.specs, self._references)
+                if queue and (len(batch.tasks) in (room, BATCH_TASKS_MAX) or batch.size >= BATCH_BYTES_MAX):
+                    break
             if not batch.tasks:
                 return
             self._effects.append(Send(actor.peer, Call(batch.specs, batch.tasks, self._losses.get(actor.peer, 0))))

@@ -102,12 +102,8 @@ class ActorServer:
         caller = self._callers.get(peer)
         if caller is None:
             caller = self._callers[peer] = Caller()
-        for spec_record in message.specs:
-            index, *definition = spec_record
-            if definition:
-                caller.specs[index] = WorkSpec(spec_record)
-            else:
-                self._forget(peer, caller, index)
+        if message.specs:
+            self._update_specs(peer, caller, message.specs)
         if message.lost < caller.lost:
             # The caller sent these calls before receiving LOST for an earlier call, and will resend them in order.
             return
@@ -143,14 +139,18 @@ class ActorServer:
         self.flush()  # send finished results first, or the caller would treat those calls as unstarted and resend them
         self._effects.append(Send(peer, CallsPaused([seq for caller, seq in self.running if caller == peer])))
 
-    def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
-        """Drop a method's function spec, which the caller no longer references.
+    def _update_specs(self, peer: PeerID, caller: Caller, records: list[Any]) -> None:
+        """Add new method specs, and drop those that the caller no longer references.
 
-        The spec is kept if a queued call still needs it, which happens if the caller has abandoned that call.
+        A spec is kept if a queued call still needs it, which happens if the caller has abandoned that call.
         """
-        queued = [record for group in self.groups.values() for sender, record in group.queue if sender == peer]
-        if all(spec_index_of(record) != index for record in queued):
-            caller.specs.pop(index, None)
+        caller.specs |= {record[0]: WorkSpec(record) for record in records if len(record) > 1}
+        if unused := [index for index, *definition in records if not definition]:
+            queued = [record for group in self.groups.values() for sender, record in group.queue if sender == peer]
+            needed = dict.fromkeys(map(spec_index_of, queued))
+            for index in unused:
+                if index not in needed:
+                    caller.specs.pop(index, None)
 
     def pulled(self, now: float) -> None:
         """Handle finished transfers: dequeue the calls whose arguments are lost, and report those calls as LOST.

@@ -25,6 +25,7 @@ from zmesh._wire.ids import NodeID, ObjectID, PeerID, home_of, object_id, split_
 from zmesh._wire.messages import (
     ERROR,
     FAILURE_STATUSES,
+    INLINE,
     PENDING,
     STORED,
     Dependency,
@@ -102,7 +103,11 @@ class References:
         """Decrement an object's reference count, and free the object if nothing else uses it."""
         entry.refs -= 1
         assert entry.refs >= 0, "an entry lost more references than it had"
-        if not entry.refs:
+        if entry.refs:
+            return
+        if entry.share is None and entry.status == INLINE and type(entry) is not Handle and not self._lent:
+            entry.value = None  # the fast path: no table lists this object
+        else:
             self.free_if_unused(entry)
 
     def pin(self, entry: Entry) -> None:

@@ -218,7 +218,7 @@ class WorkerCore(ClientCore):
 
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
         """Dispatch one message; see ClientCore.receive."""
-        super().receive(peer, message, now)
+        ClientCore.receive(self, peer, message, now)  # faster than super()
         if self.shutdown.begun:
             self.shutdown.poll(now)
 

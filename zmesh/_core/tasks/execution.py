@@ -22,7 +22,6 @@ from zmesh._wire.messages import (
     Failure,
     Key,
     LostArgument,
-    PackedArguments,
     TaskRecord,
     seq_of,
 )
@@ -158,23 +157,21 @@ class Arguments:
         for record in records:
             if len(record) == TASK_FIELDS:
                 seq, _, _, _, args = record
-                if type(args) is not bytes:
-                    self._fetch(sender, seq, args, ())
             else:
                 seq, _, _, _, args, deps = record[:6]
-                self._fetch(sender, seq, args, deps)
+                for status, location, key in deps:
+                    if status == STORED:
+                        self._fetch(sender, seq, location, key)
+            if type(args) is not bytes:
+                location, args_seq = split_arguments(args)
+                self._fetch(sender, seq, location, (args_seq, 0))
 
-    def _fetch(self, sender: PeerID, seq: int, args: PackedArguments, deps: Sequence[Dependency]) -> None:
-        stored = [(value, key) for status, value, key in deps if status == STORED]
-        if not isinstance(args, bytes):
-            location, args_seq = split_arguments(args)
-            stored.append((location, (args_seq, 0)))
-        for location, key in stored:
-            if self._pulls.is_remote(location):
-                copies = self.awaited.setdefault((sender, seq), {})
-                if key not in copies:
-                    oid = key if isinstance(key, bytes) else object_id(sender, *key)
-                    copies[key] = self._pulls.want(oid, location)
+    def _fetch(self, sender: PeerID, seq: int, location: Any, key: Any) -> None:
+        if self._pulls.is_remote(location):
+            copies = self.awaited.setdefault((sender, seq), {})
+            if key not in copies:
+                oid = key if isinstance(key, bytes) else object_id(sender, *key)
+                copies[key] = self._pulls.want(oid, location)
 
     def forget(self, sender: PeerID, records: Iterable[TaskRecord]) -> None:
         """Release the prefetched arguments of calls that will not run here."""

@@ -176,7 +176,9 @@ class Session:
         if len(self.core.victim.totals) > 1 or deadline is not None:
             self.values.localize(entries, deadline)
         try:
-            if len(entries) == 1 or not self._task_thread:
+            if len(entries) == 1:
+                return [value(entries[0])]
+            if not self._task_thread:
                 return [value(entry) for entry in entries]
             return retry_while_full(lambda: [value(entry) for entry in entries])
         except Exception as error:

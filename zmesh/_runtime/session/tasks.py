@@ -134,7 +134,7 @@ class Tasks:
         self._session.check_open()
         with self._reactor.lock:
             key = base.index, name
-            spec = self._recent.get(key) or self._core.rename_spec(base, name, calls.call_site())
+            spec = self._recent.get(key) or self._core.rename_spec(base, name, calls.call_site(skipped=3))
             spec.held, spec.defined = base.held, base.defined
             self._mark_recent(key, spec)
         return spec

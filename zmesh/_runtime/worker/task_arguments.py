@@ -11,6 +11,7 @@ Each top-level ObjectRef argument is a placeholder for an item of `Running.deps`
 tuple.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ from zmesh.exceptions import ObjectLostError
 
 # Arguments that were passed by value are read only once. Up to this size, copying them is faster than mapping them.
 COPY_BYTES_MAX = 128 * 1024
+_ONE_REF = calls.ONLY_REFS[1]
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]  # (args, kwargs)
 
@@ -71,6 +73,10 @@ class TaskArguments:
         if running.deps == () and type(running.args) is bytes:
             arguments: Arguments = serialization.unpack_inline(running.args)
             return arguments
+        if len(running.deps) == 1 and running.args == _ONE_REF:  # a step of a chain
+            [(status, value, _)] = running.deps
+            if status == INLINE:
+                return (serialization.unpack_inline(value),), {}
         uses_store = type(running.args) is not bytes
         for status, value, _ in running.deps:
             if status == STORED:
@@ -80,7 +86,7 @@ class TaskArguments:
         if isinstance(running.args, Copy):
             raise build_error(running.args.value)
         if uses_store:
-            return retry_while_full(lambda: self._deserialize(running, captured))
+            return retry_while_full(functools.partial(self._deserialize, running, captured))
         return self._deserialize(running, captured)
 
     def _deserialize(self, running: Running, captured: Sequence[Any]) -> Arguments:
