@@ -142,6 +142,54 @@ def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warn
     assert "shares END, MISSING" in stderr
 
 
+@pytest.mark.parametrize("holder", ["Node.known", "self.registry", "default()"])
+def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder):
+    stderr = run(f"""
+        known, rate = [], 1
+
+        def default(registry=known):
+            return registry
+
+        class Node:
+            def read(self):
+                return self in {holder}, rate
+
+        if {"Node.known" in holder}:
+            Node.known = known
+        if {holder == "self.registry"}:
+            Node.registry = property(lambda self: known)
+        known.append(Node())
+        stored, read = zmesh.put(known[0]), zmesh.remote(lambda node: node.read())
+        for rate in 1, 2:
+            assert zmesh.get(read.remote(stored))[0]
+    """)
+    assert "it shares" in stderr
+
+
+def test_class_updates_keep_what_tasks_have_assigned_to_the_other_variables():
+    command = [sys.executable, str(GENERATOR.with_name("generated_assignments.py")), "0", "40"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+def test_a_workers_cache_in_a_stored_class_lasts_until_the_script_changes_the_class(run):
+    run("""
+        class Model:
+            table = None
+
+            def read(self):
+                was_cached, Model.table = Model.table is not None, Model.table or 10 * rate
+                return was_cached, Model.table
+
+        rate = 1
+        zmesh.init(num_cpus=1)
+        stored, read = zmesh.put(Model()), zmesh.remote(lambda model: model.read())
+        for rate in 1, 2, 3:
+            for was_cached in False, True:
+                assert zmesh.get(read.remote(stored)) == (was_cached, 10 * rate)
+    """)
+
+
 def test_a_forwarded_update_does_not_override_a_newer_stored_instance(run):
     run("""
         class Model:

@@ -162,7 +162,7 @@ class Arguments:
                 for status, location, key in deps:
                     if status == STORED:
                         self._fetch(sender, seq, location, key)
-            if type(args) is not bytes:
+            if not isinstance(args, bytes):
                 location, args_seq = split_arguments(args)
                 self._fetch(sender, seq, location, (args_seq, 0))
 

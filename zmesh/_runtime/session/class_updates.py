@@ -15,12 +15,13 @@ from zmesh._core.records import Entry
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.session.sent_classes import Group, SentClasses, pickle_classes
 from zmesh._runtime.values.change_detection import CapturedGlobals
-from zmesh._runtime.values.definitions import ClassUpdate
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, PROCESS, THREAD, ClassVersions
+from zmesh._runtime.values.updates import ClassUpdate
 from zmesh.exceptions import SerializationError, StoreFullError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
+    from zmesh._runtime.values.class_variables import History
 
 ANY_VERSION = b""  # recorded in place of a digest
 _TOO_LARGE = "its variables are too large to check for each call. Store them with zmesh.put(), and use their refs"
@@ -125,13 +126,14 @@ class ClassUpdates:
 
     def _update(self, digests: dict[type[Any], bytes], problem: str = "") -> Any:
         """Return the ref of an update for these classes. If there is a problem, the update only reports that."""
-        members, key = list(digests), list(digests.values())
+        members, history = list(digests), self.sent.history
+        key: list[object] = [*digests.values(), history.changes]
         group, put = self.sent.group_of(members), self._session.values.put
         ref, stored_key = group.update
         if stored_key != key:
             identities = [PROCESS.by_value_classes[cls] for cls in members]
             try:
-                ref = put(ClassUpdate(identities, problem) if problem else _pickled(identities, members))
+                ref = put(ClassUpdate(identities, problem) if problem else _pickled(identities, members, history))
             except (SerializationError, StoreFullError) as error:  # the call may not even use the classes
                 ref = put(ClassUpdate(identities, f"its current version cannot be sent: {error}"))
             group.update = ref, key
@@ -150,13 +152,13 @@ def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list[C
     return [update for update in received if own.isdisjoint(update.identities)]
 
 
-def _pickled(identities: list[str], members: list[type[Any]]) -> ClassUpdate:
+def _pickled(identities: list[str], members: list[type[Any]], history: "History") -> ClassUpdate:
     captured = CapturedGlobals()
     parts = pickle_classes(members, captured)
     is_reusable = (
         captured.is_constant() and not captured.refs and len(parts) == 1 and len(parts[0]) <= CAPSULE_BYTES_MAX
     )
-    return ClassUpdate(identities, "", parts, captured.refs, is_reusable)
+    return ClassUpdate(identities, "", parts, captured.refs, is_reusable, history.changed(members))
 
 
 def recorded_by(refs: Iterable[object]) -> list[ClassVersions]:

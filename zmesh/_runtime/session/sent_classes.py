@@ -1,5 +1,6 @@
 """Detects that a class of the script has changed since a session sent it. class_updates.py acts on the changes."""
 
+import functools
 import gc
 import sys
 import weakref
@@ -15,6 +16,7 @@ from zmesh.exceptions import SerializationError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
+    from zmesh._runtime.values.class_variables import History
 
 # Watching a class keeps its variables alive, which may be large arrays or actor handles. It therefore stops after this
 # time without a check. The next check pickles the class again.
@@ -32,14 +34,14 @@ class Group:
     Attributes:
         digest: The digest at the last check. It is b"" if the classes could not be pickled, and None before the check.
         captured: Detects changes since that check. None while the classes are not watched.
-        update: The ref of the latest ClassUpdate, with the digests of its classes.
+        update: The ref of the latest ClassUpdate, with the digests of its classes and `History.changes`.
     """
 
     def __init__(self, members: Sequence[weakref.ref[type[Any]]]) -> None:
         self._members = members
         self.digest: bytes | None = None
         self.captured: CapturedGlobals | None = None
-        self.update: tuple[Any, list[bytes]] = None, []
+        self.update: tuple[Any, list[object]] = None, []
         self.has_changed = self.is_large = self.was_used = False
 
     def members(self) -> list[type[Any]]:
@@ -61,6 +63,13 @@ class SentClasses:
         self._watched: dict[Group, None] = {}  # guarded by the reactor's lock
         self._recent: deque[list[type[Any]]] = deque(maxlen=RECENT_MAX)
         self._new_bytes = 0
+
+    @functools.cached_property
+    def history(self) -> "History":
+        """Which variables of the classes have changed."""
+        from zmesh._runtime.values.class_variables import History  # few processes need it
+
+        return vars(self).setdefault("history", History())  # type: ignore[no-any-return]  # threads may race
 
     def current(self, found: Iterable[type[Any]]) -> ClassVersions:
         """Record that classes were just pickled. Return the versions of those for which `_is_own` holds."""
@@ -180,6 +189,8 @@ class SentClasses:
             except SerializationError:
                 captured.complete()
                 digest = b""
+        if digest != before:
+            self.history.record(members)
         if before not in (None, digest):
             group.has_changed = True
         group.digest, group.captured = digest, captured

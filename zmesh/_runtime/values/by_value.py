@@ -506,7 +506,9 @@ def _open(digest: bytes, blob: bytes, name: str) -> Any:
             return existing
         return definition
 
-    definition, _ = definitions.load_once(digest, read)
+    definition, opened = definitions.load_once(digest, read)
+    if THREAD.is_superseded is not None and THREAD.loading is not None:
+        THREAD.loading.capsules.append((opened, blob))
     return definition
 
 

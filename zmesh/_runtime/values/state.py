@@ -20,6 +20,7 @@ CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): the arguments of `by_value._open`
 ClassVersions = dict[Any, bytes]  # a digest for each group of classes; see session/sent_classes.py
+VariableKey = tuple[str, str]  # (the identity of a class or the name of a module, the name of a variable)
 
 
 class Pool:
@@ -61,15 +62,19 @@ class Definitions:
         names: The names that private definitions have in `__main__`.
         classes: The attributes of each class, saved so that `install` can restore them when it switches back to these
             definitions.
+        capsules: The definitions and pickle of each capsule in a value to which class updates apply.
+        pristine: For cached definitions, a second copy of `classes`, which no task has modified. Loaded on demand.
     """
 
-    __slots__ = ("__weakref__", "classes", "is_private", "names", "steps")
+    __slots__ = ("__weakref__", "capsules", "classes", "is_private", "names", "pristine", "steps")
 
     def __init__(self, *, is_private: bool) -> None:
         self.is_private = is_private
         self.steps: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self.names: set[str] = set()
         self.classes: dict[type[Any], dict[str, Any]] = {}
+        self.capsules: list[tuple[Definitions, bytes]] = []
+        self.pristine: dict[type[Any], dict[str, Any]] | None = None
 
 
 class Scope:

@@ -24,8 +24,9 @@ from zmesh._runtime.session.values import Values
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values import arguments as calls
-from zmesh._runtime.values import definitions, serialization, task_errors
+from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
+from zmesh._runtime.values.updates import ClassUpdate
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, INLINE, STORED
 from zmesh._wire.messages.tasks import Key
@@ -91,14 +92,14 @@ class TaskArguments:
 
     def _deserialize(self, running: Running, captured: Sequence[Any]) -> Arguments:
         values = []
-        updates: dict[str, definitions.ClassUpdate] = {}
+        updates: dict[str, ClassUpdate] = {}
         for status, value, key in running.deps:
             unpack: Callable[[Any], Any] = serialization.unpack_inline
             if status != INLINE:
                 segment, nbytes, producer = value
                 unpack, value = serialization.unpack_segment, self._view(running, segment, nbytes, producer, key)
             value = self._values.read_updated(updates, unpack, value) if updates else unpack(value)
-            if type(value) is definitions.ClassUpdate:
+            if type(value) is ClassUpdate:
                 updates = updates | dict.fromkeys(value.identities, value)
             values.append(value)
         if running.args == calls.ONLY_REFS.get(len(values)):
