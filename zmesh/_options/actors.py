@@ -151,7 +151,7 @@ def parse_method(given: Mapping[str, Any], base: MethodOptions | None = None) ->
             continue
         if name not in VALID_METHOD_OPTIONS:
             raise opts.unknown_option(given_name, " for a method", VALID_METHOD_OPTIONS)
-        values[name] = tuple(value) if isinstance(value, list) else value
+        values[name] = tuple(value) if isinstance(value, list) else opts.to_builtin(value)
     options = MethodOptions(**values)
     if options.max_task_retries is not None:
         check_retries("max_task_retries", options.max_task_retries)

@@ -121,9 +121,9 @@ def translate_ray_options(given: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         ConfigError: The placement group is invalid, or is given beside a scheduling strategy.
     """
-    options = {name: _builtin(value) for name, value in given.items() if name not in _WITHOUT_EFFECT}
+    options = {name: to_builtin(value) for name, value in given.items() if name not in _WITHOUT_EFFECT}
     if type(options.get("resources")) is dict:
-        options["resources"] = {name: _builtin(amount) for name, amount in options["resources"].items()}
+        options["resources"] = {name: to_builtin(amount) for name, amount in options["resources"].items()}
     group = options.pop("placement_group", "default")
     index = options.pop("placement_group_bundle_index", -1)
     captures = options.pop("placement_group_capture_child_tasks", None)
@@ -136,7 +136,8 @@ def translate_ray_options(given: Mapping[str, Any]) -> dict[str, Any]:
     return options | {"scheduling_strategy": group._strategy(-1 if index is None else index, captures)}
 
 
-def _builtin(value: Any) -> Any:
+def to_builtin(value: Any) -> Any:
+    """Return a NumPy scalar as a Python scalar, and any other value unchanged."""
     return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", None) == 0 else value
 
 

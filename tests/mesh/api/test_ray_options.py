@@ -81,6 +81,14 @@ def test_options_accept_numpy_scalars():
     with pytest.raises(ConfigError, match="memory must be a number"):
         assigned.options(memory=np.ones(1))
 
+    @zmesh.remote
+    class Pair:
+        def both(self):
+            return 1, 2
+
+    pair = Pair.remote()
+    assert zmesh.get(pair.both.options(max_task_retries=np.int64(1), num_returns=np.int8(2)).remote()) == [1, 2]
+
 
 def test_functions_with_the_same_name_count_their_calls_separately():
     first = zmesh.remote(max_calls=2, num_cpus=2)(lambda: (os.getpid(), 1))
