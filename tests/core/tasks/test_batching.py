@@ -78,6 +78,17 @@ def test_queued_tasks_with_their_own_names_are_batched_by_the_latest_run_times(b
     assert tasks[-1].status == m.PENDING
 
 
+@pytest.mark.parametrize("count", [40, 50, 60])
+def test_the_rest_of_a_rapid_stream_is_split_evenly_and_not_halved_for_each_worker(count):
+    driver = Driver()
+    driver.spec.peak_s = driver.spec.least_s = 0.00002
+    for _ in range(count):
+        driver.submit()
+    (queue,) = driver.core.victim.queues.values()
+    queue.streak, queue.reported_workers = 1000, 2
+    assert [len(work.tasks) for peer in (W, W2) for work in driver.steal(peer)] == [count // 2] * 2
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_tasks_run_in_order_of_priority_and_used_priorities_are_forgotten(seed):
     rng, driver = random.Random(seed), Driver()

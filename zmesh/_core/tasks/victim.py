@@ -434,6 +434,30 @@ class Victim:
 
     # Outputs.
 
+    def _batch_limits(self, thief: Thief) -> tuple[int, float]:
+        """Return the most tasks for a worker's next batch, and the most seconds of work that it may have in flight."""
+        queue, credit_s = thief.queue, thief.credit_s
+        if not queue.count:
+            return 0, credit_s
+        # Give the worker at most an equal share of the queue, because the run time estimate may be too low and more
+        # workers may attach.
+        share = -(-queue.count // max(1, queue.reported_workers, len(queue.thieves)))
+        head = self._head(queue)
+        if head.spec.peak_s is None:
+            head.spec.inherit_times()
+        batch_min = _batch_min(queue, head.spec)
+        if batch_min > share and not _is_rapid_stream(queue, head):
+            batch_min = min(batch_min, _quickest_batch(queue.count, head.spec))
+        elif batch_min > queue.count:
+            # Splitting the rest into smaller batches than the one that another worker is running would end no sooner.
+            other = queue.thieves.get(queue.last_batch, thief)
+            batch_min = max(_quickest_batch(queue.count, head.spec), 0 if other is thief else len(other.leased))
+        # Send extra tasks to cover the round trip, unless the workers that are about to attach can take all the queued
+        # tasks.
+        if thief.round_trip_s and queue.count > queue.reported_workers - len(queue.thieves):
+            credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, head.spec))
+        return min(max(share, batch_min), BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(thief.leased)), credit_s
+
     def fill(self, thief: Thief, now: float) -> None:
         """Send one batch of tasks to a worker.
 
@@ -448,28 +472,11 @@ class Victim:
         batch = Batch(thief.accepts_renamed)
         tasks = batch.tasks
         load_s, credit_s = thief.load_s, thief.credit_s
-        # Give the worker at most an equal share of the queue, because the run time estimate may be too low and more
-        # workers may attach.
-        share = -(-queue.count // max(1, queue.reported_workers, len(queue.thieves)))
         was_idle = not leased
-        if queue.count:
-            head = self._head(queue)
-            if head.spec.peak_s is None:
-                head.spec.inherit_times()
-            first, batch_min = head.spec, _batch_min(queue, head.spec)
-            if batch_min > share and not _is_rapid_stream(queue, head):
-                batch_min = min(batch_min, _quickest_batch(queue.count, first))
-            elif batch_min > queue.count:
-                # Splitting the rest into smaller batches than the one that is still running would not end any sooner.
-                running = queue.thieves.get(queue.last_batch, thief).leased
-                batch_min = max(_quickest_batch(queue.count, first), 0 if running is leased else len(running))
-            share = max(share, batch_min)
-            expected_thieves = queue.reported_workers - len(queue.thieves)
-            # Send extra tasks to cover the round trip, unless the workers that are about to attach can take all the
-            # queued tasks.
-            if thief.round_trip_s and queue.count > expected_thieves:
-                credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
-        tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
+        if was_idle and queue.count == 1:
+            tasks_max = 1
+        else:
+            tasks_max, credit_s = self._batch_limits(thief)
         level = queue.levels[queue.order[0]] if queue.count else ()
         while queue.count and len(tasks) < tasks_max:
             if not level or level[0].state is not QUEUED:
@@ -806,7 +813,11 @@ def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
 
 def _is_dependent(task: Task) -> bool:
     """Return whether a task takes the result of another task as an argument."""
-    return task.inputs is not None and any(isinstance(dep, Task) or dep.index for dep in task.inputs.deps)
+    if task.inputs is not None:
+        for dep in task.inputs.deps:
+            if isinstance(dep, Task) or dep.index:
+                return True
+    return False
 
 
 def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:
