@@ -1,6 +1,6 @@
-"""Chains of tasks that assign some variables of a class, while the script assigns the others.
+"""Programs in which a task may change one variable of a class, and the script then changes another.
 
-The oracle is the same program with plain calls. Usage: generated_assignments.py FIRST COUNT
+The next call must see the script's values. Prints the seeds that must cause a warning. Usage: FIRST COUNT
 """
 
 import random
@@ -19,7 +19,7 @@ VARIABLES = [
     ("hN = 0\ndef helperN(): return hN", "helperN()", "global hN; hN += V"),
     ("pN = 0\nCN.p = property(lambda _: pN)", "self.p", "global pN; pN = V"),
     ("smallN = numpy.zeros(3)", "float(smallN.sum())", "smallN[1] += V"),
-    ("CN.large = numpy.zeros(50_000)", "float(CN.large.sum())", "CN.large[-1] += V"),
+    ("CN.large = ()", "float(numpy.sum(CN.large))", "CN.large = numpy.full(50_000, V)"),
     ("class BoxN: n = 0\nboxN = BoxN()", "boxN.n", "boxN.n = V"),
 ]
 
@@ -31,16 +31,10 @@ def program(seed):
     lines.append(f"CN.read = lambda self: ({', '.join(read for _, read, _ in chosen)})")
     for index, (_, _, change) in enumerate(chosen):
         lines.append(f"def set{index}N(self, V):\n    {change}\n    return self\nCN.set{index} = set{index}N")
-    lines.append("def noteN(self):\n    self.seen = [*self.seen, self.read()]\n    return self")
-    lines += ["CN.note, CN.seen = noteN, ()", "value = put(CN())"]
-    of_script = rng.randrange(1, len(chosen))
-    for step in range(1, 11):
-        index = rng.randrange(len(chosen))
-        if index < of_script:
-            lines.append(f"CN().set{index}({rng.randrange(3)})")
-        else:  # always a new value, because a worker may keep what its tasks have assigned to an equal class
-            lines.append(f"value = call(value, 'set{index}', {step})")
-        lines.append("value = call(value, 'note')")
+    lines.append("value = call(zmesh.put(CN()), 'set0', 1)" if seed % 2 else "value = zmesh.put(CN())")
+    for number in 1, 2:
+        lines.append(f"CN().set{rng.randrange(1, len(chosen))}({number})")
+        lines.append(f"assert zmesh.get(call(value, 'read')) == CN().read(), {seed}")
     return "\n".join(lines).replace("N", f"_{seed}")
 
 
@@ -50,14 +44,11 @@ def invoke(value, method, *args):
 
 def main(first, count):
     zmesh.init("local", num_cpus=2)
-    globals().update(put=zmesh.put, call=zmesh.remote(invoke).remote)
+    globals()["call"] = zmesh.remote(invoke).remote
     for seed in range(first, first + count):
-        text, expected = program(seed), {"put": lambda value: value, "call": invoke}
-        exec(text, expected)
-        exec(text, globals())
-        seen = zmesh.get(globals()["value"]).seen
-        if seen != expected["value"].seen:
-            print(f"seed {seed}: {seen} instead of {expected['value'].seen}")
+        exec(program(seed), globals())
+        if seed % 2:
+            print(seed)
 
 
 if __name__ == "__main__":

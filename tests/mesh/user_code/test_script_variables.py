@@ -1,6 +1,7 @@
 """The rule for the script's variables (docs/guides/script-variables.md), on every route from a script to a worker."""
 
 import pathlib
+import re
 import subprocess
 import sys
 import textwrap
@@ -142,13 +143,10 @@ def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warn
     assert "shares END, MISSING" in stderr
 
 
-@pytest.mark.parametrize("holder", ["Node.known", "self.registry", "default()"])
+@pytest.mark.parametrize("holder", ["Node.known", "self.registry"])
 def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder):
     stderr = run(f"""
         known, rate = [], 1
-
-        def default(registry=known):
-            return registry
 
         class Node:
             def read(self):
@@ -166,10 +164,33 @@ def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder):
     assert "it shares" in stderr
 
 
-def test_class_updates_keep_what_tasks_have_assigned_to_the_other_variables():
-    command = [sys.executable, str(GENERATOR.with_name("generated_assignments.py")), "0", "40"]
+def test_class_updates_follow_the_script_and_warn_only_if_they_reset_what_a_task_has_assigned():
+    command = [sys.executable, str(GENERATOR.with_name("generated_assignments.py")), "0", "60"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    assert done.returncode == 0, done.stderr
+    assert set(re.findall(r"later calls on its C_(\d+)", done.stderr)) == set(done.stdout.split()) != set()
+
+
+@pytest.mark.parametrize("factory", ["make", "Factory()", "zmesh.put(make)", "zmesh.put(Factory())"])
+def test_an_instance_that_an_argument_has_created_follows_the_variables_of_its_class(run, factory):
+    stderr = run(f"""
+        class Model:
+            def __call__(self):
+                return rate
+
+        class Factory:
+            def __call__(self):
+                return Model()
+
+        def make():
+            return Model()
+
+        rate, call = 1, zmesh.remote(lambda function: function())
+        model = call.remote({factory})
+        for rate in 1, 2, 1, 3:
+            assert zmesh.get(call.remote(model)) == rate
+    """)
+    assert not stderr
 
 
 def test_a_workers_cache_in_a_stored_class_lasts_until_the_script_changes_the_class(run):

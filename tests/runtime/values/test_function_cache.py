@@ -65,7 +65,7 @@ for SCALE, Point.offset, step in (1, 0, "a"), (2, 0, ""), (2, 5, ""), (2, 5, "b"
     if step:
         os.environ["STEP"] = step
     assert zmesh.get(task.options(name=f"{SCALE}").remote(Point(3))) == task.function(Point(3))
-    assert by_value._capsule_of(Point, "Point") is by_value._capsule_of(Point, "Point") is not None
+    assert by_value._capsule_of(Point, "Point").content is by_value._capsule_of(Point, "Point").content is not None
 """
 
 

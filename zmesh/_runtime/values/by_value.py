@@ -33,7 +33,7 @@ from zmesh._runtime.values import (
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
 from zmesh._runtime.values.errors import reduce_error
-from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CAPSULES_MAX, PROCESS, THREAD, Capsule, CapsuleContent
+from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CAPSULES_MAX, PROCESS, THREAD, Capsule
 from zmesh._runtime.values.state import Pool as Pool
 
 _Cached = type(functools.cache(len))
@@ -91,7 +91,7 @@ def dumps(
     arguments = buffer_callback is not None, known, captured, reducer
     data, buffers, pickler = _dump(_Pickler, value, *arguments)
     if found is not None:
-        found += pickler.classes
+        found += dict.fromkeys(pickler.classes + pickler.in_capsules) if pickler.in_capsules else pickler.classes
     if pickler.lists_subclasses:
         subclasses = _subclasses_of(pickler.classes, captured)
         if subclasses:
@@ -200,6 +200,7 @@ class _Pickler:
         self._versions: dict[int, bytes] = {}  # the digest of each variable's value, by the id() of the value
         self._versioned: list[Any] = []  # keeps the digested values alive, so that their id() is not reused
         self.classes: list[type[Any]] = []
+        self.in_capsules: list[type[Any]] = []  # further classes, whose instances the receiver may create
         self.lists_subclasses = False
         super().__init__(file, 5, buffer_callback=buffer_callback)  # type: ignore[call-arg]
 
@@ -231,8 +232,9 @@ class _Pickler:
         is_cacheable = not (shares or THREAD.is_initializer or THREAD.sends_annotations)
         if self._captured is None and self._reducer is None and is_cacheable:
             capsule = _capsule_of(value, name)
-            if capsule is not None:
-                return _open, capsule
+            if capsule is not None and capsule.content is not None:
+                self.in_capsules += capsule.classes
+                return _open, capsule.content
         reduced = self._cloudpickle(value)
         if not _is_by_value(reduced):
             return reduced
@@ -471,12 +473,13 @@ def _new_capsule(definition: Any) -> Capsule:
     if len(blob) > CAPSULE_BYTES_MAX or b"_borrow" in blob or pickler.lists_subclasses or not captured.is_constant():
         return Capsule(definition, None, lambda: False)
     captured.complete()
-    return Capsule(
-        definition, (blake2b(blob, digest_size=16).digest(), blob, definition.__qualname__), captured.outdated
-    )
+    content = blake2b(blob, digest_size=16).digest(), blob, definition.__qualname__
+    capsule = Capsule(definition, content, captured.outdated)
+    capsule.classes = [cls for cls in captured.classes if cls is not definition]
+    return capsule
 
 
-def _capsule_of(definition: Any, name: str) -> CapsuleContent | None:
+def _capsule_of(definition: Any, name: str) -> Capsule | None:
     """Return the cached pickle of a function or class of the script, or None if it cannot be cached."""
     key = id(definition), THREAD.pool
     capsule = PROCESS.capsules.get(key)
@@ -487,7 +490,7 @@ def _capsule_of(definition: Any, name: str) -> CapsuleContent | None:
         if len(PROCESS.capsules) >= CAPSULES_MAX:
             PROCESS.capsules.clear()
         capsule = PROCESS.capsules[key] = _new_capsule(definition)
-    return capsule.content
+    return capsule
 
 
 def _open(digest: bytes, blob: bytes, name: str) -> Any:

@@ -1,18 +1,14 @@
-"""Compares the variables of a stored class with those of its update. Runs user code.
+"""Finds the variables of a stored class that a task has assigned, and that an update would reset. Runs user code.
 
-The variables of a class are its attributes and the globals of its methods, and those of the classes that it uses. An
-update replaces them all with new copies. That must not discard what a task has assigned, or separate a stored instance
-from a sentinel that it shares with its class.
+The variables of a class are its attributes and the globals of its methods, and those of the classes that it uses. They
+are not merged with the update: a task's result cannot be told from a cache that the script's change has outdated.
 """
 
-import enum
 import functools
-import io
 import pickle
 import sys
 import types
 import weakref
-import zlib
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any
 
@@ -21,7 +17,7 @@ from zmesh._runtime.values import reducers
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.state import PROCESS, THREAD, VariableKey
 
-COMPARED_BYTES_MAX = 128 << 10  # keeping a larger array is faster than finding out that its new copy is equal
+COMPARED_BYTES_MAX = 128 << 10  # larger variables of the script are not compared
 
 _UNDEFINED = NotImplemented  # the value of a global that does not exist
 _METHOD_WRAPPERS = (property, functools.cached_property, classmethod, staticmethod, type(functools.cache(len)))
@@ -37,8 +33,6 @@ class Variables:
     def __init__(self, roots: Iterable[Any], attributes_of: Callable[[Any], Mapping[str, Any] | None] = vars) -> None:
         self.values: dict[VariableKey, Any] = {}
         self.classes: dict[str, type[Any]] = {}
-        self.namespaces: dict[VariableKey, dict[str, Any]] = {}  # the dict that holds each global
-        self.captured: dict[VariableKey, Any] = {}  # the default arguments and closure of each function
         todo, seen = list(roots), set()
         for item in todo:
             if id(item) in seen:
@@ -65,11 +59,8 @@ class Variables:
         scope = str(namespace.get("__name__"))
         if scope != "__main__" and "<locals>" not in function.__qualname__:
             return cells
-        if cells or function.__defaults__ or function.__kwdefaults__:
-            self.captured[scope, function.__qualname__] = cells, function.__defaults__, function.__kwdefaults__
         used = {(scope, name): namespace.get(name, _UNDEFINED) for name in global_names(function.__code__)}
         self.values |= used
-        self.namespaces |= dict.fromkeys(used, namespace)
         return [*used.values(), *cells]
 
 
@@ -105,56 +96,56 @@ class History:
     def changed(self, members: list[type[Any]]) -> list[VariableKey]:
         """Return the variables of these classes that have changed."""
         variables = Variables(members)
-        digests = {key: self._globals.get(key, b"") for key in variables.namespaces}
+        digests = {key: self._globals.get(key, b"") for key in variables.values if key[0] not in variables.classes}
         for cls in variables.classes.values():
             digests |= self._attributes.get(cls, {})
         return [key for key, digest in digests.items() if not digest]
 
 
-def assigned(stored: Variables, current: Variables, changed: Container[VariableKey]) -> dict[VariableKey, Any]:
-    """Return the stored values that differ from the current ones, although the script has not changed them."""
-    return {
-        key: value
-        for key, value in stored.values.items()
-        if key not in changed and value is not _UNDEFINED and (key in current.namespaces or key[0] in current.classes)
-        if _may_differ(value, current.values.get(key, _UNDEFINED))
-    }
+def assigned(stored: Variables, current: Variables, changed: Container[VariableKey]) -> list[str]:
+    """Return the names of the variables that differ between two versions, although the script has not changed them."""
+    names = []
+    for key, value in stored.values.items():
+        scope, name = key
+        cls = current.classes.get(scope)
+        is_comparable = key not in changed and (cls is not None or key in current.values)
+        if is_comparable and _differs(value, current.values.get(key, _UNDEFINED)):
+            names.append(name if cls is None else f"{cls.__name__}.{name}")
+    return names
 
 
-def _may_differ(stored: Any, current: Any) -> bool:
-    if type(current) in (int, float, str) and type(stored) is type(current):
-        return bool(stored != current)
-    if stored is current or not (new := _Data(current)).is_complete:
+def _differs(stored: Any, current: Any) -> bool:
+    if stored is current or _Data(current).digest() in (b"", _Data(stored).digest()):
         return False
-    old = _Data(stored)
-    return (sum(map(len, old.buffers)) > COMPARED_BYTES_MAX and not old.sentinels) or old.digest() != new.digest()
+    # Equal values may have different pickles, for example because sets have no order.
+    try:
+        return bool(stored != current)
+    except Exception:
+        return True
 
 
-def shared_names(value: Any, stored: Variables, kept: Mapping[VariableKey, Any]) -> list[str]:
-    """Return the variables that share an object which compares by identity with `value`, or with those `kept`."""
-    others = {key: one for key, one in (stored.values | stored.captured).items() if key not in kept}
-    if not _Data(list(others.values())).sentinels:
-        return []
-    contained = _Data((value, kept)).sentinels.keys()
-    return [name for (_, name), one in others.items() if contained and not contained.isdisjoint(_Data(one).sentinels)]
+class _DigestFile:
+    """Hashes what is written, and raises OverflowError after COMPARED_BYTES_MAX."""
+
+    def __init__(self) -> None:
+        self.hasher, self._nbytes = blake2b(digest_size=16), 0
+
+    def write(self, data: Any) -> None:
+        view = pickle.PickleBuffer(data).raw()
+        self._nbytes += len(view)
+        if self._nbytes > COMPARED_BYTES_MAX:
+            raise OverflowError
+        self.hasher.update(view)
 
 
 class _Data(pickle.Pickler):
-    """The pickle of a value, without the classes, modules and functions in it.
-
-    Attributes:
-        is_complete: Whether the pickle changes whenever the value does.
-        sentinels: The objects that compare by identity, by their id().
-    """
+    """The pickle of a value, without the classes, modules, functions and tensors in it."""
 
     def __init__(self, value: Any) -> None:
-        self._file = io.BytesIO()
-        self.is_complete = True
-        self.sentinels: dict[int, Any] = {}
-        buffers: list[memoryview] = []
-        self.buffers = buffers
+        self._file = _DigestFile()
+        self.is_complete = True  # whether the pickle changes whenever the value does
         self.dispatch_table = reducers.table()
-        super().__init__(self._file, 5, buffer_callback=lambda buffer: buffers.append(buffer.raw()))
+        super().__init__(self._file, 5)
         THREAD.ref_lists.append([])
         try:
             self.dump(value)
@@ -167,21 +158,15 @@ class _Data(pickle.Pickler):
         cls: Any = type(value)
         if issubclass(cls, type):
             return (str, (PROCESS.by_value_classes[value],)) if value in PROCESS.by_value_classes else NotImplemented
-        if cls is types.ModuleType or cls in _METHOD_WRAPPERS or (cls is types.FunctionType and _is_by_value(value)):
+        is_code = cls in (types.ModuleType, *_METHOD_WRAPPERS) or (cls is types.FunctionType and _is_by_value(value))
+        if is_code or str(cls.__module__).startswith("torch"):  # the pickle of a tensor includes its address
             self.is_complete = False
             return str, ()
-        is_of_script = cls in PROCESS.by_value_classes and not issubclass(cls, enum.Enum)
-        if cls is object or (is_of_script and cls.__eq__ is object.__eq__):
-            self.sentinels[id(value)] = value
         return NotImplemented
 
     def digest(self) -> bytes:
         """Return a digest of the value, or b"" if the pickle is incomplete."""
-        if not self.is_complete:
-            return b""
-        hasher = blake2b(self._file.getbuffer(), digest_size=16)
-        hasher.update(repr(list(map(zlib.crc32, self.buffers))).encode())
-        return hasher.digest()
+        return self._file.hasher.digest() if self.is_complete else b""
 
 
 def _is_by_value(function: types.FunctionType) -> bool:

@@ -107,12 +107,11 @@ def fill_class(cls: type[Any], attributes: dict[str, Any]) -> None:
         classes.set_attributes(cls, attributes, replace=False)
 
 
-def assign(definitions: Definitions, cls: type[Any], name: str, value: Any) -> None:
-    """Set an attribute in one version of a class."""
-    if _owner_of(cls) is definitions:
-        type.__setattr__(cls, name, value)
-    elif cls in definitions.classes:
-        definitions.classes[cls][name] = value
+def remove_added(definitions: Definitions) -> None:
+    """Remove the attributes that earlier tasks have added to the classes that were just loaded."""
+    for cls, attributes in definitions.classes.items():
+        if _owner_of(cls) is definitions:
+            classes.set_attributes(cls, attributes, replace=True)
 
 
 def _owner_of(cls: type[Any]) -> Definitions | None:

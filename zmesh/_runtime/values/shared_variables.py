@@ -14,14 +14,21 @@ from typing import Any
 from zmesh._runtime.values.state import THREAD
 
 
-def shared_names(value: Any, attributes: Mapping[str, Any]) -> list[str]:
-    """Return the class attributes, and globals of methods, that `value` contains and that compare by identity."""
-    variables = dict(attributes)
-    for attribute in attributes.values():
-        if isinstance(attribute, types.FunctionType) and attribute.__module__ == "__main__":
-            variables |= attribute.__globals__
-    candidates = {name: one for name, one in variables.items() if not name.startswith("__") and _has_identity(one)}
-    if not candidates:
+def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapping[str, Any]]) -> list[str]:
+    """Return the class attributes, and globals of methods, that `value` contains and that compare by identity.
+
+    Registries are included too. These are containers of instances of the class.
+
+    Args:
+        attributes: The stored attributes of the class and its bases.
+    """
+    variables = {name: one for base in reversed(cls.__mro__) for name, one in attributes.get(base, {}).items()}
+    functions = [one.fget if type(one) is property else one for one in variables.values()]
+    of_script = [one for one in functions if type(one) is types.FunctionType and one.__module__ == "__main__"]
+    for namespace in {id(function.__globals__): function.__globals__ for function in of_script}.values():
+        variables |= namespace
+    candidates = {name: _candidates(one, cls) for name, one in variables.items() if not name.startswith("__")}
+    if not any(candidates.values()):
         return []
     pickler = _DataPickler(io.BytesIO(), 5, buffer_callback=lambda buffer: False)
     THREAD.ref_lists.append([])
@@ -31,7 +38,14 @@ def shared_names(value: Any, attributes: Mapping[str, Any]) -> list[str]:
     finally:
         THREAD.ref_lists.pop()
     contained = pickler.memo.copy()
-    return [name for name, one in candidates.items() if id(one) in contained]
+    return [name for name, objects in candidates.items() if not contained.keys().isdisjoint(map(id, objects))]
+
+
+def _candidates(variable: Any, cls: type[Any]) -> list[Any]:
+    if type(variable) not in (list, set, dict):
+        return [variable] if _has_identity(variable) else []
+    items = [*variable, *variable.values()] if type(variable) is dict else variable
+    return [item for item in items if type(item) is cls and _has_identity(item)] if cls in map(type, items) else []
 
 
 def _has_identity(value: Any) -> bool:

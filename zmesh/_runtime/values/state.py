@@ -42,14 +42,16 @@ class Capsule:
         content: The digest, pickle and name. None means that the pickle cannot be reused, so the definition is pickled
             with each value.
         is_outdated: Returns whether the definition has changed since it was pickled.
+        classes: The other classes that the pickle contains by value.
     """
 
-    __slots__ = ("_definition", "content", "is_outdated")
+    __slots__ = ("_definition", "classes", "content", "is_outdated")
 
     def __init__(self, definition: object, content: CapsuleContent | None, is_outdated: Callable[[], bool]) -> None:
         self._definition = definition  # kept alive, so that no other object gets its id()
         self.content = content
         self.is_outdated = is_outdated
+        self.classes: list[type[Any]] = []
 
 
 class Definitions:
@@ -149,8 +151,12 @@ class ProcessState:
         # foreign_classes.py
         self.foreign_classes: WeakSet[type[Any]] = WeakSet()  # classes that were created from pickles of cloudpickle
 
-        # definitions.py
+        # updates.py
         self.reported_classes: WeakSet[type[Any]] = WeakSet()  # classes that could not be updated
+        # How often each class was updated in a stored value, or None after a warning about discarded assignments.
+        self.update_counts: WeakKeyDictionary[type[Any], int | None] = WeakKeyDictionary()
+
+        # definitions.py
         self.running: Definitions | None = None  # the definitions of the running task or trial
         self.class_owners: WeakKeyDictionary[type[Any], ReferenceType[Definitions]] = WeakKeyDictionary()
         self.pool_classes: WeakSet[type[Any]] = WeakSet()  # classes whose attributes pool_globals.py manages

@@ -9,11 +9,14 @@ from typing import Any, TypeVar
 from zmesh._base.digest import blake2b
 from zmesh._base.log import Log
 from zmesh._base.pickling import Call
-from zmesh._runtime.values.definitions import assign, install, load, load_once
+from zmesh._runtime.values.definitions import install, load, load_once, remove_added
 from zmesh._runtime.values.state import PROCESS, THREAD, Definitions, VariableKey
 
 T = TypeVar("T")
 Attributes = dict[type[Any], dict[str, Any]]
+
+# Comparing variables is slow. After this many updates of a class, only one in this many is checked for assignments.
+CHECK_INTERVAL = 17
 
 _log = Log("zmesh")
 
@@ -26,7 +29,7 @@ class ClassUpdate:
         parts: The pickle of the classes, followed by its buffers.
         refs: The refs in the pickle, which must stay alive until it is loaded.
         is_reusable: Whether a process may load the pickle only once, like a capsule.
-        changed: The variables that the sender has ever changed. The others keep what a task has assigned to them.
+        changed: The variables that the sender has ever changed. If others differ, a task has assigned them.
     """
 
     def __init__(
@@ -79,31 +82,19 @@ class ClassUpdate:
         assert self._definitions is not None
         return _pristine(self._definitions, self._parts[0]) if self._is_reusable else self._definitions.classes
 
-    def apply_again(self, stored: Definitions, wanted: Container[type[Any]], kept: Mapping[VariableKey, Any]) -> None:
-        """Install the classes over those of a value that was loaded since, except for the variables that are `kept`."""
-        from zmesh._runtime.values.class_variables import Variables
-
-        if stored.is_private:
-            blob, *buffers = self._parts
-            pickle.loads(blob, buffers=map(bytearray, buffers))
-        else:
-            if kept and self._is_reusable:  # other calls must not see these values
-                self._is_reusable, self._definitions = False, None
-            self.apply(wanted)
-        target = stored if stored.is_private else self._definitions
-        if kept and target is not None:
-            variables = Variables(target.classes, target.classes.get)
-            for (scope, name), value in kept.items():
-                if scope in variables.classes:
-                    assign(target, variables.classes[scope], name, value)
-                else:
-                    variables.namespaces[scope, name][name] = value
+    def load_copy(self) -> None:
+        """Unpickle the classes into the private definitions that are being loaded."""
+        blob, *buffers = self._parts
+        pickle.loads(blob, buffers=map(bytearray, buffers))
 
     def _load(self) -> Definitions:
         blob, *buffers = self._parts
 
         def read() -> Any:
-            return pickle.loads(blob, buffers=buffers)
+            loaded = pickle.loads(blob, buffers=buffers)
+            if PROCESS.running is not None and THREAD.loading is not None:  # an actor keeps what it has added
+                remove_added(THREAD.loading)
+            return loaded
 
         if self._is_reusable:
             _, definitions = load_once(blake2b(blob, digest_size=16).digest(), read)
@@ -114,6 +105,8 @@ class ClassUpdate:
 
 def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *arguments: Any) -> T:
     """Call `read` to unpickle a stored value, and give its classes their versions from `updates`, by identity."""
+    from zmesh._runtime.values.shared_variables import shared_names  # few processes need it
+
     updated: dict[type[Any], ClassUpdate] = {}
 
     def is_superseded(cls: type[Any]) -> bool:
@@ -135,30 +128,43 @@ def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *ar
             value, stored = load(lambda: read(*arguments), is_private=False)
     finally:
         THREAD.is_superseded = outer
-    if updated:
-        _merge(value, stored, updated)
+    for cls in updated.keys() & stored.classes.keys():
+        if names := ", ".join(shared_names(value, cls, stored.classes)):
+            _report_outdated(cls, f"it shares {names} with its class, which has changed. Store the instance again")
+            install(stored)
+            return value
+    for cls, update in updated.items():
+        _report_discarded(cls, stored, update)
+    for update in dict.fromkeys(updated.values()):
+        if stored.is_private:
+            update.load_copy()
+        else:  # the value's pickle may since have reset enum members, or other classes that the updated ones use
+            update.apply(updated)
     return value
 
 
-def _merge(value: Any, stored: Definitions, updated: dict[type[Any], ClassUpdate]) -> None:
-    """Combine the classes of a value with their updates, or restore the stored classes if that is impossible."""
-    from zmesh._runtime.values.class_variables import Variables, assigned, shared_names  # few processes need it
+def _report_discarded(cls: type[Any], stored: Definitions, update: ClassUpdate) -> None:
+    """Warn once if an update replaces what a task has assigned to the variables of a class."""
+    from zmesh._runtime.values.class_variables import Variables, assigned  # few processes need it
 
+    count = PROCESS.update_counts.get(cls, 0)
+    if count is None:
+        return
+    PROCESS.update_counts[cls] = count + 1
+    if count >= CHECK_INTERVAL and count % CHECK_INTERVAL:
+        return
     attributes = dict(stored.classes)
     for opened, blob in stored.capsules:
         attributes |= _pristine(opened, blob)
-    kept = {}
-    for update in dict.fromkeys(updated.values()):
-        members = [cls for cls in updated if updated[cls] is update]
-        old = Variables(members, attributes.get)
-        kept[update] = assigned(old, Variables(members, update.attributes().get), frozenset(update.changed))
-        if names := ", ".join(shared_names(value, old, kept[update])):
-            reason = f"it shares {names} with its class, which has changed. Store the instance again"
-            _report_outdated(members[0], reason)
-            install(stored)
-            return
-    for update, variables in kept.items():
-        update.apply_again(stored, updated, variables)
+    names = assigned(Variables([cls], attributes.get), Variables([cls], update.attributes().get), update.changed)
+    if names:
+        PROCESS.update_counts[cls] = None
+        _log.warning(
+            "a task has changed %s, but later calls on its %s see the script's value, because the script has since "
+            "changed that class or its variables. Unless this is a cache, keep the value in the instance",
+            ", ".join(names),
+            cls.__name__,
+        )
 
 
 def _pristine(cached: Definitions, blob: bytes) -> Attributes:
