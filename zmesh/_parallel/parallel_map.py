@@ -1,7 +1,8 @@
 """`map` and `map_unordered`: batch many small calls into few tasks, over an input of any length, in bounded memory."""
 
+import heapq
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
@@ -14,26 +15,33 @@ from zmesh.remote_function import RemoteFunction, remote
 
 CHUNK_S = 0.02  # target duration of a chunk: overhead stays below 1 %, and the last chunks finish close together
 CHUNK_ITEMS_MAX = 10_000
+OVERRUN_S = 10 * CHUNK_S  # a chunk of automatic size stops after this time, so that all workers share its other items
 
 if TYPE_CHECKING:
     from zmesh._types import MapOptions
 
 R = TypeVar("R")
-Chunk = tuple[int, list[Any]]  # (index of its first item, its items)
+Chunk = tuple[int, Sequence[Any]]  # (index of its first item, its items)
 
 
-def _run_chunk(function: Callable[..., Any], items: list[Any]) -> tuple[float, list[Any], Any]:
+def _run_chunk(function: Callable[..., Any], items: Sequence[Any]) -> tuple[float, list[Any], Any]:
     """Call the function for each item, in a worker. Return (duration in seconds, results, None).
 
     If an item raises, return the results before it, with (packed error, repr of the item) in place of None.
+
+    Args:
+        items: A list is run to its end, and a tuple only for OVERRUN_S. Earlier releases accept no further argument.
     """
     from time import perf_counter
 
     started = perf_counter()
+    deadline = started + OVERRUN_S if type(items) is tuple else float("inf")
     results: list[Any] = []
     try:
         for item in items:  # not `map`, which would take a StopIteration of the function for the end
-            results.append(function(item))  # noqa: PERF401  # on an error `results` keeps what came before it
+            results.append(function(item))
+            if perf_counter() > deadline:
+                break
     except Exception as error:
         import os
         import reprlib
@@ -80,14 +88,18 @@ class _ChunkSizer:
     def size(self) -> int:
         return self._fixed or self._next
 
+    def pack(self, items: list[Any]) -> Sequence[Any]:
+        """Return the items as `_run_chunk` takes them."""
+        return items if self._fixed else tuple(items)
+
     def record(self, seconds: float, items: int) -> None:
         if self._fixed:
             return
-        item_s = max(seconds / items, 1e-7)
+        item_s = max(seconds / max(items, 1), 1e-7)
         # Slower items count at once, faster ones by degrees: too long a chunk delays others, a short one costs little.
         self._item_s = item_s if self._item_s is None else max(item_s, 0.7 * self._item_s + 0.3 * item_s)
         wanted = int(CHUNK_S / self._item_s)
-        self._next = max(1, min(wanted, self._next * 4, CHUNK_ITEMS_MAX))
+        self._next = 1 if seconds > OVERRUN_S else max(1, min(wanted, self._next * 4, CHUNK_ITEMS_MAX))
 
 
 def _prepare(
@@ -213,23 +225,43 @@ class _Chunks:
     def __init__(self, items: Iterator[Any], sizer: _ChunkSizer) -> None:
         self._items = items
         self._sizer = sizer
-        self.taken = 0
+        self._taken = 0
+        self.returned: list[Chunk] = []  # a heap of the items that chunks have left unfinished
         self.failure: Exception | None = None
 
-    def __iter__(self) -> Iterator[list[Any]]:
-        return self
+    def put_back(self, first: int, items: Sequence[Any]) -> None:
+        """Have these items taken again, before all later ones."""
+        heapq.heappush(self.returned, (first, items))
 
-    def __next__(self) -> list[Any]:
-        chunk: list[Any] = []
-        if self.failure is None:
-            try:
-                chunk.extend(itertools.islice(self._items, self._sizer.size()))  # on an error `chunk` keeps its items
-            except Exception as error:
-                self.failure = error
-        if not chunk:
-            raise StopIteration
-        self.taken += len(chunk)
-        return chunk
+    def end_at(self, index: int) -> None:
+        """Discard the items from this index on."""
+        self._items = iter(())
+        self.returned = sorted(chunk for chunk in self.returned if chunk[0] < index)
+
+    def take(self) -> Chunk:
+        """Return the next chunk. It is empty if no item is left."""
+        size = self._sizer.size()
+        if self.returned:
+            first, rest = heapq.heappop(self.returned)
+            if len(rest) > size:
+                self.put_back(first + size, rest[size:])
+            return first, rest[:size]
+        items: list[Any] = []
+        try:
+            items.extend(itertools.islice(self._items, size))  # on an error `items` keeps what came before it
+        except Exception as error:
+            self.failure, self._items = error, iter(())
+        self._taken += len(items)
+        return self._taken - len(items), self._sizer.pack(items)
+
+
+def _occupied(in_flight: dict[Any, Chunk], returned: list[Chunk]) -> int:
+    """Return how many chunks count towards `buffersize`. Finished ones must not hold up earlier items."""
+    later = [ref for ref, (first, _) in in_flight.items() if first > returned[0][0]] if returned else []
+    if len(later) == len(in_flight):
+        return 0  # the earliest item must always be in flight
+    finished = api.wait(later, num_returns=len(later), timeout=0, fetch_local=False)[0] if later else []
+    return len(in_flight) - len(finished)
 
 
 def _results(
@@ -248,12 +280,18 @@ def _results(
     failure: BaseException | None = None
     try:
         while True:
-            if failure is None:
-                for chunk in itertools.islice(chunks, max(0, window - len(in_flight))):
-                    refs, failure = _submit(runner, function_ref, [chunk], chunks.taken - len(chunk))
-                    in_flight |= refs
-                    if failure is not None:
-                        break
+            has_returned = bool(chunks.returned)
+            while _occupied(in_flight, chunks.returned) < window:
+                first, chunk = chunks.take()
+                if not chunk:
+                    break
+                refs, unpicklable = _submit(runner, function_ref, [chunk], first)
+                if unpicklable is not None:
+                    failure, in_flight = unpicklable, _before(first, in_flight)
+                    chunks.end_at(first)
+                in_flight |= refs
+            if has_returned:
+                in_flight = dict(sorted(in_flight.items(), key=lambda pair: pair[1][0]))
             if not in_flight:
                 break
             ref = next(iter(in_flight)) if ordered else api.wait(list(in_flight))[0][0]
@@ -267,7 +305,9 @@ def _results(
                 else:
                     failure = _add_item_note(error, _describe_items(first, chunk))
             else:
-                sizer.record(seconds, len(chunk))
+                sizer.record(seconds, len(results))
+                if failed is None and len(results) < len(chunk):
+                    chunks.put_back(first + len(results), chunk[len(results) :])
                 yield from results
                 if failed is not None:
                     from zmesh._runtime.values import task_errors
@@ -275,7 +315,8 @@ def _results(
                     where = f"item {first + len(results):,} of the input: {failed[1]}"
                     failure = _add_item_note(task_errors.unpack_error(failed[0]), where)
             if failure is not before:  # the results of earlier items are still yielded
-                in_flight = {ref: submitted for ref, submitted in in_flight.items() if submitted[0] < first}
+                chunks.end_at(first)
+                in_flight = _before(first, in_flight)
         failure = failure or chunks.failure
         if failure is not None:
             raise failure
@@ -285,11 +326,15 @@ def _results(
         raise
 
 
-def _singles(chunk: list[Any]) -> list[list[Any]]:
+def _before(index: int, in_flight: dict[Any, Chunk]) -> dict[Any, Chunk]:
+    return {ref: chunk for ref, chunk in in_flight.items() if chunk[0] < index}
+
+
+def _singles(chunk: Sequence[Any]) -> list[Sequence[Any]]:
     return [[item] for item in chunk]
 
 
-def _describe_items(first: int, chunk: list[Any]) -> str:
+def _describe_items(first: int, chunk: Sequence[Any]) -> str:
     """Describe a chunk's items for an error note."""
     import reprlib
 
@@ -299,7 +344,7 @@ def _describe_items(first: int, chunk: list[Any]) -> str:
 
 
 def _submit(
-    runner: Any, function_ref: Any, parts: list[list[Any]], first: int
+    runner: Any, function_ref: Any, parts: list[Sequence[Any]], first: int
 ) -> tuple[dict[Any, Chunk], Exception | None]:
     """Submit consecutive chunks. If an item cannot be pickled, submit the items before it one by one.
 

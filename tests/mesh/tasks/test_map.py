@@ -3,8 +3,10 @@
 import itertools
 import os
 import pathlib
+import random
 import signal
 import sys
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -12,6 +14,7 @@ from typing import Any
 import pytest
 
 import zmesh
+from zmesh._parallel import parallel_map
 from zmesh.exceptions import SerializationError, TaskError, WorkerDiedError
 
 BAD = 700
@@ -145,3 +148,36 @@ def test_a_progress_bar_without_tqdm_says_what_to_install(monkeypatch: pytest.Mo
     monkeypatch.setitem(sys.modules, "tqdm.auto", None)
     with pytest.raises(zmesh.exceptions.ConfigError, match="pip install tqdm"):
         zmesh.progress([])
+
+
+@pytest.mark.parametrize("many", MAPS)
+def test_slow_items_after_many_instant_ones_run_concurrently(many, tmp_path):
+    def work(item):
+        if item == 5000:
+            time.sleep(parallel_map.OVERRUN_S)
+        elif item > 5000:  # the last two wait for each other
+            (tmp_path / str(item)).touch()
+            deadline = time.monotonic() + 30
+            while len(os.listdir(tmp_path)) < 2:
+                assert time.monotonic() < deadline
+                time.sleep(0.01)
+        return item
+
+    assert sorted(many(work, range(5003))) == list(range(5003))
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_chunks_that_stop_early_change_neither_results_nor_errors(seed, monkeypatch):
+    rng = random.Random(seed)
+    many, count, bad = MAPS[seed % 2], rng.randrange(1500), rng.randrange(2000)
+
+    def stop_early(function, items):
+        done = random.Random(seed + items[0]).randint(1, 2 * len(items))
+        seconds, results, failed = parallel_map._run_chunk(function, items[:done])
+        return seconds + (done < len(items) and seed % 3), results, failed
+
+    monkeypatch.setattr(parallel_map, "_run_chunk", stop_early)
+    results = many(lambda item: item + 0 // (item - bad), range(count), buffersize=rng.choice([1, 2, 3, None]))
+    values = list(results) if bad >= count else taken(results, ZeroDivisionError)[0]
+    expected = list(range(min(count, bad)))
+    assert (values if many is zmesh.map else sorted(value for value in values if value < bad)) == expected
