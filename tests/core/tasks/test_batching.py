@@ -6,7 +6,7 @@ import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker
 from zmesh._core.records import Inputs, Siblings
-from zmesh._core.tasks.victim import BATCH_DEPENDENTS_S
+from zmesh._core.tasks.victim import BATCH_DEPENDENTS_S, OVERTAKE_WINDOW
 from zmesh._wire import messages as m
 
 
@@ -102,3 +102,17 @@ def test_tasks_run_in_order_of_priority_and_used_priorities_are_forgotten(seed):
         waiting.remove(running)
         assert running.thief is not None
         assert len(driver.core.victim.queues[driver.spec.shape_key].levels) <= 2 * len(waiting) + 8
+
+
+@pytest.mark.parametrize("count", [10, OVERTAKE_WINDOW + 10])
+def test_the_readers_of_a_large_result_run_in_order_before_the_tasks_that_were_submitted_later(count):
+    driver = Driver()
+    load, earlier = driver.submit(), driver.submit()
+    readers = [driver.submit(inputs=Inputs([load], [])) for _ in range(3)]
+    later = [driver.submit() for _ in range(count)]
+    driver.steal()
+    driver.receive(W, m.Done([(load.seq, 0, m.STORED, (1, 1 << 20, W))], [], []))
+    for task in [earlier, *readers, *later[:2]]:
+        (work,) = driver.take_sent(W)
+        assert [seq for seq, *_ in work.tasks] == [task.seq]
+        driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))

@@ -23,7 +23,7 @@ from typing import Protocol
 from zmesh._core.effects import Effect, Send
 from zmesh._core.object_values import split_arguments
 from zmesh._core.objects.references import References
-from zmesh._core.records import LEASED, QUEUED, Creation, Siblings, Spec, Task, TaskQueue, Thief
+from zmesh._core.records import LEASED, QUEUED, Creation, Entry, Siblings, Spec, Task, TaskQueue, Thief
 from zmesh._core.scheduling.labels import amount_of, label_text
 from zmesh._core.shapes import ShapeKey, amount_text, group_of, host_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
@@ -37,6 +37,7 @@ from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 # The limit on tasks in flight to one worker: one batch running and one waiting, so that the worker never runs out of
 # work.
 LEASED_TASKS_MAX = 512
+OVERTAKE_WINDOW = 4096  # tasks are inserted only this near the front of a queue, because that takes linear time
 LOOK_AHEAD_MAX = 16  # how many queued tasks are searched for one that suits the worker's host
 # The delay before the node is told that fewer workers are needed. With this delay, a loop that submits one call at a
 # time causes no such updates.
@@ -138,6 +139,8 @@ class Victim:
         task.state = QUEUED
         if front:
             level.appendleft(task)
+        elif task.inputs is not None and level and _overtakes(task, task.inputs.deps, level):
+            insort(level, task, hi=min(len(level), OVERTAKE_WINDOW), key=lambda queued: queued.seq)
         else:
             level.append(task)
         queue.count += 1
@@ -809,6 +812,14 @@ def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
     Without batching, this process could not send such calls fast enough to keep all workers busy.
     """
     return task.spec.least_s <= len(queue.thieves) * MESSAGE_S and not _is_dependent(task)
+
+
+def _overtakes(task: Task, deps: list[Entry], level: deque[Task]) -> bool:
+    """Return whether a task that has waited for a large input goes before the queued tasks that were submitted later.
+
+    Otherwise a loop over `reduce(load(item))` would load all items into the store before it reduces the first.
+    """
+    return task.seq < level[min(len(level), OVERTAKE_WINDOW) - 1].seq and any(dep.status == STORED for dep in deps)
 
 
 def _is_dependent(task: Task) -> bool:
