@@ -374,7 +374,7 @@ class Simulation(UserCode, Network):
                         self._unread(segment)
                     self.written.pop(segment)
             case fx.DropUnused():
-                used = process.core.segments_in_use()
+                used = [*process.core.segments_in_use(), *effect.used]
                 for segment, maker in list(self.makers.items()):
                     if maker in effect.producers and segment not in used:
                         self.written.pop(segment, None)

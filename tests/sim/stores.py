@@ -354,7 +354,7 @@ class Stores(Simulation):
                 host = self.host_of(process)
                 self._drop_all(host, [host.copies.pop(oid) for oid in effect.oids])
             case fx.DropUnused():
-                used, host = process.core.segments_in_use(), self.host_of(process)
+                used, host = [*process.core.segments_in_use(), *effect.used], self.host_of(process)
                 for peer in effect.producers:
                     self.store_of(host).over[peer] = True
                     self._channel_closed(host, peer, carry_out_all=False)

@@ -138,10 +138,11 @@ class DropSegments:
 class DropUnused:
     """Free the segments that these dead processes wrote.
 
-    The processes belong to a finished job. Segments that hold shared objects are kept.
+    Segments that hold shared objects are kept, and so are those in `used`.
     """
 
     producers: list[PeerID]
+    used: list[int] | tuple[()] = ()
 
 
 @dataclass(slots=True)

@@ -6,6 +6,7 @@ from typing import Any
 
 from zmesh._wire import messages as m
 from zmesh._wire.ids import node_peer, object_id
+from zmesh._wire.messages.store import SegmentsInUse
 
 NODE, FAR = b"n" * 8, b"f" * 8
 CPU = {"CPU": m.UNIT}
@@ -100,6 +101,7 @@ class MessageGenerator:
             m.ReduceNodeLease: lambda: m.ReduceNodeLease(peer(), shape(), small(), small()),
             m.WatchPeers: lambda: m.WatchPeers(some(peer)),
             m.PeersGone: lambda: m.PeersGone(some(lambda: FAR + bytes([7]) * 8)),
+            SegmentsInUse: lambda: SegmentsInUse(peer(), some(small)),
             m.KeepSegments: lambda: m.KeepSegments(some(small)),
             m.Pull: lambda: m.Pull(some(lambda: [oid(), small(), 1000, peer()])),
             m.ReleaseCopies: lambda: m.ReleaseCopies(some(lambda: [oid(), flag()]), some(oid)),

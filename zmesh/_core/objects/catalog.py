@@ -9,7 +9,8 @@ from typing import Any
 
 from zmesh._core.object_values import size_and_segment
 from zmesh._core.records import Entry, Handle, Spec
-from zmesh._wire.ids import ObjectID
+from zmesh._wire.ids import ObjectID, PeerID
+from zmesh._wire.messages import STORED
 
 ROWS_MAX = 1000  # the maximum rows per process, largest objects first, so that the reply fits in one message
 
@@ -39,6 +40,11 @@ class Catalog:
     def entries(self) -> list[Entry]:
         """Return the object table entries of all objects in the catalog."""
         return [entry for entry, _ in self._stored.values()]
+
+    def segments_of(self, producer: PeerID) -> list[int]:
+        """Return the segments of the objects that one process has written."""
+        locations = [entry.value for entry, _ in self._stored.values() if entry.status == STORED]
+        return [segment for segment, _, writer in locations if writer == producer]
 
     def rows(self, lent: Iterable[Entry], oid: Callable[[Entry], ObjectID]) -> list[Any]:
         """Return one row for each of the ROWS_MAX largest objects, for the reply to ListObjects.

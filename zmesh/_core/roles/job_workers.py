@@ -174,7 +174,7 @@ class JobWorkers:
         return job in self._ending
 
     def worker_ended(self, worker: Worker) -> None:
-        """Handle a worker's exit. Its shared-memory segments are kept as long as its job is alive."""
+        """Handle a worker's exit. The shared-memory segments that hold its results are kept while its job is alive."""
         if worker.job and self._clients.alive(worker.job):
             ended = self._ended.setdefault(worker.job, [])
             ended[:] = [*filter(self._host.has_segments, ended), worker.peer]

@@ -45,6 +45,7 @@ from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.stalled_programs import StalledPrograms
 from zmesh._core.scheduling.workers import ATTACHED, DETACHING, SERVING
 from zmesh._core.store.copies import Copies
+from zmesh._core.store.dead_producers import DeadProducers
 from zmesh._core.store.evacuation import Evacuation
 from zmesh._core.store.kept_segments import KeptSegments
 from zmesh._core.timers import Timers
@@ -80,6 +81,7 @@ from zmesh._wire.messages.links import Carry, Switch
 from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.messages.nodes import Expelled, PeersDied
 from zmesh._wire.messages.objects import HoldAtLeast, ListObjects, Objects, Recount, Uncounted
+from zmesh._wire.messages.store import SegmentsInUse
 from zmesh._wire.messages.waiting import Notice
 
 
@@ -207,6 +209,7 @@ class NodeCore:
         clients, members = self.clients, self.remote_nodes.totals
         self.copies = Copies(node_peer(node), effects, timers, reachable=members.__contains__, copied=self._copied)
         self.kept_segments = KeptSegments(effects)
+        self.dead_producers = DeadProducers(effects)
         self.evacuation = Evacuation(
             node, effects, copies=self.copies, members=members, clients=clients.local, directly=self.offered_links.names
         )
@@ -288,6 +291,7 @@ class NodeCore:
             Fetch: lambda peer, m, now: directory.fetch(peer, m.objects),
             DeathHandled: lambda peer, m, now: self.dead_holders.handled(peer, m.worker),
             FreeSegments: self._free_segments,
+            SegmentsInUse: lambda peer, m, now: self.dead_producers.listed(peer, m),
             Pull: lambda peer, m, now: self.copies.pull(peer, m.objects, now),
             ReleaseCopies: lambda peer, m, now: self.copies.release(peer, m.objects, now, m.final),
             Switch: self.offered_links.switch,
@@ -394,6 +398,9 @@ class NodeCore:
         notice.detail = worker.detail
         if box is not None:
             notice.caller, notice.call = box.caller, box.call
+        if borrowers and self.host.has_segments(peer) and not self.job_workers.is_ending(worker.job):
+            notice.has_segments = True
+            self.dead_producers.ask(peer, borrowers)
         self._effects += [Send(victim, notice) for victim in borrowers]
         self.dead_holders.client_died(peer, self._client_died(peer, borrowers), self.remote_nodes.watchers(peer))
         if worker.job == peer:
@@ -432,6 +439,7 @@ class NodeCore:
         number of DeathHandled acknowledgements to expect from that process.
         """
         self.evacuation.client_gone(peer)
+        self.dead_producers.client_gone(peer)
         self.node_leases.client_gone(peer)
         self.offered_links.client_gone(peer)
         lent: list[PeerID] = []

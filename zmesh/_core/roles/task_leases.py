@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
-from zmesh._core.effects import Disconnect, Effect, Send
+from zmesh._core.effects import Disconnect, Effect, Send, SendByNode
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.records import QUEUED, Creation, Entry, ExitStatus, Handles, Specs, Task, TaskQueue, Thief
@@ -14,7 +14,7 @@ from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, home_of
 from zmesh._wire.messages import (
     END,
     ERROR,
@@ -40,7 +40,9 @@ from zmesh._wire.messages import (
     WorkerDied,
     unpack_result,
 )
+from zmesh._wire.messages.store import SegmentsInUse
 
+LISTED_MAX = 100_000  # the most segments in SegmentsInUse. With more, the message is not sent, and none is freed
 DRAIN_S = 0.05  # how long to wait for messages that a worker sent just before it died
 # The reasons for a worker's death (WorkerDied.reason) that may be the fault of its host, each with a description.
 _HOST_CAUSES = {"": "", KILL_OOM: "it ran out of memory", KILL_TIMEOUT: "it exceeded its timeout"}
@@ -249,6 +251,9 @@ class TaskLeases:
         self._settle_death(message, now)
         for thief in self._crashed.pop(message.worker, ()):
             self._victim.refill(thief, now)
+        if message.has_segments and len(used := self._references.catalog.segments_of(message.worker)) <= LISTED_MAX:
+            node, reply = home_of(message.worker), SegmentsInUse(message.worker, used)
+            self._effects.append(Send(node, reply) if node == self._references.node else SendByNode(node, reply))
 
     def _settle_death(self, message: WorkerDied, now: float) -> None:
         self._references.readers_died(message.worker)

@@ -276,12 +276,12 @@ class OwnedTasks:
     def late(self, peer: PeerID, result: Result, now: float) -> None:
         """Handle a result for a task that is no longer assigned to `peer`.
 
-        Only an earlier attempt's success is accepted.
+        Only an earlier attempt's inline result is accepted. A stored one may be gone; see store/dead_producers.py.
         """
         seq, _, status, value, _ = unpack_result(result)
         task = self.retried.get(seq)
         # If the retry has already been sent to a worker, wait for the retry's result instead.
-        if task is not None and task.state is not LEASED and status in (INLINE, STORED):
+        if task is not None and task.state is not LEASED and status == INLINE:
             if task.state is QUEUED:
                 self._owner.dequeue_task(task)
             self.outcome(task, result, now)

@@ -603,7 +603,7 @@ class Node:
             os.close(fd)
 
     def _drop_unused(self, effect: fx.DropUnused) -> None:
-        in_use = dict.fromkeys(self.core.segments_in_use())
+        in_use = dict.fromkeys([*self.core.segments_in_use(), *effect.used])
         for producer in effect.producers:
             self._unwatch_client(producer)
             self._segments.drop_unused_of(producer, in_use)

@@ -211,7 +211,7 @@ class WorkerDied:
     is from waitpid. `reason` is "", "timeout", "cancel", "oom" or "group" (its placement group was removed), and
     `detail` explains the reason. `over` means that the task had finished, but its result may not have been sent. For an
     actor, `call` is the last call that started and `caller` is the sender of that call. `call` is 0 if no call has
-    started, or if the call made the process exit.
+    started, or if the call made the process exit. `has_segments` asks for SegmentsInUse.
     """
 
     worker: PeerID
@@ -226,6 +226,7 @@ class WorkerDied:
     detail: str = ""
     caller: PeerID | Empty = b""
     call: int = 0
+    has_segments: bool = False
 
 
 @message(36)

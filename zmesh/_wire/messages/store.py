@@ -51,6 +51,17 @@ class KeepSegments:
     segments: list[Segment]
 
 
+@message(144)
+class SegmentsInUse:
+    """Client to a dead worker's node: the segments of `worker` that hold objects which the client owns.
+
+    It is sent through the client's node, so that it follows any KeepSegments for objects that only others still use.
+    """
+
+    worker: PeerID
+    segments: list[Segment]
+
+
 @message(45)
 class Pull:
     """Client to its own node: copy these remote objects to this host.
