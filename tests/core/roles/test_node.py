@@ -6,11 +6,11 @@ import pytest
 
 from cli.status import describe
 from tests.core.roles.node_harness import CPU, DRIVER, NODE, OTHER, Host
-from zmesh._core.effects import FlushOutput, KillProcess, Prepare, ReadOutput, Send, Spawn, Warn
+from zmesh._core.effects import DropUnused, FlushOutput, KillProcess, Prepare, ReadOutput, Send, Spawn, Warn
 from zmesh._core.records import END_S, TASKS_END_S, Executing, Limits
 from zmesh._core.scheduling.matchmaking import NEXT_ACTOR_S
 from zmesh._core.scheduling.oversubscription import OVERBOOKED_S
-from zmesh._core.scheduling.workers import AHEAD_S
+from zmesh._core.scheduling.workers import AHEAD_S, SERVING
 from zmesh._wire import messages as m
 from zmesh._wire.constraints import ENVIRONMENT
 from zmesh._wire.ids import node_peer
@@ -18,6 +18,7 @@ from zmesh._wire.messages.actors import BecomeActor, Outlive
 from zmesh._wire.messages.groups import CreateGroup
 from zmesh._wire.messages.nodes import EndJob, Expelled, HostLeaves
 from zmesh._wire.messages.output import Flush, Shown
+from zmesh._wire.messages.store import SegmentsInUse
 
 
 @pytest.fixture
@@ -395,6 +396,25 @@ def test_dead_workers_references_are_released_after_its_clients_handle_the_death
     host.core.receive(DRIVER, m.Release([(oid, 1, True)]), 0.0)
     assert host.core.status.all()["objects"] == 0
     host.core.receive(DRIVER, m.DeathHandled(worker), 0.0)
+
+
+@pytest.mark.parametrize("partition", ["none", "before the death", "after the death"])
+def test_a_dead_workers_segments_are_freed_only_after_all_its_clients_have_listed_theirs(host, partition):
+    (worker,) = attached(host)
+    far = b"f" * 8
+    caller = far + b"caller.."
+    host.core.member_up(far, CPU, host.now)
+    host.core.matchmaking.workers[worker].state = SERVING
+    host.core.receive(caller, m.Follow(worker), host.now)
+    if partition == "before the death":
+        host.core.member_down(far, "silent", host.now)
+    host.core.worker_ended(worker, 9, host.now, "", "")
+    if partition == "after the death":
+        host.core.member_down(far, "silent", host.now)
+    for client, segment in (DRIVER, 1), (caller, 2):
+        host.core.receive(client, SegmentsInUse(worker, [segment]), host.now)
+    kept = [effect.used for effect in host.effects if type(effect) is DropUnused]
+    assert kept == ([[1, 2]] if partition == "none" else [])
 
 
 def test_dead_borrower_need_not_acknowledge_a_workers_death(host: Host) -> None:

@@ -398,7 +398,8 @@ class NodeCore:
         notice.detail = worker.detail
         if box is not None:
             notice.caller, notice.call = box.caller, box.call
-        if borrowers and self.host.has_segments(peer) and not self.job_workers.is_ending(worker.job):
+        can_ask_all = borrowers and not worker.lost_remote_client
+        if can_ask_all and self.host.has_segments(peer) and not self.job_workers.is_ending(worker.job):
             notice.has_segments = True
             self.dead_producers.ask(peer, borrowers)
         self._effects += [Send(victim, notice) for victim in borrowers]
@@ -440,6 +441,9 @@ class NodeCore:
         """
         self.evacuation.client_gone(peer)
         self.dead_producers.client_gone(peer)
+        if not peer.startswith(self.node):
+            for worker in self.matchmaking.workers.values():
+                worker.lost_remote_client |= peer in worker.victims
         self.node_leases.client_gone(peer)
         self.offered_links.client_gone(peer)
         lent: list[PeerID] = []

@@ -64,6 +64,7 @@ class Worker:
     demand: "ClientDemand | None" = None
     detached_for: "ClientDemand | None" = None
     victims: dict[PeerID, bool] = field(default_factory=dict)  # the set of all clients that the worker has served
+    lost_remote_client: bool = False  # whether one of them, on another host, was declared dead, perhaps wrongly
     is_waiting: bool = False  # the worker's task is blocked in `get` or `wait`
     is_stalled: bool = False  # the worker cannot make progress, so its resources are released (stalled_programs.py)
     reason: str = ""  # why the worker was killed
