@@ -110,6 +110,7 @@ def test_the_readers_of_a_large_result_run_in_order_before_the_tasks_that_were_s
     load, earlier = driver.submit(), driver.submit()
     readers = [driver.submit(inputs=Inputs([load], [])) for _ in range(3)]
     later = [driver.submit() for _ in range(count)]
+    later[-1].seq = 0  # like an early task with a small input, which has joined the end of the queue
     driver.steal()
     driver.receive(W, m.Done([(load.seq, 0, m.STORED, (1, 1 << 20, W))], [], []))
     for task in [earlier, *readers, *later[:2]]:

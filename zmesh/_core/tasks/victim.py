@@ -23,7 +23,7 @@ from typing import Protocol
 from zmesh._core.effects import Effect, Send
 from zmesh._core.object_values import split_arguments
 from zmesh._core.objects.references import References
-from zmesh._core.records import LEASED, QUEUED, Creation, Entry, Siblings, Spec, Task, TaskQueue, Thief
+from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Siblings, Spec, Task, TaskQueue, Thief
 from zmesh._core.scheduling.labels import amount_of, label_text
 from zmesh._core.shapes import ShapeKey, amount_text, group_of, host_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
@@ -37,7 +37,7 @@ from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 # The limit on tasks in flight to one worker: one batch running and one waiting, so that the worker never runs out of
 # work.
 LEASED_TASKS_MAX = 512
-OVERTAKE_WINDOW = 4096  # tasks are inserted only this near the front of a queue, because that takes linear time
+OVERTAKE_WINDOW = 256  # tasks are inserted only this near the front of a queue, because that takes linear time
 LOOK_AHEAD_MAX = 16  # how many queued tasks are searched for one that suits the worker's host
 # The delay before the node is told that fewer workers are needed. With this delay, a loop that submits one call at a
 # time causes no such updates.
@@ -136,13 +136,13 @@ class Victim:
                 queue.levels, queue.order = {}, []
             level = queue.levels[spec.priority] = deque()
             insort(queue.order, spec.priority, key=lambda priority: -priority)
-        task.state = QUEUED
         if front:
             level.appendleft(task)
-        elif task.inputs is not None and level and _overtakes(task, task.inputs.deps, level):
-            insort(level, task, hi=min(len(level), OVERTAKE_WINDOW), key=lambda queued: queued.seq)
+        elif task.state is WAITING and level:
+            level.insert(_position_after_waiting(task, level), task)
         else:
             level.append(task)
+        task.state = QUEUED
         queue.count += 1
         queue.spec = spec
         idle_thieves = queue.idle or queue.idle_remote
@@ -814,12 +814,16 @@ def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
     return task.spec.least_s <= len(queue.thieves) * MESSAGE_S and not _is_dependent(task)
 
 
-def _overtakes(task: Task, deps: list[Entry], level: deque[Task]) -> bool:
-    """Return whether a task that has waited for a large input goes before the queued tasks that were submitted later.
+def _position_after_waiting(task: Task, level: deque[Task]) -> int:
+    """Return where to queue a task whose inputs have become ready: before later tasks, if one of the inputs is large.
 
     Otherwise a loop over `reduce(load(item))` would load all items into the store before it reduces the first.
     """
-    return task.seq < level[min(len(level), OVERTAKE_WINDOW) - 1].seq and any(dep.status == STORED for dep in deps)
+    if task.inputs is not None and any(dep.status == STORED for dep in task.inputs.deps):
+        for position, queued in enumerate(islice(level, OVERTAKE_WINDOW)):
+            if queued.seq > task.seq:
+                return position
+    return len(level)
 
 
 def _is_dependent(task: Task) -> bool:
