@@ -143,7 +143,7 @@ def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warn
     assert "shares END, MISSING" in stderr
 
 
-@pytest.mark.parametrize("holder", ["Node.known", "self.registry"])
+@pytest.mark.parametrize("holder", ["Node.known", "self.registry", "self.enclosed()"])
 def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder):
     stderr = run(f"""
         known, rate = [], 1
@@ -156,6 +156,8 @@ def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder):
             Node.known = known
         if {holder == "self.registry"}:
             Node.registry = property(lambda self: known)
+        if {holder == "self.enclosed()"}:
+            Node.enclosed = (lambda registry: lambda self: registry)(known)
         known.append(Node())
         stored, read = zmesh.put(known[0]), zmesh.remote(lambda node: node.read())
         for rate in 1, 2:

@@ -17,7 +17,7 @@ from zmesh._runtime.values.state import THREAD
 def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapping[str, Any]]) -> list[str]:
     """Return the class attributes, and globals of methods, that `value` contains and that compare by identity.
 
-    Registries are included too. These are containers of instances of the class.
+    Closures of methods, and the items of built-in containers such as registries, are included too.
 
     Args:
         attributes: The stored attributes of the class and its bases.
@@ -27,7 +27,10 @@ def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapp
     of_script = [one for one in functions if type(one) is types.FunctionType and one.__module__ == "__main__"]
     for namespace in {id(function.__globals__): function.__globals__ for function in of_script}.values():
         variables |= namespace
-    candidates = {name: _candidates(one, cls) for name, one in variables.items() if not name.startswith("__")}
+    for function in of_script:
+        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        variables |= {name: cell.cell_contents for name, cell in cells if cell != types.CellType()}
+    candidates = {name: _candidates(one) for name, one in variables.items() if not name.startswith("__")}
     if not any(candidates.values()):
         return []
     pickler = _DataPickler(io.BytesIO(), 5, buffer_callback=lambda buffer: False)
@@ -41,16 +44,16 @@ def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapp
     return [name for name, objects in candidates.items() if not contained.keys().isdisjoint(map(id, objects))]
 
 
-def _candidates(variable: Any, cls: type[Any]) -> list[Any]:
-    if type(variable) not in (list, set, dict):
-        return [variable] if _has_identity(variable) else []
+def _candidates(variable: Any) -> list[Any]:
+    if type(variable) not in (list, tuple, set, frozenset, dict):
+        return [variable] if _has_identity(type(variable)) else []
     items = [*variable, *variable.values()] if type(variable) is dict else variable
-    return [item for item in items if type(item) is cls and _has_identity(item)] if cls in map(type, items) else []
+    kinds = set(filter(_has_identity, set(map(type, items))))
+    return [item for item in items if type(item) in kinds] if kinds else []
 
 
-def _has_identity(value: Any) -> bool:
-    cls: Any = type(value)
-    is_of_script = cls.__module__ == "__main__" and not isinstance(value, type | enum.Enum)
+def _has_identity(cls: Any) -> bool:
+    is_of_script = cls.__module__ == "__main__" and not issubclass(cls, type | enum.Enum)
     return cls is object or (is_of_script and cls.__eq__ is object.__eq__)
 
 

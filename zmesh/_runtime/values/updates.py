@@ -160,7 +160,7 @@ def _report_discarded(cls: type[Any], stored: Definitions, update: ClassUpdate) 
     if names:
         PROCESS.update_counts[cls] = None
         _log.warning(
-            "a task has changed %s, but later calls on its %s see the script's value, because the script has since "
+            "a task has changed %s, but this is undone for later calls on its %s, because the script has since "
             "changed that class or its variables. Unless this is a cache, keep the value in the instance",
             ", ".join(names),
             cls.__name__,
