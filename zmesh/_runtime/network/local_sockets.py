@@ -245,26 +245,31 @@ class ClientSockets:
         seen = self._seen
         while seen:
             fd, _ = seen.popitem()
-            entry = self._by_fd.get(fd)
-            if entry is None:
-                continue
-            peer, socket = self._touched[fd] = entry
-            try:
-                if peer is _ADOPTED:
-                    socket()
-                    continue
-                if peer == self._node:
-                    *source, frame = _receive_all(socket)
-                    sender = source[0] if source else peer
-                elif peer:
-                    sender, frame = peer, socket.recv(_DONTWAIT)
-                else:
-                    sender = socket.recv(_DONTWAIT)
-                    frame = socket.recv(_DONTWAIT)
-                    self._inbound_peers[sender] = True
-            except zmq.Again:
-                continue
-            deliver(sender, frame)
+            self.take_one(fd, deliver)
+
+    def take_one(self, fd: int, deliver: Deliver) -> bool:
+        """Read at most one frame from a socket, and mark it to be read again. Return False if `fd` is no socket."""
+        entry = self._by_fd.get(fd)
+        if entry is None:
+            return False
+        peer, socket = self._touched[fd] = entry
+        try:
+            if peer is _ADOPTED:
+                socket()
+                return True
+            if peer == self._node:
+                *source, frame = _receive_all(socket)
+                sender = source[0] if source else peer
+            elif peer:
+                sender, frame = peer, socket.recv(_DONTWAIT)
+            else:
+                sender = socket.recv(_DONTWAIT)
+                frame = socket.recv(_DONTWAIT)
+                self._inbound_peers[sender] = True
+        except zmq.Again:
+            return True
+        deliver(sender, frame)
+        return True
 
     def take_some(self, deliver: Deliver, *, of_all: bool) -> None:
         """Read a limited number of frames from each socket that is marked for reading.

@@ -463,11 +463,17 @@ class Reactor:
                     self.holder = 0
                 # Handle any signal that was deferred earlier in this iteration, because that signal would not interrupt
                 # the sleep.
-                self.raise_signal()
-                if is_leader:
-                    self._sleep(self._front_poll, self._front_wake, until)
-                else:
+                if self.signalled is not None:
+                    self.raise_signal()
+                if not is_leader:
                     waiter.gate.acquire(timeout=max(0.0, until - monotonic()))
+                    continue
+                events = self._poll(self._front_poll, until)
+                if task_blocked or len(events) != 1 or not self._take_one(waiter, events[0][0], me):
+                    self._mark_ready(dict(events), self._front_wake)
+                elif self._leading is not waiter:
+                    has_left = True
+                    break
         finally:
             if not has_left:  # a signal handler raised, or the reactor was closed
                 with self.lock:
@@ -481,6 +487,28 @@ class Reactor:
         if self._closed and not waiter.satisfied:
             self.check_usable()
         return waiter.satisfied
+
+    def _take_one(self, waiter: Waiter, fd: int, me: int) -> bool:
+        """Handle one message from a readable socket, and end the wait if that satisfies it. The lock must not be held.
+
+        This is the fast path of a round trip. If it returns False, it has done nothing, and `pump` must read `fd`.
+        """
+        with self.lock:
+            self.holder = me
+            waiter.sleeping = is_taken = False
+            if not (self._closed or self._followers):
+                try:
+                    is_taken = self.sockets.take_one(fd, self.deliver)
+                    if self.core.effects:
+                        self._run_effects()
+                except Exception as error:
+                    self._fail(error)
+            is_idle = is_taken and not (self.dropped or self.unpinned) and self.core.timers.soonest_s > self.last_pump
+            if is_idle and (waiter.satisfied or (waiter.condition is not None and waiter.condition())):
+                waiter.satisfied = True
+                self._leave(waiter)
+            self.holder = 0
+        return is_taken
 
     def sleep_for_event_loop(self, waiter: Waiter, fd: int, deadline: float) -> bool:
         """Block on behalf of an event loop until the sockets or `fd` have input, or the deadline passes.
@@ -509,7 +537,12 @@ class Reactor:
             if self.signalled is not None:
                 self.raise_signal()
             elif poll is not None:
-                ready = self._sleep(poll, self._front_wake, deadline, fd)
+                ready = dict(self._poll(poll, deadline))
+                # If the event loop's own I/O ended the wait, its duration says nothing about how soon zmesh messages
+                # arrive. Report an infinite wait in that case, which disables busy-polling for the next waits.
+                if fd in ready:
+                    self.spinning.waited(inf)
+                self._mark_ready(ready, self._front_wake, fd)
             elif not waiter.satisfied:
                 poll_of(fd).poll(max(0.0, deadline - monotonic()) * 1000)
         finally:
@@ -586,21 +619,20 @@ class Reactor:
                 self._back_parked = False
                 self._back_gate.release()
 
-    def _sleep(self, poll: Any, wake: int, until: float | None, loop_fd: int = -1) -> dict[int, int]:
-        """Wait for input on the sockets, and return the events by descriptor. The lock must not be held."""
+    def _poll(self, poll: Any, until: float) -> list[tuple[int, int]]:
+        """Wait for events in a foreground thread, busy-polling first if that may help. The lock must not be held."""
         started_s = monotonic()
-        events: Any = ()
-        in_foreground = wake == self._front_wake
-        if in_foreground and (spin_s := self.spinning.seconds(started_s)):
+        events: list[tuple[int, int]] = []
+        if spin_s := self.spinning.seconds(started_s):
             while not (events := poll.poll(0)) and monotonic() < started_s + spin_s:
                 os.sched_yield()
         # `poll` rounds up to whole milliseconds, so the loop does not spin before a deadline.
-        ready = dict(events or poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000)))
-        if in_foreground:
-            self._last_full = self.last_pump = now = monotonic()
-            # If the event loop's own I/O ended the wait, its duration says nothing about how soon zmesh messages
-            # arrive. Report an infinite wait in that case, which disables busy-polling for the next waits.
-            self.spinning.waited(inf if loop_fd in ready else now - started_s)
+        events = events or poll.poll(max(0.0, (until - monotonic()) * 1000))
+        self._last_full = self.last_pump = now = monotonic()
+        self.spinning.waited(now - started_s)
+        return events
+
+    def _mark_ready(self, ready: dict[int, int], wake: int, loop_fd: int = -1) -> None:
         for fd in ready:
             if fd == wake:
                 clear_wakeup(wake)
@@ -608,7 +640,6 @@ class Reactor:
                 self._node_died()
             elif fd != loop_fd:
                 self.sockets.ready(fd)
-        return ready
 
     def _register(self) -> None:
         """Create poll objects for the current sockets. Requires the lock."""
@@ -655,7 +686,8 @@ class Reactor:
             if park:
                 self._back_gate.acquire()
                 continue
-            ready = self._sleep(self._back_poll, self._back_wake, until)
+            ready = dict(self._back_poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000)))
+            self._mark_ready(ready, self._back_wake)
             if self.unpinned and self._watch_s == WATCH_S and ready.keys() == {self._back_wake}:
                 # This thread was woken only because an array in shared memory was deleted. Another thread may be
                 # deleting many such arrays, so wait briefly and release them all with one message.
