@@ -122,8 +122,7 @@ class Submitter:
 
 def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
     """Return the live, compatible nodes that are listed in --on. If `on` is empty, return all such nodes."""
-    usable = cluster.compatible_node_ids()
-    nodes = [node for node in zmesh.nodes() if node["NodeID"] in usable]
+    nodes = cluster.compatible_nodes()
     names = [name for names in on for name in names.split(",") if name]
     if not on:
         return nodes

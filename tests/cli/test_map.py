@@ -98,6 +98,7 @@ def test_a_shell_job_imports_nothing_heavy() -> None:
         "zmesh._options.environments",
         "zmesh._options.requirements",
         "zmesh._runtime.values.by_value",
+        "zmesh._runtime.values.classes",
         "zmesh_cli.map.arguments.blocks",
     }
     assert imported & (heavy | unneeded) == set()

@@ -85,7 +85,20 @@ def nodes() -> list[dict[str, Any]]:
         >>> [node["Alive"] for node in zmesh.nodes()]
         [True]
     """
+    return _describe(_members())
+
+
+def compatible_nodes() -> list[dict[str, Any]]:
+    """Return those of `nodes()` that are alive and can run this process's tasks and actors."""
     members = _members()
+    return [node for node, member in zip(_describe(members), members, strict=True) if _is_compatible(member)]
+
+
+def _is_compatible(member: dict[str, Any]) -> bool:
+    return _is_alive(member) and not other_python(member)
+
+
+def _describe(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
     head = _head(members)
     return [
         {
@@ -142,7 +155,7 @@ def resolve_addresses(shapes: list[dict[str, int]]) -> list[dict[str, int]]:
 
 def compatible_node_ids() -> list[str]:
     """Return the IDs of the live nodes that can run this process's tasks and actors, its own node first."""
-    return [member["node"] for member in _members() if _is_alive(member) and not other_python(member)]
+    return [member["node"] for member in _members() if _is_compatible(member)]
 
 
 def python_versions() -> dict[str, str]:

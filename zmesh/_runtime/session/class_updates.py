@@ -16,12 +16,12 @@ from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.session.sent_classes import Group, SentClasses, pickle_classes
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, PROCESS, THREAD, ClassVersions
-from zmesh._runtime.values.updates import ClassUpdate
 from zmesh.exceptions import SerializationError, StoreFullError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.values.class_variables import History
+    from zmesh._runtime.values.updates import ClassUpdate
 
 ANY_VERSION = b""  # recorded in place of a digest
 _TOO_LARGE = "its variables are too large to check for each call. Store them with zmesh.put(), and use their refs"
@@ -36,7 +36,7 @@ class _Contained(ClassVersions):
 class _Received(ClassVersions):
     """What a ref records if it has arrived in a call that has updates. These live as long as the ref."""
 
-    updates: Mapping[str, ClassUpdate]
+    updates: Mapping[str, "ClassUpdate"]
 
 
 class ClassUpdates:
@@ -56,7 +56,7 @@ class ClassUpdates:
             versions.update(dict.fromkeys(nested, ANY_VERSION))
         return versions
 
-    def attach(self, refs: Iterable[ObjectRef[Any]], updates: Mapping[str, ClassUpdate]) -> None:
+    def attach(self, refs: Iterable[ObjectRef[Any]], updates: Mapping[str, "ClassUpdate"]) -> None:
         """Apply `updates` whenever these refs are read or passed on."""
         received = _Received(ANY_CLASS)
         received.updates = updates
@@ -64,7 +64,7 @@ class ClassUpdates:
             ref._classes = self._received[ref._entry] = received
             self.has_received = True
 
-    def attached(self, entry: Entry) -> Mapping[str, ClassUpdate]:
+    def attached(self, entry: Entry) -> Mapping[str, "ClassUpdate"]:
         """Return the updates that apply to an object."""
         received = self._received.get(entry)
         return {} if received is None else received.updates
@@ -120,7 +120,7 @@ class ClassUpdates:
                     updates.append(self._update(dict.fromkeys(large, b"large"), _TOO_LARGE))
         return updates
 
-    def _forward(self, update: ClassUpdate) -> Any:
+    def _forward(self, update: "ClassUpdate") -> Any:
         update.forwarded = update.forwarded or self._session.values.put(update)
         return update.forwarded
 
@@ -131,6 +131,8 @@ class ClassUpdates:
         group, put = self.sent.group_of(members), self._session.values.put
         ref, stored_key = group.update
         if stored_key != key:
+            from zmesh._runtime.values.updates import ClassUpdate  # few drivers need it
+
             identities = [PROCESS.by_value_classes[cls] for cls in members]
             try:
                 ref = put(ClassUpdate(identities, problem) if problem else _pickled(identities, members, history))
@@ -142,7 +144,7 @@ class ClassUpdates:
         return ref
 
 
-def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list[ClassUpdate]:
+def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list["ClassUpdate"]:
     """Return the updates that came with these refs, except for classes that this process has stored in the others."""
     received = {update: None for one in recorded if type(one) is _Received for update in one.updates.values()}
     if not received:
@@ -152,7 +154,9 @@ def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list[C
     return [update for update in received if own.isdisjoint(update.identities)]
 
 
-def _pickled(identities: list[str], members: list[type[Any]], history: "History") -> ClassUpdate:
+def _pickled(identities: list[str], members: list[type[Any]], history: "History") -> "ClassUpdate":
+    from zmesh._runtime.values.updates import ClassUpdate
+
     captured = CapturedGlobals()
     parts = pickle_classes(members, captured)
     is_reusable = (

@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.digest import blake2b
-from zmesh._runtime.values import classes, serialization
+from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, PROCESS, THREAD, ClassVersions
 from zmesh.exceptions import SerializationError
@@ -101,7 +101,7 @@ class SentClasses:
             if single is not group:
                 self._check_if_small(single)
         self._first.update(dict.fromkeys(new, group))
-        if not any(map(classes.is_received, group.members())):  # later tasks have other versions of those
+        if not any(cls in PROCESS.received_classes for cls in group.members()):  # later tasks have other versions
             self._all[group] = None
 
     def _collect(self) -> None:
@@ -225,7 +225,7 @@ class SentClasses:
 
 def _is_own(cls: type[Any]) -> bool:
     """Return whether this process has defined a class, or the running task has a private copy of it."""
-    return not classes.is_received(cls) or (PROCESS.running is not None and cls in PROCESS.running.classes)
+    return cls not in PROCESS.received_classes or (PROCESS.running is not None and cls in PROCESS.running.classes)
 
 
 def pickle_classes(members: list[type[Any]], captured: CapturedGlobals) -> list[Any]:

@@ -23,7 +23,6 @@ from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.state import THREAD, ClassVersions
-from zmesh._runtime.values.updates import with_updates
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError, ObjectLostError, SerializationError
@@ -323,6 +322,8 @@ class Values:
 
     def read_updated(self, updates: Mapping[str, Any], read: Callable[[Any], Any], source: Any) -> Any:
         """Return `read(source)`, with class updates applied to the value and attached to the refs in it."""
+        from zmesh._runtime.values.updates import with_updates  # few drivers need it
+
         value, refs = self.with_refs(with_updates, updates, read, source)
         self.classes.attach(refs, updates)
         return value
