@@ -90,6 +90,19 @@ def test_restarts_preserve_call_order_and_resend_retryable_calls(seed: int, loss
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+def test_a_call_that_always_crashes_its_actor_does_not_use_up_the_retries_of_other_calls(seed: int) -> None:
+    sim, rng = Simulation(seed), random.Random(seed)
+    driver = sim.driver("d")
+    handle = sim.create(driver, ACTOR, restarts=-1)
+    crashing, retries = rng.sample(range(100), 2), rng.randint(1, 3)
+    codes = [program("die", value=i, times=99) if i in crashing else program("work", value=i) for i in range(100)]
+    calls = [sim.call(driver, handle, code, retries=retries) for code in codes]
+    finish(sim, calls)
+    assert [i for i, call in enumerate(calls) if call.status != m.INLINE] == sorted(crashing)
+    check_actors_cleaned_up(sim, driver, [handle, *calls])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_without_retries_no_actor_call_starts_twice_when_workers_are_killed(seed: int) -> None:
     sim = Simulation(seed)
     driver = sim.driver("d")

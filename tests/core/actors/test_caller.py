@@ -852,3 +852,12 @@ def test_actor_death_reports_calls_that_never_started_as_not_run(driver: Driver,
         False,
         False,
     ]
+
+
+def test_last_started_call_of_an_earlier_process_says_nothing_about_a_restarted_actor(driver: Driver) -> None:
+    handle = driver.actor(restarts=1)
+    driver.died(task=handle.actor.creation, caller=D, call=driver.call(handle).seq)
+    driver.made(handle, W2)
+    call = driver.call(handle)
+    driver.core.actors.kill(handle.actor, 0.0, no_restart=True)
+    assert call.value[2]["may_have_run"]

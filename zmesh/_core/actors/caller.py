@@ -514,7 +514,7 @@ class ActorCalls:
     def _serve(self, actor: Actor, version: int, peer: PeerID) -> None:
         actor.version = version
         actor.peer = peer
-        actor.specs = {}
+        actor.specs, actor.last = {}, 0
         self.serving[peer] = actor
         self._report_state(actor)
         self.outgoing.send(actor, SENT_MAX)
@@ -527,11 +527,12 @@ class ActorCalls:
 
     def _interrupt(self, actor: Actor, now: float) -> None:
         """Retry or fail the calls that were sent to a restarting actor, since they may have run."""
-        sent, actor.sent = list(actor.sent.values()), {}
+        begun = _count_started(actor)
+        sent, actor.sent = list(enumerate(actor.sent.values())), {}
         failure = ERROR, ("ActorUnavailableError", _unavailable(actor), {"actor_id": actor.oid.hex()})
         # Iterate in reverse order, because each retried call goes to the front of the queue.
-        for call in reversed(sent):
-            self._tasks.interrupted(call, failure, now, final=False)
+        for position, call in reversed(sent):
+            self._tasks.interrupted(call, failure, now, final=False, started=position < begun)
 
     def _die(self, actor: Actor, failure: Outcome, now: float) -> None:
         """Mark an actor as permanently dead, and fail all its pending calls."""

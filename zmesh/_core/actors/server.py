@@ -276,7 +276,8 @@ class ActorServer:
     def _start(self, group: ConcurrencyGroup, entry: QueuedCall, now: float) -> Running:
         peer, record = entry
         running = Running(peer, self._callers[peer].specs, record, now)
-        if self._outbox.due and self._outbox.cannot_wait(running.spec.expected_s, now):
+        # A retried call may have caused the previous crash, and another crash would lose the buffered results.
+        if self._outbox.due and (running.attempt or self._outbox.cannot_wait(running.spec.expected_s, now)):
             self.flush()
         self.running[peer, running.seq] = running
         group.busy += 1

@@ -463,16 +463,20 @@ class OwnedTasks:
             self.resolve(task, ERROR, ("NodeDiedError", text, {"attempts": attempts}))
         self.announce(task, now)
 
-    def interrupted(self, task: Task, failure: Outcome | None, now: float, *, final: bool) -> None:
+    def interrupted(self, task: Task, failure: Outcome | None, now: float, *, final: bool, started: bool = True) -> None:
         """Retry a call that may have been running when its actor died, or fail it with `failure`.
 
         Args:
             final: Whether the actor is permanently dead, in which case the call is not retried.
+            started: Whether the call may have started. If not, sending it again does not count as a retry.
         """
         if task.cancelled:
             self._cancelled(task)
         elif not final and self._may_retry(task):
-            self._retry(task, now)
+            if started:
+                self._retry(task, now)
+            else:
+                self._owner.queue_task(task, now, True)
             return
         else:
             assert failure is not None, "only a cancelled call needs no failure"
