@@ -3,11 +3,14 @@
 import copy
 import dataclasses
 import inspect
+import subprocess
+import sys
 import weakref
 from typing import Any, ClassVar
 
 import pytest
 
+from tests import dataclass_check
 from zmesh._base.dataclass import FEW, dataclass, field, finish_all
 
 
@@ -135,7 +138,11 @@ def test_a_class_may_stand_on_another(decorator: Any) -> None:
 )
 def test_unsupported_features_raise(annotation, scope):
     with pytest.raises(TypeError, match=r"Point: .* not supported"):
-        dataclass(slots=True)(type("Point", (), {"__annotations__": {"x": annotation}, **scope}))
+        dataclass_check.check(type("Point", (), {"__annotations__": {"x": annotation}, **scope}))
+
+
+def test_no_class_uses_an_unsupported_feature():
+    assert int(subprocess.check_output([sys.executable, "-P", dataclass_check.__file__])) > 200
 
 
 @pytest.mark.parametrize("decorator", DECORATORS)

@@ -7,13 +7,13 @@ been created, its Fields are built on first access, and all classes share the ot
 
 The `dataclasses` module is not imported until a class is inspected, because it imports `inspect`, `ast` and `dis`.
 
-Only the features that zmesh uses are supported. Any other feature of the standard decorator raises TypeError.
+Only the features that zmesh uses are supported. tests/dataclass_check.py rejects a class that uses any other.
 """
 
 import functools
 import operator
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 _MISSING: Any = object()
 FEW = 10  # instances created before `__init__` is compiled; compiling costs about as much as creating these
@@ -68,7 +68,6 @@ else:
             scope = dict(cls.__dict__)
             types = cls.__annotations__  # from Python 3.14 on they are not in the scope
             own = {name: scope.pop(name, _MISSING) for name in types}
-            _check_supported(cls, types, own, eq=eq, frozen=frozen)
             inherited = {name: value for base in cls.__mro__[-2:0:-1] for name, value in _fields.get(base, {}).items()}
             new = tuple([name for name in own if name not in inherited] if inherited else own)
             fields = inherited | own
@@ -104,39 +103,6 @@ else:
             return made
 
         return decorate
-
-
-def _is_pseudo_field(annotation: Any) -> bool:
-    if isinstance(annotation, str):
-        return "ClassVar" in annotation or "InitVar" in annotation or "KW_ONLY" in annotation
-    origin = getattr(annotation, "__origin__", annotation)
-    return origin is ClassVar or getattr(origin, "__module__", None) == "dataclasses"  # InitVar or KW_ONLY
-
-
-def _check_supported(cls: type[Any], types: dict[str, Any], own: dict[str, Any], *, eq: bool, frozen: bool) -> None:
-    """Raise TypeError if the class uses a feature that the standard decorator would handle differently."""
-    problems = []
-    for name, value in own.items():
-        if _is_pseudo_field(types[name]):
-            problems.append(f"the annotation of {name}")
-        if value is _MISSING:
-            continue
-        if type(value) is _Field:
-            if not value.init and (value.default is not _MISSING or value.default_factory is not _MISSING):
-                problems.append(f"init=False with a default for {name}")
-            value = value.default
-        elif type(value).__module__ == "dataclasses":
-            problems.append(f"dataclasses.field for {name}, instead of the `field` of {__name__}")
-        if type(value).__hash__ is None:
-            problems.append(f"the mutable default of {name}")
-    generated = ["__init__", *(("__eq__", "__hash__") if eq else ())]
-    generated += ("__setattr__", "__delattr__", "__getstate__", "__setstate__") if frozen else ()
-    problems += [f"its own {name}" for name in generated if name in cls.__dict__]
-    for base in cls.__mro__[1:-1]:
-        if "__dataclass_fields__" in vars(base) and base not in _fields:
-            problems.append(f"the base {base.__name__}")
-    if problems:
-        raise TypeError(f"{cls.__qualname__}: {', '.join(problems)}: not supported; use dataclasses.dataclass")
 
 
 class _Parameters:
