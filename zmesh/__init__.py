@@ -51,15 +51,15 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time each name is imp
     from zmesh._api.cluster import cluster_resources as cluster_resources
     from zmesh._api.cluster import nodes as nodes
     from zmesh._api.cluster import status as status
-    from zmesh._api.functions import as_completed as as_completed
-    from zmesh._api.functions import cancel as cancel
-    from zmesh._api.functions import explain as explain
-    from zmesh._api.functions import get as get
-    from zmesh._api.functions import init as init
-    from zmesh._api.functions import is_initialized as is_initialized
-    from zmesh._api.functions import put as put
-    from zmesh._api.functions import shutdown as shutdown
-    from zmesh._api.functions import wait as wait
+    from zmesh._api.completion import as_completed as as_completed
+    from zmesh._api.connection import init as init
+    from zmesh._api.connection import is_initialized as is_initialized
+    from zmesh._api.connection import shutdown as shutdown
+    from zmesh._api.objects import cancel as cancel
+    from zmesh._api.objects import explain as explain
+    from zmesh._api.objects import get as get
+    from zmesh._api.objects import put as put
+    from zmesh._api.objects import wait as wait
     from zmesh._dashboard.process import dashboard as dashboard
     from zmesh._parallel.executor import Executor as Executor
     from zmesh._parallel.parallel_map import map as map  # noqa: A004
@@ -79,17 +79,9 @@ if TYPE_CHECKING:  # for type checkers and editors; at run time each name is imp
 
 _EXPORTS = {
     "zmesh._api.cluster": ("available_resources", "cluster_resources", "nodes", "status"),
-    "zmesh._api.functions": (
-        "as_completed",
-        "cancel",
-        "explain",
-        "get",
-        "init",
-        "is_initialized",
-        "put",
-        "shutdown",
-        "wait",
-    ),
+    "zmesh._api.completion": ("as_completed",),
+    "zmesh._api.connection": ("init", "is_initialized", "shutdown"),
+    "zmesh._api.objects": ("cancel", "explain", "get", "put", "wait"),
     "zmesh._dashboard.process": ("dashboard",),
     "zmesh._parallel.executor": ("Executor",),
     "zmesh._parallel.parallel_map": ("map", "map_unordered"),

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from .arguments.template import Template
+from .jobs.files import errors_with_path
 from .jobs.task import Data, parts
-from .reporting.joblog import HEADER, Entry, closing_on_error, errors_with_path
+from .reporting.joblog import HEADER, Entry, closing_on_error
 
 NAME_BYTES_MAX = 255
 _SPACE = re.compile(r"\s")

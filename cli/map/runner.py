@@ -25,12 +25,12 @@ from .arguments.template import SLOT
 from .halt import HaltPolicy
 from .jobs import files
 from .jobs.task import STDOUT, TIMED_OUT, BatchJournal, Data, Outcome, Task, WorkerReport, parts, size
-from .reporting.joblog import Entry, JobLog, MemoryJobLog, errors_with_path
 from .reporting.output import LineWriter, streams
 
 if TYPE_CHECKING:
     from zmesh import ObjectRefGenerator
 
+    from .reporting.joblog import Entry, JobLog, MemoryJobLog
     from .reporting.progress import Progress
     from .results import Results
     from .submit import Submit
@@ -126,7 +126,7 @@ class Runner:
         halt: HaltPolicy,
         submit: "Submit",
         journal: BatchJournal,
-        log: JobLog | MemoryJobLog | None = None,
+        log: "JobLog | MemoryJobLog | None" = None,
         results: "Results | None" = None,
         progress: "Progress | None" = None,
         exclude_dead_nodes: Callable[[], bool] = bool,
@@ -362,21 +362,20 @@ class Runner:
         """Write a finished job's output and its log entry."""
         outcome = job.outcome
         assert outcome is not None
-        entry = _entry(job, outcome)
         if self._progress is not None and (outcome.written or outcome.err):
             self._progress.clear()
         try:
             if self._results is not None:
-                self._results.add(entry, job.arguments, outcome.out, outcome.err)
+                self._results.add(_entry(job, outcome), job.arguments, outcome.out, outcome.err)
             else:
                 _write(self._out, job.shown_tag, outcome.out)
                 _write(self._err, job.shown_tag, outcome.err)
         except MeshError as error:
             print(f"zmesh: job {job.number}: the rest of its output is lost: {error}", file=sys.stderr)
-            self._halt.failed += not entry.failed
-            entry = entry._replace(code=entry.code or 1)
+            self._halt.failed += not (outcome.code or outcome.signal)
+            outcome = outcome._replace(code=outcome.code or 1)
         if self._log is not None:
-            self._log.add(entry)
+            self._log.add(_entry(job, outcome))
         if outcome.code == TIMED_OUT:
             print(f"zmesh: this job was killed because it timed out:\n{job.command}", file=sys.stderr, flush=True)
 
@@ -409,7 +408,7 @@ def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int
         elif copy.mtime_ns >= returned.get((outcome.host, name), 0):
             if name not in job.task.made:
                 returned[outcome.host, name] = copy.mtime_ns
-            with errors_with_path(name):
+            with files.errors_with_path(name):
                 files.write(name, copy)
 
 
@@ -428,7 +427,9 @@ def _write(stream: Any, tag: bytes, data: Data) -> None:
         stream.flush()
 
 
-def _entry(job: Job, outcome: Outcome) -> Entry:
+def _entry(job: Job, outcome: Outcome) -> "Entry":
+    from .reporting.joblog import Entry  # most runs keep no log
+
     return Entry(
         job.number,
         outcome.host,

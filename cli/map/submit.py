@@ -15,7 +15,7 @@ from typing import Any
 
 import zmesh
 from zmesh import _system
-from zmesh._api import cluster
+from zmesh._api import cluster, connection
 from zmesh.exceptions import ConfigError
 
 from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
@@ -117,7 +117,7 @@ class Submitter:
     @property
     def on_origin(self) -> bool:
         """Whether jobs run only on the node on which `zmesh map` was started."""
-        return [node["NodeID"] for node in self._nodes] == [zmesh.get_runtime_context().get_node_id()]
+        return [node["NodeID"] for node in self._nodes] == [self._job_env.node]
 
 
 def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
@@ -167,7 +167,7 @@ def capture_environment(directory: str | None = None, **attributes: Any) -> JobE
             "the current directory has been deleted, so jobs cannot run in it: change to another directory"
         ) from None
     return JobEnvironment(
-        node=zmesh.get_runtime_context().get_node_id(),
+        node=connection.auto_init().information["node"],
         directory=directory,
         # Skip an environment variable with an empty name, which `env =x` can create but which cannot be passed on to a
         # job.

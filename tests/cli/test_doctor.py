@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from tests.until import until
 from zmesh import lifecycle
-from zmesh._runtime.host import gpus, machine, rundir
+from zmesh._runtime.host import capacity, gpus, rundir
 from zmesh._runtime.network.keyring import Keyring, keyring_path
 from zmesh._runtime.node import start
 from zmesh._system import cgroups
@@ -125,7 +125,7 @@ def test_missing_home_directory_error_suggests_env_vars_to_set(tmp_path, monkeyp
     for name in ("HOME", "XDG_CACHE_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(pwd, "getpwuid", lambda uid: {}[uid])
-    assert machine.spill_settings({}).directory.startswith("/var/tmp/")
+    assert capacity.spill_settings({}).directory.startswith("/var/tmp/")
     assert not pathlib.Path("~").exists()
     for home, refused in (("/", "/.config"), ("/nonexistent", "/nonexistent")):
         monkeypatch.setenv("HOME", home)

@@ -97,9 +97,13 @@ def test_a_shell_job_imports_nothing_heavy() -> None:
         "zmesh._options.actors",
         "zmesh._options.environments",
         "zmesh._options.requirements",
+        "zmesh._runtime.session.actors",
+        "zmesh._runtime.session.groups",
+        "zmesh._runtime.store.client",
         "zmesh._runtime.values.by_value",
         "zmesh._runtime.values.classes",
         "zmesh_cli.map.arguments.blocks",
+        "zmesh_cli.map.reporting.joblog",
     }
     assert imported & (heavy | unneeded) == set()
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from zmesh._api import functions as api
+from zmesh._api.connection import auto_init
 from zmesh._base.tracebacks import shortened
 from zmesh._options.limits import HEAD_LABEL, HEAD_RESOURCE, is_address_resource
 from zmesh._runtime.host.machine import python_minor
@@ -62,7 +62,7 @@ def status() -> dict[str, Any]:
         >>> zmesh.status()["resources"]["total"]["CPU"] > 0
         True
     """
-    return api.auto_init().status()
+    return auto_init().status()
 
 
 @shortened
@@ -70,7 +70,7 @@ def objects() -> list[dict[str, Any]]:
     """Return a dict for each object that occupies memory, largest first. See `zmesh.util.state.list_objects`."""
     from zmesh._runtime.session import listing
 
-    return listing.list_objects(api.auto_init())
+    return listing.list_objects(auto_init())
 
 
 @shortened
@@ -181,10 +181,10 @@ def _is_alive(member: dict[str, Any]) -> bool:
 
 def _members() -> list[dict[str, Any]]:
     """Return the node's information about each member. A private node knows only itself."""
-    report = api.auto_init().status(brief=True)
+    report = auto_init().status(brief=True)
     others = [member["node"] for member in report.get("members", ()) if member["total"] and member["state"] == "alive"]
     if others and not report["resources"]["total"]:  # a guest knows less about load than a full member
-        report = api.auto_init().status(node=others[0], brief=True)
+        report = auto_init().status(node=others[0], brief=True)
     return members_of(report)
 
 

@@ -1,9 +1,20 @@
-"""Lazy exports: a package imports each of its public names when it is first used (PEP 562)."""
+"""Defers imports until first use: for the public names of a package (PEP 562), and for the components of an object."""
 
+import functools
 import importlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    lazy_attribute = functools.cached_property
+else:
+
+    class lazy_attribute(functools.cached_property):
+        """A `cached_property` that takes no lock. If several threads compute the value, all get the same result."""
+
+        def __get__(self, instance: Any, owner: Any = None) -> Any:
+            return self if instance is None else vars(instance).setdefault(self.attrname, self.func(instance))
 
 
 def lazy_exports(

@@ -163,3 +163,13 @@ def _stamp(name: str) -> FileStamp:
     except OSError:
         return (0, 0, 0)
     return stat.st_ino, stat.st_size, stat.st_mtime_ns
+
+
+@contextlib.contextmanager
+def errors_with_path(path: str) -> Iterator[None]:
+    """Add the path to any OSError that has no file name, such as a write's "No space left on device" error."""
+    try:
+        yield
+    except OSError as error:
+        error.filename = error.filename or path
+        raise

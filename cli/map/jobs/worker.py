@@ -34,6 +34,8 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
     The generator may also yield an integer n, which asks the driver to requeue the last n jobs of the batch.
     """
     if not tasks:  # the driver submits an empty batch just to get a worker started
+        if job_env.on_origin:
+            _ = job_env.shell_here  # prepare it while the driver is still importing
         return
     # A remote host runs only the first job of a batch and requeues the rest. Otherwise, if the host died, the driver
     # could not tell which jobs had started.

@@ -11,6 +11,8 @@ from typing import IO, NamedTuple
 
 from zmesh.exceptions import ConfigError
 
+from ..jobs.files import errors_with_path
+
 READ_BYTES = 1 << 16
 HEADER = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n"
 
@@ -80,16 +82,6 @@ def _drop_torn_line(path: str) -> None:
                 break
             end = begin
         file.truncate(end)
-
-
-@contextlib.contextmanager
-def errors_with_path(path: str) -> Iterator[None]:
-    """Add the path to any OSError that has no file name, such as a write's "No space left on device" error."""
-    try:
-        yield
-    except OSError as error:
-        error.filename = error.filename or path
-        raise
 
 
 @contextlib.contextmanager

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from zmesh._runtime.host import machine
+from zmesh._runtime.host import capacity
 from zmesh._runtime.node.memory import MemoryGauge
 from zmesh._system import cgroups
 from zmesh._wire.constraints import UNIT
@@ -23,7 +23,7 @@ IN_V1 = "5:cpuset:/\n4:memory:{path}\n3:cpu,cpuacct:{path}\n0::/elsewhere\n"
 def layout(tmp_path, monkeypatch):
     monkeypatch.setattr(cgroups, "PROC", str(tmp_path))
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8))
-    monkeypatch.setattr(machine, "physical_memory_bytes", lambda: 24 * GIB)
+    monkeypatch.setattr(capacity, "physical_memory_bytes", lambda: 24 * GIB)
     top = tmp_path / "with space"
 
     def create(membership, mounts, files, root="/"):
@@ -37,7 +37,7 @@ def layout(tmp_path, monkeypatch):
 
 
 def offered():
-    total = machine.total_resources({})
+    total = capacity.total_resources({})
     return total["CPU"] / UNIT, total["memory"] / UNIT / GIB
 
 
@@ -52,7 +52,7 @@ def test_smallest_limit_in_the_cgroup_v2_hierarchy_applies(layout, level):
     files |= {"v2/slurm/job:7/cpu.max": "max 100000", "v2/slurm/job:7/memory.max": "max"}
     layout("0::/slurm/job:7\n", V2, files | {f"v2{level}/cpu.max": "150000 100000", f"v2{level}/memory.max": 2 * GIB})
     assert offered() == (2, 2)
-    assert machine.store_bytes({}) == int(0.3 * 2 * GIB)
+    assert capacity.store_bytes({}) == int(0.3 * 2 * GIB)
 
 
 @pytest.mark.parametrize("level", ["", "/slurm", "/slurm/job"])

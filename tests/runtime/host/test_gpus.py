@@ -5,7 +5,7 @@ import os
 import pytest
 
 from zmesh import get_gpu_ids
-from zmesh._runtime.host import gpus, machine
+from zmesh._runtime.host import capacity, gpus
 from zmesh._runtime.host.gpus import CUDA, HIP, ROCR
 from zmesh._wire.constraints import UNIT
 from zmesh.exceptions import ConfigError
@@ -25,7 +25,7 @@ def install(folder, file, *texts):
 
 
 def detected():
-    total = machine.total_resources({})
+    total = capacity.total_resources({})
     return total.get("GPU", 0) // UNIT, [name.partition(":")[2] for name in total if name.startswith("accelerator")]
 
 
@@ -99,8 +99,8 @@ def test_amd_gpus_are_detected_only_if_their_device_file_exists(tmp_path):
 
 @pytest.mark.parametrize("variable", [CUDA, HIP, ROCR])
 def test_num_gpus_cannot_exceed_the_visible_devices_env_var(variable):
-    assert machine.total_resources({"num_gpus": 8})["GPU"] == 8 * UNIT
+    assert capacity.total_resources({"num_gpus": 8})["GPU"] == 8 * UNIT
     os.environ[variable] = "2,5"
-    assert machine.total_resources({"num_gpus": 2})["GPU"] == 2 * UNIT
+    assert capacity.total_resources({"num_gpus": 2})["GPU"] == 2 * UNIT
     with pytest.raises(ConfigError, match=f"num_gpus is 3, but {variable}=2,5 names only 2"):
-        machine.total_resources({"num_gpus": 3})
+        capacity.total_resources({"num_gpus": 3})

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from zmesh._runtime.host import machine
-from zmesh._runtime.host.machine import total_resources
+from zmesh._runtime.host.capacity import total_resources
 
 
 def test_an_accelerator_type_can_be_given_as_a_resource() -> None:

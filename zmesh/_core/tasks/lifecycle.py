@@ -463,7 +463,9 @@ class OwnedTasks:
             self.resolve(task, ERROR, ("NodeDiedError", text, {"attempts": attempts}))
         self.announce(task, now)
 
-    def interrupted(self, task: Task, failure: Outcome | None, now: float, *, final: bool, started: bool = True) -> None:
+    def interrupted(
+        self, task: Task, failure: Outcome | None, now: float, *, final: bool, started: bool = True
+    ) -> None:
         """Retry a call that may have been running when its actor died, or fail it with `failure`.
 
         Args:

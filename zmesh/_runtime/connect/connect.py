@@ -7,7 +7,7 @@ import gc
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from zmesh._runtime.host import processes, rundir
+from zmesh._runtime.host import processes, rundir, time_slices
 from zmesh.exceptions import MeshError, NotRunningError
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ def connect(
     """Find or start a node and connect to it. `zmesh.init` documents the values that `name` can have.
 
     Args:
-        settings: the options for a node that this call starts; see _runtime/host/machine.py. "preload" applies only to
+        settings: the options for a node that this call starts; see _runtime/host/capacity.py. "preload" applies only to
             this job's workers. "worker_ahead" requests a worker before the session's modules are imported.
         parent_node: in a forked child, the run directory of the parent's node. That node is used if it is still
             running.
@@ -72,7 +72,8 @@ def connect(
         record = node.record
     if problem := rundir.mismatch(record, "this program"):
         raise MeshError(problem)
-    if not worker_ahead:
+    if not worker_ahead:  # shell jobs run no faster with short time slices, and setting them needs a slow import
+        time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
         _import_session(functions=False)
     from zmesh._options.limits import DEFAULT_NAMESPACE
     from zmesh._runtime.connect.node_link import NodeLink
@@ -133,6 +134,7 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
     from zmesh._runtime.connect.driver import DriverSession
     from zmesh._runtime.connect.node_link import NodeLink
 
+    time_slices.shorten()
     session = DriverSession(
         NodeLink(record, "observer", is_private=node is not None, namespace=DEFAULT_NAMESPACE), node
     )

@@ -11,7 +11,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.scheduling.memory_monitor import STEADY_AT
-from zmesh._runtime.host import addresses, descriptors, gpus, machine, rundir
+from zmesh._runtime.host import addresses, capacity, descriptors, gpus, machine, rundir
 from zmesh._runtime.monitoring.recorder import RECORDER_BYTES
 from zmesh._runtime.network.keyring import Keyring, keyring_path
 from zmesh._system import cgroups
@@ -95,7 +95,7 @@ def _packages() -> list[Check]:
 
 def _cpus() -> Check:
     total, allowed, quota = os.cpu_count() or 1, len(_system.allowed_cpus()), cgroups.cpu_limit()
-    details = f"{machine.cpus()} of {total}"
+    details = f"{capacity.cpus()} of {total}"
     if quota is not None and quota < allowed:
         details += f", limited by a cgroup quota of {quota:g}"
     elif allowed < total:
@@ -107,10 +107,10 @@ def _cpus() -> Check:
 
 
 def _memory() -> Check:
-    usable, physical = machine.memory_bytes(), machine.physical_memory_bytes()
+    usable, physical = capacity.memory_bytes(), capacity.physical_memory_bytes()
     details = _gib(usable) + (f" of {_gib(physical)}, limited by a cgroup" if usable < physical else "")
-    details += f"; the object store gets {_gib(machine.store_bytes({}))} by default"
-    used = max([machine.host_memory_share(), *map(cgroups.memory_share, cgroups.memory_limits())])
+    details += f"; the object store gets {_gib(capacity.store_bytes({}))} by default"
+    used = max([capacity.host_memory_share(), *map(cgroups.memory_share, cgroups.memory_limits())])
     if used >= STEADY_AT:
         advice = "free some memory or raise the limit: a node holds tasks back when so little is left"
         return Check("memory", WARNING, f"{details}; {used:.0%} is in use", advice)
@@ -173,7 +173,7 @@ def _gpus() -> Check:
 
 
 def _spilling() -> Check:
-    directory, advice = machine.spill_settings({}).directory, "choose another directory with `zmesh up --spill-dir`"
+    directory, advice = capacity.spill_settings({}).directory, "choose another directory with `zmesh up --spill-dir`"
     if not directory:
         return Check("spilling", WARNING, "no directory is writable, so objects must fit into the store", advice)
     free = shutil.disk_usage(directory).free

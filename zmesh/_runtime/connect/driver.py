@@ -5,7 +5,7 @@ import signal
 import sys
 from collections.abc import Callable
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmesh._base.log import Log
 from zmesh._core import effects as fx
@@ -13,15 +13,17 @@ from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
 from zmesh._runtime.connect.node_link import NodeLink
 from zmesh._runtime.connect.shutdown import end_work
-from zmesh._runtime.host import machine, processes, trace
+from zmesh._runtime.host import descriptors, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session, unset_current
-from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import change_detection
 from zmesh._wire.messages import Goodbye
 from zmesh.exceptions import MeshError, NotRunningError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.store.client import Store
 
 HELLO_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 5.0  # a private node is killed if it has not exited this long after SIGTERM
@@ -49,6 +51,12 @@ def _take_counts() -> list[list[Any]]:
     return [] if series is None else series.take_counts()
 
 
+def _open_store(link: NodeLink) -> "Store":
+    from zmesh._runtime.store.client import Store
+
+    return Store(link.run_dir.segments_socket(), link.me, lazy=True)
+
+
 class DriverSession(Session):
     """The session of a driver that called `init`, or of a command that observes a node.
 
@@ -70,7 +78,7 @@ class DriverSession(Session):
         core.monitoring.process.metrics = _metrics
         handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Recycle: self.recycle,
-            fx.UnmapSegments: lambda effect: self.store.unmap(effect.segments),
+            fx.UnmapSegments: self.unmap,
             fx.Show: lambda effect: self.output.show(effect),
             fx.Warn: lambda effect: _log.warning("%s", effect.text),
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
@@ -78,12 +86,11 @@ class DriverSession(Session):
         }
         if kind == "driver":
             change_detection.wrap_os_functions()
+        descriptors.raise_limit(descriptors.CLIENT_LIMIT)
         super().__init__(
             core,
             Reactor(core, link.sockets, handlers, self._pidfd, lambda: NODE_DIED_MESSAGE + run_dir.log_tail()),
-            # Do not connect to the object store yet. If the node is unresponsive, connecting would block for longer
-            # than the timeout in `greet`, which is meant to report that.
-            Store(run_dir.segments_socket(), me, lazy=True),
+            lambda: _open_store(link),
             me,
             {
                 "node": record["node"],

@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from zmesh._runtime.host import processes, rundir, time_slices
+from zmesh._runtime.host import processes, rundir
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.program import state
 from zmesh._runtime.program.files import job_config
@@ -51,7 +51,6 @@ class NodeLink:
         self.pidfd = processes.open_pidfd(record["pid"])
         if self.pidfd is None:
             raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
-        time_slices.shorten()  # call this before ZeroMQ starts its I/O thread, which inherits the setting
         self.sockets = ClientSockets(self._node, self.run_dir.socket_of)
         self.sockets.open(self.me)  # this comes last, because the caller can close only a link that was constructed
 

@@ -12,6 +12,7 @@ import resource
 from zmesh import _system
 from zmesh.exceptions import ConfigError
 
+CLIENT_LIMIT = 65_536  # the open-file limit that a client requests, since it has a connection to each of its workers
 # A node keeps 1/RESERVE_SHARE of its open-file limit free for incoming connections, but at most RESERVE_MAX
 # descriptors.
 RESERVE_SHARE, RESERVE_MAX = 4, 8192

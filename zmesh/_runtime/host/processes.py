@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import zmesh
 from zmesh import _system, exceptions
-from zmesh._base.urls import redact
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
@@ -89,6 +88,8 @@ class WallClock:
 def command_of(pid: int) -> str:
     """Return the command line of a process, or "" if the process has exited."""
     # Redact credentials before truncating, because a truncated URL might no longer be recognized as containing any.
+    from zmesh._base.urls import redact
+
     return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]
 
 
@@ -157,7 +158,7 @@ def start_node(
     """Start a node and wait until it is ready.
 
     Args:
-        settings: see _runtime/host/machine.py. They are sent through a pipe, not in argv or the environment.
+        settings: see _runtime/host/capacity.py. They are sent through a pipe, not in argv or the environment.
         private: whether the node exits with this process. Otherwise it keeps running, and drivers find it by name.
         name: name of a node that is not private.
         meanwhile: called while the node starts, so that the caller can do other work in the meantime.

@@ -122,7 +122,8 @@ class LocalSession(Session):
         reactor = LocalReactor(core, links, handlers, None)
         information = {"node": NODE.hex(), "pid": os.getpid(), "local": True}
         namespace = namespace or DEFAULT_NAMESPACE
-        super().__init__(core, reactor, Store("", me, lazy=True), me, information, namespace=namespace)
+        store = Store("", me, lazy=True)
+        super().__init__(core, reactor, lambda: store, me, information, namespace=namespace)
         self.values = LocalValues(self)
         self.tasks = LocalTasks(self)
         self.environments = LocalEnvironments(self, {}, remote_workers=False)

@@ -24,7 +24,7 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
 from zmesh._runtime.autoscaling.pool_commands import run_for_pool
 from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
-from zmesh._runtime.host import addresses, descriptors, machine, trace
+from zmesh._runtime.host import addresses, capacity, descriptors, machine, trace
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock, open_pidfd
 from zmesh._runtime.host.rundir import RunDir, state_directory
@@ -78,7 +78,7 @@ class Node:
     """A node's event loop, with its sockets, object store and worker processes. Event loop thread only.
 
     Args:
-        settings: the options of zmesh.init or `zmesh up`; see _runtime/host/machine.py for the defaults.
+        settings: the options of zmesh.init or `zmesh up`; see _runtime/host/capacity.py for the defaults.
         run_dir: the node's run directory, already locked.
         forks: the forkserver, started before any socket or thread.
         boxes: the workers' shared-memory status records, mapped before the forkserver was forked.
@@ -109,7 +109,7 @@ class Node:
         self._boxes = boxes
         self._timers = Timers()
         self._effects: list[fx.Effect] = trace.effects("node")
-        total = machine.total_resources(settings)
+        total = capacity.total_resources(settings)
         self._python = "" if settings.get("guest") and settings.get("any_python") else machine.python_minor()
         # Close segment descriptors in a background thread, because closing the last descriptor of a large segment is
         # slow and would block the event loop.
@@ -127,7 +127,7 @@ class Node:
             self._timers,
             Limits(workers_max=boxes.slots if total else 0, preload=settings.get("preload") or ()),
             self._host_calls(),
-            memory_monitor=MemoryMonitor(*machine.memory_shares(settings)),
+            memory_monitor=MemoryMonitor(*capacity.memory_shares(settings)),
         )
         self.core = trace.follow(core, "node")
         self._socket = NodeSocket(run_dir.socket_of(node_peer(self.node_id)))
@@ -141,7 +141,7 @@ class Node:
             self._watch,
             forks,
             boxes,
-            MemoryGauge(machine.memory_limit(settings)),
+            MemoryGauge(capacity.memory_limit(settings)),
             settings.get("preload") or (),
             settings["libraries"],
             self._create_recordings(settings),
@@ -201,12 +201,12 @@ class Node:
             self._watch.add(fd, self._on_driver_exit)
 
     def _create_store(self, settings: dict[str, Any]) -> SegmentServer:
-        spill = machine.spill_settings(settings)
+        spill = capacity.spill_settings(settings)
         gauge = MemoryGauge()
-        steady_at, _ = machine.memory_shares(settings)
+        steady_at, _ = capacity.memory_shares(settings)
         return SegmentServer(
             self._run_dir.segments_socket(),
-            machine.store_bytes(settings),
+            capacity.store_bytes(settings),
             close=self._closing.put,
             disk=SpillDisk(spill.directory, spill.compression) if spill.bytes_max else None,
             disk_bytes_max=spill.bytes_max,
@@ -216,13 +216,13 @@ class Node:
 
     def _create_recordings(self, settings: dict[str, Any]) -> Recordings:
         """Create the data source for monitoring queries. A private node measures its load only when queried."""
-        gauge, accounting = MemoryGauge(machine.memory_limit(settings)), self._segments.accounting
+        gauge, accounting = MemoryGauge(capacity.memory_limit(settings)), self._segments.accounting
         history = History(
             self._timers, lambda: gauge.read(0), lambda: accounting.used_bytes / max(1, accounting.capacity_bytes)
         )
         if not settings["driver"]:
             history.start()
-        logs = JobLogs(machine.spill_settings(settings).directory)
+        logs = JobLogs(capacity.spill_settings(settings).directory)
         return Recordings(
             self.node_id,
             self._boxes,

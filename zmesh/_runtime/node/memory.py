@@ -1,6 +1,6 @@
 """Measures the memory usage of this host and of this process's cgroups."""
 
-from zmesh._runtime.host import machine
+from zmesh._runtime.host import capacity
 from zmesh._system import cgroups
 
 
@@ -23,7 +23,7 @@ class MemoryGauge:
         Args:
             anonymous_bytes: the private memory of all workers.
         """
-        shares = [machine.host_memory_share(), *map(cgroups.memory_share, self._cgroups)]
+        shares = [capacity.host_memory_share(), *map(cgroups.memory_share, self._cgroups)]
         if self.limit_bytes:
             shares.append(anonymous_bytes / self.limit_bytes)
         return max(shares)

@@ -16,7 +16,7 @@ from zmesh._core.monitoring.rows import merge, pick
 from zmesh._core.output.lines import Text
 from zmesh._core.records import Executing
 from zmesh._core.scheduling.workers import SERVING, Worker
-from zmesh._runtime.host.machine import memory_bytes
+from zmesh._runtime.host.capacity import memory_bytes
 from zmesh._runtime.host.processes import command_of
 from zmesh._runtime.monitoring.recorder import TEXT_BYTES_MAX, Failure, Recording
 from zmesh._runtime.node.history import SAMPLE_INTERVAL_S, History

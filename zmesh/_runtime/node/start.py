@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
-from zmesh._runtime.host import descriptors, machine, rundir, stacks, time_slices, trace
+from zmesh._runtime.host import capacity, descriptors, rundir, stacks, time_slices, trace
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.network import local_sockets as sockets  # noqa: F401
 from zmesh._runtime.store import client as store  # noqa: F401
@@ -108,9 +108,9 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
         to_program: descriptors that workers must not keep open, because the process that starts this node reads them
             until EOF.
     """
-    machine.total_resources(settings)  # validates the settings before anything is created
-    machine.store_bytes(settings)
-    machine.spill_settings(settings)
+    capacity.total_resources(settings)  # validates the settings before anything is created
+    capacity.store_bytes(settings)
+    capacity.spill_settings(settings)
     if not may_preload():
         settings["libraries"] = []
     descriptors.raise_limit()

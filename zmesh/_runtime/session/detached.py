@@ -206,9 +206,9 @@ class Detached:
         self._owners: dict[NodeID, Handle] = {}
         # Detached actors and placement groups whose new node is being looked up. Guarded by the reactor's lock.
         self.relocating: set[Actor | bytes] = set()
-        session.core.actors.relocate = session.core.groups.relocate = self._relocate
 
-    def _relocate(self, lost: Actor | bytes) -> None:
+    def relocate(self, lost: Actor | bytes) -> None:
+        """Start looking up the new node of an actor or placement group. The caller must hold the reactor's lock."""
         if lost not in self.relocating:
             self.relocating.add(lost)
             threading.Thread(target=lambda: records_of(self._session).relocate(lost), daemon=True).start()

@@ -148,12 +148,13 @@ class SessionInterface(Protocol):
     """Sends requests and waits for objects. See session.py."""
 
     core: ClientCore
-    store: Store
     job: PeerID
     information: dict[str, Any]
     depth: int
     dropped: deque[Entry]
 
+    @property
+    def store(self) -> Store: ...
     @property
     def reactor(self) -> Reactor: ...
     @property

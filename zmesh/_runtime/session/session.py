@@ -9,11 +9,12 @@ from _thread import get_ident  # imported by name, so that gevent's monkey-patch
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from time import monotonic
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
+from zmesh._base.lazy import lazy_attribute
 from zmesh._base.log import Log
 from zmesh._core import effects as fx
-from zmesh._core.records import Entry, Task
+from zmesh._core.records import Actor, Entry, Task
 from zmesh._core.roles.client import ClientCore
 from zmesh._options.limits import DEFAULT_NAMESPACE
 from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
@@ -21,23 +22,25 @@ from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
 from zmesh._runtime.session import active, numpy_versions
-from zmesh._runtime.session.actors import Actors
 from zmesh._runtime.session.environments import Environments
 from zmesh._runtime.session.futures import Futures
-from zmesh._runtime.session.groups import Groups
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.streams import Streams
 from zmesh._runtime.session.task_output import TaskOutput
 from zmesh._runtime.session.tasks import Tasks
 from zmesh._runtime.session.values import Values
 from zmesh._runtime.session.wait_loops import rest_of
-from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID, home_of
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, UNIT, CancelObject
 from zmesh.exceptions import GetTimeoutError, LocalProtocolError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.actors import Actors
+    from zmesh._runtime.session.groups import Groups
+    from zmesh._runtime.store.client import Store
 
 _log = Log("zmesh.session")
 
@@ -52,7 +55,7 @@ class Session:
     Args:
         core: this process's state machine.
         reactor: drives the state machine and its sockets.
-        store: shared memory of this host.
+        open_store: returns the client of this host's shared memory. Called on first use.
         job: the PeerID of the job's driver, which may be this process.
         information: what `zmesh.init()` returns: "node", "pid" and more.
         began: the driver's initial directory, arguments and environment, as returned by `job_config`. None in a worker.
@@ -64,7 +67,7 @@ class Session:
         self,
         core: ClientCore,
         reactor: Reactor,
-        store: Store,
+        open_store: Callable[[], "Store"],
         job: PeerID,
         information: dict[str, Any],
         *,
@@ -75,7 +78,7 @@ class Session:
     ) -> None:
         self.core = core
         self.reactor = reactor
-        self.store = store
+        self._open_store, self._namespace = open_store, namespace
         self.job = job
         self.information = information
         self.depth = 0  # the nesting level of the tasks that this process submits; see `enter`
@@ -94,11 +97,39 @@ class Session:
         self.values: Values = Values(self)
         self.environments: Environments = Environments(self, began or {}, remote_workers=remote_workers)
         self.tasks: Tasks = Tasks(self)
-        self.actors: Actors = Actors(self, namespace)
-        self.groups: Groups = Groups(self)
         self.futures: Futures = Futures(self)
         self.streams: Streams = Streams(self)
         self.output = TaskOutput(self, wanted=log_to_driver)
+        core.actors.relocate = core.groups.relocate = self._relocate
+
+    # Components that many programs never use, and whose imports would delay the first task.
+
+    @lazy_attribute
+    def store(self) -> "Store":
+        """The shared memory of this host."""
+        self.check_open()
+        return self._open_store()
+
+    @lazy_attribute
+    def actors(self) -> "Actors":
+        """Creates, finds and calls actors."""
+        from zmesh._runtime.session.actors import Actors
+
+        return Actors(self, self._namespace)
+
+    @lazy_attribute
+    def groups(self) -> "Groups":
+        """Creates and removes placement groups."""
+        from zmesh._runtime.session.groups import Groups
+
+        return Groups(self)
+
+    @property
+    def _has_store(self) -> bool:
+        return "store" in vars(self)
+
+    def _relocate(self, lost: Actor | bytes) -> None:
+        self.actors.detached.relocate(lost)
 
     def end_calls(self) -> None:
         """Run the hooks that stop never-ending remote calls, which would otherwise keep this process from exiting."""
@@ -434,10 +465,17 @@ class Session:
 
         The caller must hold the lock.
         """
+        if not self._has_store:
+            return
         for segment in effect.segments:
             self.store.recycle(segment)
         if not effect.segments:
             self.store.trim()
+
+    def unmap(self, effect: fx.UnmapSegments) -> None:
+        """Drop this process's cached mappings of these segments. The caller must hold the lock."""
+        if self._has_store:
+            self.store.unmap(effect.segments)
 
     @property
     def lost(self) -> bool:
@@ -460,7 +498,8 @@ class Session:
         self.closed = True
         self.futures.close()
         self.reactor.close(linger_ms)
-        self.store.close()
+        if self._has_store:
+            self.store.close()
 
 
 inherited: Session | None = None  # the parent's abandoned session, in a forked child that has not connected yet

@@ -64,7 +64,7 @@ class Values:
         # Refs that user code has pickled, by object ID. They are kept alive, because zmesh cannot tell when those
         # pickles are discarded.
         self._pickled_by_user: dict[bytes, object] = {}
-        self._core, self._reactor, self._store = session.core, session.reactor, session.store
+        self._core, self._reactor = session.core, session.reactor
         self.reading = _Reading()
         self.classes = ClassUpdates(session)
         self.borrows = 0  # the number of refs that have been deserialized from values and functions
@@ -108,7 +108,7 @@ class Values:
         except BaseException:
             if status == STORED and not owned:
                 segment, _, _ = packed
-                self._store.recycle(segment)
+                self._session.store.recycle(segment)
             raise
         if reactor.signalled is not None:
             reactor.raise_signal()
@@ -242,12 +242,12 @@ class Values:
         if nbytes >= REUSE_BYTES_MIN and (self._reactor.dropped or self._reactor.unpinned):
             with self._reactor.turn():
                 self._reactor.drop_finalized()
-        slab = self._store.allocate(nbytes)
+        slab = self._session.store.allocate(nbytes)
         try:
             serialization.write_segment(packed, slab.view)
-            self._store.commit(slab, nbytes)
+            self._session.store.commit(slab, nbytes)
         except BaseException:  # includes KeyboardInterrupt, which must not leak the segment either
-            self._store.recycle(slab.segment)
+            self._session.store.recycle(slab.segment)
             raise
         return (slab.segment, nbytes, self._core.me)
 
@@ -265,15 +265,15 @@ class Values:
         if status != STORED:
             return status, value
         segment, nbytes, *_ = value
-        return status, bytes(self._store.view(segment, nbytes, lambda: None))
+        return status, bytes(self._session.store.view(segment, nbytes, lambda: None))
 
     def restore(self, status: int, data: bytes) -> ObjectRef[Any]:
         """Create an object from the result of `export`, and return its ref."""
         value: Any = data
         if status == STORED:
-            slab = self._store.allocate(len(data))
+            slab = self._session.store.allocate(len(data))
             slab.view[: len(data)] = data
-            self._store.commit(slab, len(data))
+            self._session.store.commit(slab, len(data))
             value = (slab.segment, len(data), self._core.me)
         with self._reactor.lock:
             return ObjectRef(self._core.references.put(status, value, []), self._session)
@@ -351,7 +351,7 @@ class Values:
                     pin.unpin = lambda: references.unpin(entry)
             if status == STORED:
                 segment, nbytes, *_ = location
-                view = self._store.view(segment, nbytes, pin.release_later)
+                view = self._session.store.view(segment, nbytes, pin.release_later)
         except ObjectLostError as error:
             pin.release_later()
             if not may_recover or entry.share is None or entry.share.oid is None:

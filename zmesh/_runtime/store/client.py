@@ -43,7 +43,6 @@ MAPPINGS_MAX = 64  # the maximum number of mappings that a process caches for la
 MAPPINGS_SHARE = 4  # cached mappings cover at most 1/4 of the store's capacity
 # How long an allocation waits for other processes to release their cached segments when the store is full.
 FULL_WAIT_S = 1.0
-DESCRIPTORS_WANTED = 65_536  # the open-file limit to request, since a driver has a connection to each of its workers
 # A process requests several small segments at once, to save round trips to the node. These are the limits on the number
 # of segments in such a batch, and on their total size.
 BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20
@@ -127,7 +126,7 @@ class Store:
     def begin(self, peer: PeerID) -> None:
         """Bind this store to the current process. Forked children of the process cannot use the store."""
         self._channel.begin(peer)
-        descriptors.raise_limit(DESCRIPTORS_WANTED)
+        descriptors.raise_limit(descriptors.CLIENT_LIMIT)
         forks.watch()
         _stores.add(self)
 

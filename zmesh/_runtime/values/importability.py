@@ -51,6 +51,8 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
         if issubclass(type(module), types.ModuleType):  # cffi's `lib` passes isinstance() but is not a module
             # Bypass normal attribute access, which would load a lazily imported module.
             attributes = object.__getattribute__(module, "__dict__")
+            if _is_installed(name, attributes.get("__file__")):
+                return True
             own_name = attributes.get("__name__", name)
             # multiprocessing registers the script under a second name. A module's contents are pickled under its own
             # name, so aliases such as `sys.modules["ray"] = zmesh` need not be importable.
@@ -64,10 +66,14 @@ def _is_importable(name: str, known: dict[str, bool]) -> bool:
     return known[name]
 
 
+def _is_installed(name: str, path: Any) -> bool:
+    return isinstance(path, str) and (
+        path.startswith(_INSTALLED) or (name.startswith("zmesh.") and path.startswith(_OWN))
+    )
+
+
 def _is_found(name: str, attributes: dict[str, Any], known: dict[str, bool]) -> bool:
     path, spec = attributes.get("__file__"), attributes.get("__spec__")
-    if path and (path.startswith(_INSTALLED) or (name.startswith("zmesh.") and path.startswith(_OWN))):
-        return True
     if getattr(spec, "origin", None) == "built-in" and name in sys.builtin_module_names:
         return True
     if not (

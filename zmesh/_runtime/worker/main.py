@@ -585,7 +585,8 @@ class WorkerSession(Session):
 
     def __init__(self, worker: Worker) -> None:
         information = {"node": worker.core.node[:NODE_ID_BYTES].hex(), "pid": 0, "run_dir": worker.directory}
-        super().__init__(worker.core, worker.reactor, worker.store, b"", information)
+        super().__init__(worker.core, worker.reactor, lambda: worker.store, b"", information)
+        _ = self.store, self.actors, self.groups  # create them before the fork, so that workers share their modules
         self.worker = worker
 
     def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
