@@ -68,6 +68,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "pool_globals",
         "serialization",
         "class_variables",
+        "sentinels",
         "shared_variables",
         "updates",
         "slices",

@@ -159,6 +159,24 @@ def test_a_call_with_class_updates_has_the_same_arguments_on_a_released_node(hos
     assert done.stdout == "Model int list\n" * 2 + "2\n", done.stderr
 
 
+SENTINEL = """
+import zmesh
+zmesh.init("new")
+MISSING = object()
+for node in "old", "new":
+    check = zmesh.remote(resources={node: 1})(lambda a, b: (type(a) is object, a is b, a is MISSING))
+    print(*zmesh.get(check.remote(MISSING, MISSING), timeout=60))
+"""
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_a_released_node_receives_a_copy_of_a_sentinel(host, commit, tmp_path):
+    host.up(extract_release(commit, tmp_path), "old", "--resources", '{"old": 1}')
+    host.up(CURRENT, "new", "--join", "old", "--resources", '{"new": 1}')
+    done = host.python(CURRENT, "-c", SENTINEL)
+    assert done.stdout == "True True False\nTrue True True\n", done.stderr
+
+
 DETACHED = """
 import sys, zmesh
 zmesh.init(sys.argv[1])

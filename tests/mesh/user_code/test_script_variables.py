@@ -4,28 +4,10 @@ import pathlib
 import re
 import subprocess
 import sys
-import textwrap
 
 import pytest
 
 GENERATOR = pathlib.Path(__file__).with_name("generated_scripts.py")
-
-
-@pytest.fixture
-def run(tmp_path):
-    """Run a script that checks itself, and return what it wrote to stderr."""
-
-    def run(script, **modules):
-        for name, text in modules.items():
-            (tmp_path / f"{name}.py").write_text(textwrap.dedent(text))
-        (tmp_path / "script.py").write_text("import zmesh\n" + textwrap.dedent(script))
-        done = subprocess.run(
-            [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False
-        )
-        assert done.returncode == 0, done.stderr
-        return done.stderr
-
-    return run
 
 
 def agree(kind, first, count, *routes):
@@ -140,7 +122,7 @@ def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warn
         for rate in 1, 2, 2, 3:
             assert zmesh.get(read.remote(stored)) == (True, True, 1)
     """)
-    assert "shares END, MISSING" in stderr
+    assert "shares END with" in stderr
 
 
 @pytest.mark.parametrize("holder", ["Node.known", "self.registry", "self.enclosed()"])

@@ -3,16 +3,17 @@
 import copyreg
 import functools
 import importlib
+import operator
 import struct
 import sys
 import types
 import typing
 import weakref
+from collections.abc import Callable
 from typing import Any
 
-from zmesh._base.pickling import REDUCERS, DispatchTable
+from zmesh._base.pickling import REDUCERS, Call, DispatchTable
 from zmesh._runtime.values import slices
-from zmesh._runtime.values.importability import unimportable
 from zmesh._runtime.values.state import PROCESS
 
 # Objects that are pickled by name, so that each process uses its own instance. Each key is the (module, name) of the
@@ -23,27 +24,29 @@ _GENERATORS = {
     ("numpy.random.mtrand", "RandomState"): ("numpy.random.mtrand", "_rand"),
     ("torch._C", "Generator"): ("torch", "default_generator"),
 }
-_GENERATOR_MARKS = (b"\x06Random\x94", b"__randomstate_ctor", b"torch._C\x94\x8c\x09Generator")  # in their pickles
 _SINGLETONS = _GENERATORS | {
     ("dataclasses", "_MISSING_TYPE"): ("dataclasses", "MISSING"),
     ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
 }
+# An earlier release lacks `load_sentinel`. It calls `{}.get` instead, which returns the new object.
+_LOAD_SENTINEL = Call(getattr, Call(importlib.import_module, __name__), "load_sentinel", Call(getattr, {}, "get"))
 
 
-def plain_table() -> DispatchTable | None:
-    """Return the dispatch table for the standard pickler, or None if `copyreg.dispatch_table` is sufficient.
+def plain_table() -> DispatchTable:
+    """Return the dispatch table for the standard pickler.
 
     A reducer that the program has registered for an array or tensor class takes precedence over the reducer in
     slices.py.
     """
-    for_slices = slices.reducers()
-    if not (for_slices or REDUCERS):
-        return None
     sources, merged = PROCESS.merged_reducers
-    if sources != (for_slices, copyreg.dispatch_table, REDUCERS):  # the large first table is compared by identity
-        sources = for_slices, dict(copyreg.dispatch_table), dict(REDUCERS)
-        merged = sources[0] | sources[1] | sources[2]
+    if sources != (len(sys.modules), copyreg.dispatch_table, REDUCERS):
+        sources = len(sys.modules), dict(copyreg.dispatch_table), dict(REDUCERS)
+        merged = slices.reducers() | sources[1] | sources[2]
+        for cls in filter(
+            None, [object, *(getattr(sys.modules.get(module), name, None) for module, name in _SINGLETONS)]
+        ):
+            merged[cls] = functools.partial(_reduce_possible_singleton, merged.get(cls))
         PROCESS.merged_reducers = sources, merged
     return merged
 
@@ -53,7 +56,7 @@ def table() -> DispatchTable:
 
     The table is a plain dict, because lookups in cloudpickle's own ChainMap are slow.
     """
-    reducers: DispatchTable = {**(plain_table() or copyreg.dispatch_table), **_own_reducers()}
+    reducers: DispatchTable = {**slices.reducers(), **copyreg.dispatch_table, **REDUCERS, **_own_reducers()}
     tempfile = sys.modules.get("tempfile")
     if tempfile is not None:
         reducers[tempfile._TemporaryFileWrapper] = _reduce_temporary
@@ -99,24 +102,29 @@ def is_singleton(value: Any) -> bool:
     return _is_at(value, _SINGLETONS.get((cls.__module__, cls.__name__)))
 
 
-def may_hold_global_generator(data: bytes) -> bool:
-    """Return whether a plain pickle names the class of a global random generator."""
-    return max(map(data.find, _GENERATOR_MARKS)) >= 0
-
-
 def reduce_singleton(value: Any, *, stored: bool) -> Any:
-    """Return a reduce tuple that refers to a global random generator or a module's sentinel by name.
+    """Return a reduce tuple that refers to a global random generator or a sentinel, instead of copying it.
 
     Return NotImplemented for any other value.
 
     Args:
         stored: the pickle will be saved to a file, so a random generator is pickled with its state, not by name.
+            A sentinel that belongs to no module is copied.
     """
     if stored and is_global_generator(value):
         return NotImplemented
     cls = type(value)
-    location = _find_sentinel(value) if cls is object else _SINGLETONS.get((cls.__module__, cls.__name__))
+    if cls is object:
+        return _reduce_sentinel(value, stored=stored)
+    location = _SINGLETONS.get((cls.__module__, cls.__name__))
     return (attribute_of, location) if _is_at(value, location) else NotImplemented
+
+
+def _reduce_possible_singleton(registered: Callable[[Any], Any] | None, value: Any) -> Any:
+    reduced = reduce_singleton(value, stored=False)
+    if reduced is not NotImplemented:
+        return reduced
+    return value.__reduce_ex__(5) if registered is None else registered(value)
 
 
 def _is_at(value: Any, location: tuple[str, str] | None) -> bool:
@@ -126,22 +134,29 @@ def _is_at(value: Any, location: tuple[str, str] | None) -> bool:
     return getattr(sys.modules.get(module), attribute, None) is value
 
 
-def _find_sentinel(value: object) -> tuple[str, str] | None:
-    """Return the (module, attribute) under which an importable module holds this sentinel object, or None."""
-    for name in [name for name in list(sys.modules) if name not in PROCESS.searched_for_sentinels]:
-        PROCESS.searched_for_sentinels.add(name)
-        module = sys.modules.get(name)
-        if issubclass(type(module), types.ModuleType) and name.encode() not in unimportable():
-            # Bypass normal attribute access, which would load a lazy module.
-            for attribute, candidate in list(object.__getattribute__(module, "__dict__").items()):
-                if type(candidate) is object:
-                    PROCESS.sentinels.setdefault(id(candidate), (name, attribute))
-    return PROCESS.sentinels.get(id(value))
+def _reduce_sentinel(sentinel: object, *, stored: bool) -> Any:
+    from zmesh._runtime.values import sentinels  # few processes need it
+
+    key = sentinels.location_of(sentinel) if stored else sentinels.key_of(sentinel)
+    if type(key) is bytes:
+        return operator.call, (_LOAD_SENTINEL, key, Call(object))
+    return NotImplemented if key is None else (attribute_of, key)
+
+
+def load_sentinel(key: bytes, default: object) -> object:
+    """Unpickle a sentinel that belongs to no module."""
+    from zmesh._runtime.values import sentinels
+
+    return sentinels.intern(key, default)
 
 
 def attribute_of(module: str, name: str) -> Any:
-    """Import a module and return one of its attributes."""
-    return getattr(importlib.import_module(module), name)
+    """Unpickle a module's global random generator or sentinel."""
+    if (module, name) in _SINGLETONS.values():
+        return getattr(importlib.import_module(module), name)
+    from zmesh._runtime.values import sentinels
+
+    return sentinels.of_module(module, name)
 
 
 # Temporary files. A plain copy of the wrapper would delete the file when it is garbage collected.

@@ -47,6 +47,8 @@ _dumps = pickle.dumps
 # The opcodes that follow the name of a class or function in a pickle (MEMOIZE, STACK_GLOBAL, MEMOIZE). A pickle without
 # these bytes holds only built-in types.
 _CLASS = b"\x94\x93\x94"
+# A pickler ends a frame after this many bytes, and writes a string of at least this size outside any frame (PEP 3154).
+_FRAME_BYTES = 64 * 1024
 
 
 @dataclass(slots=True)
@@ -168,21 +170,13 @@ def _dump(
     """
     buffer_callback = None if pickle_buffers is None else pickle_buffers.append
     try:
-        data = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, buffer_callback)
-        # `find` is several times faster than `in`, which first tries to convert its operand to an integer.
-        has_classes = data.find(_CLASS) >= 0
-        if has_classes and not is_error and holds_errors(value):
+        file = _dump_by_name(_ErrorPickler if is_error else pickle.Pickler, value, buffer_callback)
+        if file.has_classes and not is_error and holds_errors(value):
             refs.clear()
             if pickle_buffers is not None:
                 pickle_buffers.clear()
-            data = _dump_by_name(_ErrorPickler, value, buffer_callback)
-        unimportable = importability.unimportable()
-        if not (
-            data.find(b"__main__") >= 0
-            or (unimportable and max(map(data.find, unimportable)) >= 0)
-            or (has_classes and reducers.may_hold_global_generator(data))
-        ):
-            return data
+            file = _dump_by_name(_ErrorPickler, value, buffer_callback)
+        return file.getvalue()
     except (RecursionError, MemoryError):
         raise
     except Exception:
@@ -203,16 +197,28 @@ class _ErrorPickler(pickle.Pickler):
         return reduce_error(value)
 
 
-def _dump_by_name(pickler_class: type[pickle.Pickler], value: Any, buffer_callback: Any) -> bytes:
-    table = reducers.plain_table()
-    if table is None and pickler_class is pickle.Pickler:
-        return _dumps(value, 5, buffer_callback=buffer_callback)
-    file = io.BytesIO()
+class _PlainPickle(io.BytesIO):
+    """Collects a pickle, and raises PicklingError as soon as it names a module that the reader cannot import."""
+
+    has_classes = False
+
+    def write(self, chunk: Any) -> int:
+        """Add a frame, or the content of a large string. Searching the latter would take longer than copying it."""
+        if type(chunk) is bytes and (len(chunk) < _FRAME_BYTES or chunk.startswith((pickle.PROTO, pickle.FRAME))):
+            # `find` is several times faster than `in`, which first tries to convert its operand to an integer.
+            unimportable = importability.unimportable()
+            if chunk.find(b"__main__") >= 0 or (unimportable and max(map(chunk.find, unimportable)) >= 0):
+                raise pickle.PicklingError
+            self.has_classes = self.has_classes or chunk.find(_CLASS) >= 0
+        return io.BytesIO.write(self, chunk)
+
+
+def _dump_by_name(pickler_class: type[pickle.Pickler], value: Any, buffer_callback: Any) -> _PlainPickle:
+    file = _PlainPickle()
     pickler = pickler_class(file, 5, buffer_callback=buffer_callback)
-    if table is not None:
-        pickler.dispatch_table = table
+    pickler.dispatch_table = reducers.plain_table()
     pickler.dump(value)
-    return file.getvalue()
+    return file
 
 
 def _unpicklable(value: Any, what: str, error: Exception) -> Exception:

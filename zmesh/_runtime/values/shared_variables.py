@@ -1,4 +1,4 @@
-"""Finds the objects, such as sentinels, that a stored instance shares with the variables of its class.
+"""Finds the objects, such as registry entries, that a stored instance shares with the variables of its class.
 
 A class update is a separate pickle, so it would give the class another copy of such an object than the instance has.
 """
@@ -11,7 +11,7 @@ import types
 from collections.abc import Mapping
 from typing import Any
 
-from zmesh._runtime.values.state import THREAD
+from zmesh._runtime.values.state import PROCESS, THREAD
 
 
 def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapping[str, Any]]) -> list[str]:
@@ -40,8 +40,8 @@ def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapp
             pickler.dump(value)
     finally:
         THREAD.ref_lists.pop()
-    contained = pickler.memo.copy()
-    return [name for name, objects in candidates.items() if not contained.keys().isdisjoint(map(id, objects))]
+    contained = pickler.memo.copy().keys() - PROCESS.sentinel_keys.keys()  # those are never copied
+    return [name for name, objects in candidates.items() if not contained.isdisjoint(map(id, objects))]
 
 
 def _candidates(variable: Any) -> list[Any]:

@@ -191,7 +191,7 @@ class _Pickler(pickle.Pickler):
         if _is_handle(type(value)):
             record.identities.append(value)
             return tuple, (id(value), _wrapped_by(value))
-        if _is_compared_by_identity(value):
+        if type(value) is object or _is_compared_by_identity(value):
             record.identities.append(value)
             return tuple, (id(value),)  # this need not be a valid call, because the pickle is never loaded
         return NotImplemented

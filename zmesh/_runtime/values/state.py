@@ -20,6 +20,7 @@ CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): the arguments of `by_value._open`
 ClassVersions = dict[Any, bytes]  # a digest for each group of classes; see session/sent_classes.py
+SentinelKey = bytes | tuple[str, str]  # random bytes, or (module, attribute)
 VariableKey = tuple[str, str]  # (the identity of a class or the name of a module, the name of a variable)
 
 
@@ -113,10 +114,16 @@ class ProcessState:
         self.slice_reducers: DispatchTable = {}
 
         # reducers.py
-        # Copies of the tables that `plain_table` last merged, and the result.
-        self.merged_reducers: tuple[tuple[DispatchTable, ...], DispatchTable] = (), {}
-        # The (module, attribute) that holds each sentinel `object()`, by the sentinel's id().
-        self.sentinels: dict[int, tuple[str, str]] = {}
+        # The module count and copies of the tables that `plain_table` last merged, and the result.
+        self.merged_reducers: tuple[tuple[int, DispatchTable, DispatchTable], DispatchTable] = (0, {}, {}), {}
+
+        # sentinels.py. The keys and locations are indexed by the sentinel's id().
+        self.sentinels: dict[SentinelKey, object] = {}
+        self.sentinel_keys: dict[int, SentinelKey] = {}
+        self.sentinels_in_use = 0  # the size of those two tables when they were last pruned
+        self.sentinels_lock = threading.RLock()  # guards the three attributes above
+        self.sentinel_module_count = 0
+        self.sentinel_locations: dict[int, tuple[str, str]] = {}
         self.searched_for_sentinels = {"__main__", "__mp_main__"}
 
         # by_value.py

@@ -1,0 +1,51 @@
+"""An `object()` keeps its identity on every route between processes."""
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    "definition",
+    ["MISSING = object()", "from library import MISSING", "import library; MISSING = library.default = object()"],
+)
+def test_generated_routes_agree_with_local_identity(run, definition):
+    run(
+        f"""
+        import random
+        {definition}
+        OTHER, rate, rng = object(), 0, random.Random(0)
+
+        class Box:
+            NONE = MISSING
+
+            def __init__(self, value):
+                self.value = value
+
+            def check(self, default=MISSING):
+                return self.value is MISSING, self.value is default, self.value is self.NONE, rate
+
+        @zmesh.remote
+        class Echo:
+            def echo(self, value):
+                return value
+
+        actor, echo = Echo.remote(), zmesh.remote(lambda value: value)
+        routes = [
+            lambda value: zmesh.get(zmesh.put(value)),
+            lambda value: zmesh.get(echo.remote(value)),
+            lambda value: zmesh.get(echo.remote([bytes(200_000), value]))[1],
+            lambda value: zmesh.get(actor.echo.remote(value=value)),
+            lambda value: zmesh.get(zmesh.remote(lambda: value).remote()),
+            lambda value: zmesh.get(echo.remote(Box(value))).value,
+            lambda value: zmesh.get(echo.remote(KeyError(value))).args[0],
+            lambda value: next(iter(zmesh.map(lambda item: item, [value]))),
+        ]
+        checks = [zmesh.remote(lambda box: box.check()), zmesh.remote(lambda box: Box.check(box, MISSING))]
+        for _ in range(100):
+            sent = rng.choice([MISSING, OTHER, object()])
+            assert rng.choice(routes)(sent) is sent
+            box = rng.choice([lambda box: box, zmesh.put, echo.remote])(Box(sent))
+            rate += rng.randrange(2)
+            assert zmesh.get(rng.choice(checks).remote(box)) == Box(sent).check()
+        """,
+        library="MISSING, default = object(), None",
+    )
