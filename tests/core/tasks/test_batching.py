@@ -6,6 +6,7 @@ import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker
 from zmesh._core.records import Inputs, Siblings
+from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.tasks.victim import BATCH_DEPENDENTS_S, OVERTAKE_WINDOW
 from zmesh._wire import messages as m
 
@@ -117,3 +118,28 @@ def test_the_readers_of_a_large_result_run_in_order_before_the_tasks_that_were_s
         (work,) = driver.take_sent(W)
         assert [seq for seq, *_ in work.tasks] == [task.seq]
         driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
+
+
+def test_a_reader_whose_place_is_beyond_the_window_runs_last():
+    driver = Driver()
+    load, *earlier = [driver.submit() for _ in range(OVERTAKE_WINDOW + 2)]
+    reader, later = driver.submit(inputs=Inputs([load], [])), driver.submit()
+    driver.steal()
+    driver.receive(W, m.Done([(load.seq, 0, m.STORED, (1, 1 << 20, W))], [], []))
+    for task in [*earlier, later, reader]:
+        (work,) = driver.take_sent(W)
+        assert [seq for seq, *_ in work.tasks] == [task.seq]
+        driver.receive(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], []))
+
+
+@pytest.mark.parametrize(("count", "lists"), [(2, [[1, 2]]), (3, [])])
+def test_a_dead_workers_segments_are_listed_completely_or_not_at_all(monkeypatch, count, lists):
+    monkeypatch.setattr("zmesh._core.roles.task_leases.LISTED_MAX", 2)
+    driver = Driver()
+    tasks = [driver.submit() for _ in range(count)]
+    driver.steal()
+    for segment, task in enumerate(tasks, 1):
+        driver.receive(W, m.Done([(task.seq, 0, m.STORED, (segment, 1 << 20, W))], [], []))
+    driver.receive(NODE, m.WorkerDied(W, 1, 9, b"", 0, 0, "", "", has_segments=True))
+    driver.pass_time(DRAIN_S)
+    assert [sent.segments for sent in driver.take_sent(NODE) if type(sent) is m.SegmentsInUse] == lists

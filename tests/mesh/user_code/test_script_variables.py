@@ -108,6 +108,34 @@ def test_a_task_updates_the_classes_of_its_own_stored_instances(run):
     """)
 
 
+def test_a_reset_variable_is_still_reported_once_updates_are_only_sampled(run):
+    stderr = run("""
+        from zmesh._runtime.values.updates import CHECK_INTERVAL
+
+        zmesh.init(num_cpus=1)
+        rate = 0
+
+        class Model:
+            fitted = False
+
+            def read(self):
+                return rate
+
+        @zmesh.remote
+        def create(fitted):
+            Model.fitted = fitted
+            return Model()
+
+        read = zmesh.remote(lambda model: model.read())
+        for fitted in False, True:
+            stored = create.remote(fitted)
+            for _ in range(CHECK_INTERVAL + 1):
+                rate += 1
+                assert zmesh.get(read.remote(stored)) == rate
+    """)
+    assert "a task has changed Model.fitted" in stderr
+
+
 def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warning(run):
     stderr = run("""
         MISSING, rate = object(), 1
