@@ -75,14 +75,14 @@ def test_the_state_of_a_global_generator_counts_only_in_the_former_key(source: s
     space: dict[str, Any] = {"__name__": "__main__"}
     exec(f"from {source} as draw\ndef f(): return draw()", space)
     for value in (space["f"], [space["draw"]]):
-        current, former, _ = keys_of({"function": digest(value, str)})
+        current, former, *_ = keys_of({"function": digest(value, str)})
         space["draw"].__self__.seed()
         later = keys_of({"function": digest(value, str)})
         assert later[0] == current
         assert later[1] != former
 
 
-@pytest.mark.parametrize(("digests", "text"), [("aaa", "a"), ("abb", "a\0b"), ("aab", "a\0a\0b")])
+@pytest.mark.parametrize(("digests", "text"), [("aaaa", "a"), ("abba", "a\0b"), ("aaba", "a\0a\0b")])
 def test_digests_are_sent_as_earlier_releases_expect_if_possible(digests, text):
     assert join_digests(list(digests)) == text
     assert split_digests(text) == list(digests)

@@ -23,6 +23,7 @@ LIVE = ("Pool", "Executor", "Queue", "Client", "Cluster", "Watch", "Mesh", "Lock
 LIVE += ("tqdm", "ObjectRef", "Reporter", "Actor", "Handle", "Response", "Iterator")
 # They are identified by their query plan, which may change with a release.
 DATASETS = ("zmesh.data.dataset", "zmesh.data.grouped")
+MISSING = object()
 
 
 def instance_of(cls):
@@ -48,6 +49,7 @@ def values(entries):
         pass
 
     return found | {
+        "sentinels": [MISSING, object()],
         "subclass": Mine("states"),
         "bound method": Store("states").load,
         "class method": tune.Checkpoint.from_directory,
@@ -90,6 +92,7 @@ def main(entries):
     results["map"] = list(zmesh.map(call, [Store("x"), zmesh.put]))
     random.seed(1)
     results["seeded"] = zmesh.get(call.remote(call.remote(random.random, zmesh.get), call.remote(random.random)))
+    results["seeded, with a sentinel"] = zmesh.get(call.remote(call.remote(random.random, MISSING)))
     return results
 
 

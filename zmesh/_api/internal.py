@@ -145,6 +145,13 @@ def serialize(value: object, what: str) -> tuple[bytes, list[Any]]:
     return serialization.to_inline(packed), packed.refs
 
 
+def comparable(data: bytes) -> bytes:
+    """Return the bytes of `serialize` without the random tokens of sentinels, for comparison with another run."""
+    from zmesh._runtime.values import sentinels
+
+    return sentinels.without_tokens(data)
+
+
 def deserialize(data: bytes) -> Any:
     """Return the value that `serialize` was given."""
     return serialization.unpack_inline(data)

@@ -9,7 +9,6 @@ import contextlib
 import datetime
 import dis
 import functools
-import itertools
 import os
 import pickle
 import sys
@@ -24,11 +23,11 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._memo import released
-from zmesh._memo.keys import Scheme, join_digests, split_digests
+from zmesh._memo.keys import BASES, Scheme, join_digests, split_digests
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import serialization
+from zmesh._runtime.values import sentinels, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import resolve_lazy_imports
 from zmesh._runtime.values.reducers import is_global_generator
@@ -46,7 +45,7 @@ _roots: dict[tuple[int, Scheme], tuple[Any, CapturedGlobals, str, set[Scheme]]] 
 
 @dataclass(slots=True)
 class _Pass:
-    """One pass over a value. It collects in `differing` the schemes whose digest may differ from the preceding one."""
+    """One pass over a value. It collects in `differing` the schemes whose digest may differ from that of their base."""
 
     of_ref: Callable[[ObjectRef[Any]], str]
     scheme: Scheme
@@ -71,8 +70,8 @@ def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[ty
     digests = [_digest(value, first, [])]
     if classes is not None:
         classes += first.classes
-    for scheme in Scheme.SEEDED, Scheme.FORMAT_1:
-        digests.append(digests[-1])
+    for scheme, base in BASES.items():
+        digests.append(digests[base])
         if scheme in first.differing:
             with contextlib.suppress(TypeError):  # a generator's state cannot be pickled, so no result has this key
                 digests[-1] = _digest(value, _Pass(of_ref, scheme), [])
@@ -119,11 +118,16 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         scheme = self._pass.scheme
         if isinstance(value, ObjectRef):
             digests = split_digests(self._pass.of_ref(value))
-            self._pass.differing.update(b for a, b in itertools.pairwise(Scheme) if digests[a] != digests[b])
+            self._pass.differing.update(one for one, base in BASES.items() if digests[one] != digests[base])
             return "ref", digests[scheme]
-        if scheme is Scheme.CURRENT and is_global_generator(value):
+        if scheme in (Scheme.CURRENT, Scheme.FORMAT_2) and is_global_generator(value):
             self._pass.differing.add(Scheme.SEEDED)
             return "global generator", type(value).__module__
+        if scheme is Scheme.CURRENT and type(value) is object:
+            token, module, name = sentinels.key_of(value)
+            if name or not self._visited:  # an argument without a name cannot be recognized in another run
+                self._pass.differing.update((Scheme.SEEDED, Scheme.FORMAT_2))
+                return "sentinel", module, name or token
         if isinstance(value, types.ModuleType):  # in a closure, if the enclosing function has imported it
             return "module", value.__name__
         if isinstance(value, functools._lru_cache_wrapper) or type(value).__module__ in _WRAPPERS:

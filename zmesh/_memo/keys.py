@@ -21,6 +21,11 @@ class Scheme(enum.IntEnum):
     CURRENT = 0
     SEEDED = 1  # includes the state of global random generators, so a program that sets a seed finds format 1 results
     FORMAT_1 = 2  # as SEEDED, with the classes and functions of zmesh as they were in the release that wrote format 1
+    FORMAT_2 = 3  # as CURRENT, except that all sentinels are alike, as they are in the two schemes above
+
+
+# The scheme whose digest each other one repeats, unless the value contains something that they treat differently.
+BASES = {Scheme.SEEDED: Scheme.CURRENT, Scheme.FORMAT_1: Scheme.SEEDED, Scheme.FORMAT_2: Scheme.CURRENT}
 
 
 def join_digests(digests: Sequence[str]) -> str:
@@ -28,7 +33,7 @@ def join_digests(digests: Sequence[str]) -> str:
 
     Repetitions at the end are omitted, so that workers of releases with fewer schemes can read it.
     """
-    while len(digests) > 1 and digests[-1] == digests[-2]:
+    while len(digests) > 1 and digests[-1] == digests[BASES[Scheme(len(digests) - 1)]]:
         digests = digests[:-1]
     return _SEPARATOR.join(digests)
 
@@ -36,7 +41,9 @@ def join_digests(digests: Sequence[str]) -> str:
 def split_digests(text: str) -> list[str]:
     """Return a value's digest in each scheme."""
     digests = text.split(_SEPARATOR)
-    return digests + digests[-1:] * (len(Scheme) - len(digests))
+    for scheme in list(Scheme)[len(digests) :]:
+        digests.append(digests[BASES[scheme]])
+    return digests
 
 
 def keys_of(digests: dict[str, str]) -> list[str]:

@@ -75,7 +75,7 @@ def run_in_replicas(
     needed = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
     deployments = [(*one, names) for one, names in zip(packed, needed, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
-    digest = _digest([blob for blob, *_ in deployments], plans)
+    digest = _digest([internal.comparable(blob) for blob, *_ in deployments], plans)
     if known is not None and known["digest"] == digest and _keeps_replicas(known, options, prefix, source):
         api.get(known["controller"].update.remote(options, prefix))
         return

@@ -12,7 +12,8 @@ def test_generated_routes_agree_with_local_identity(run, definition):
         f"""
         import random
         {definition}
-        OTHER, rate, rng = object(), 0, random.Random(0)
+        from library import MISSING as OTHER
+        rate, rng = 0, random.Random(0)
 
         class Box:
             NONE = MISSING
@@ -47,5 +48,34 @@ def test_generated_routes_agree_with_local_identity(run, definition):
             rate += rng.randrange(2)
             assert zmesh.get(rng.choice(checks).remote(box)) == Box(sent).check()
         """,
-        library="MISSING, default = object(), None",
+        library="MISSING = default = object()",
     )
+
+
+def test_a_memo_tells_sentinels_apart_and_returns_them_in_a_later_run(run, tmp_path):
+    pytest.importorskip("joblib")
+    for _ in range(2):
+        run(
+            """
+            from library import IMPORTED
+            FIRST, SECOND = object(), object()
+
+            class Mode:
+                FAST = object()
+
+            named = [FIRST, SECOND, Mode.FAST, IMPORTED]
+
+            @zmesh.remote(memo="memo")
+            def find(value):
+                with open("calls", "a") as file:
+                    file.write("x")
+                return named.index(value), value
+
+            for _ in range(2):
+                assert [zmesh.get(find.remote(value)) for value in named] == list(enumerate(named))
+                assert list(zmesh.map(find, named)) == list(enumerate(named))
+            assert zmesh.get(zmesh.remote(lambda pair: pair[1] is SECOND).remote(find.remote(SECOND)))
+            """,
+            library="IMPORTED = object()",
+        )
+    assert (tmp_path / "calls").read_text() == "xxxx"

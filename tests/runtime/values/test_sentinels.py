@@ -1,6 +1,8 @@
 import pickle
+import sys
 
 from zmesh import stored
+from zmesh._api import internal
 from zmesh._runtime.values import sentinels, serialization
 from zmesh._runtime.values.state import PROCESS
 
@@ -21,3 +23,17 @@ def test_only_unused_sentinels_are_forgotten():
 
 def test_files_do_not_depend_on_the_keys_of_a_process():
     assert stored.pack(object(), "value").data == stored.pack(object(), "value").data
+
+
+def test_deployments_with_new_sentinels_compare_equal():
+    assert len({internal.comparable(internal.serialize([object()], "value")[0]) for _ in range(100)}) == 1
+
+
+def test_assigning_to_a_modules_variable_does_not_change_an_earlier_pickle(tmp_path, monkeypatch):
+    (tmp_path / "modes.py").write_text("mode = object()")
+    monkeypatch.syspath_prepend(tmp_path)
+    modes = __import__("modes")
+    first, data = modes.mode, serialization.pack(modes.mode).data
+    modes.mode = object()
+    assert pickle.loads(data) is first
+    del sys.modules["modes"]

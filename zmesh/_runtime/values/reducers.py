@@ -14,7 +14,7 @@ from typing import Any
 
 from zmesh._base.pickling import REDUCERS, Call, DispatchTable
 from zmesh._runtime.values import slices
-from zmesh._runtime.values.state import PROCESS
+from zmesh._runtime.values.state import PROCESS, SentinelKey
 
 # Objects that are pickled by name, so that each process uses its own instance. Each key is the (module, name) of the
 # object's class, and each value is the (module, attribute) that holds the object. A copy of a global random generator
@@ -29,7 +29,7 @@ _SINGLETONS = _GENERATORS | {
     ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
 }
-# An earlier release lacks `load_sentinel`. It calls `{}.get` instead, which returns the new object.
+# An earlier release lacks `load_sentinel`. It calls `{}.get` instead, which returns the fallback.
 _LOAD_SENTINEL = Call(getattr, Call(importlib.import_module, __name__), "load_sentinel", Call(getattr, {}, "get"))
 
 
@@ -43,9 +43,8 @@ def plain_table() -> DispatchTable:
     if sources != (len(sys.modules), copyreg.dispatch_table, REDUCERS):
         sources = len(sys.modules), dict(copyreg.dispatch_table), dict(REDUCERS)
         merged = slices.reducers() | sources[1] | sources[2]
-        for cls in filter(
-            None, [object, *(getattr(sys.modules.get(module), name, None) for module, name in _SINGLETONS)]
-        ):
+        merged[object] = functools.partial(_reduce_sentinel, is_plain=True)
+        for cls in filter(None, (getattr(sys.modules.get(module), name, None) for module, name in _SINGLETONS)):
             merged[cls] = functools.partial(_reduce_possible_singleton, merged.get(cls))
         PROCESS.merged_reducers = sources, merged
     return merged
@@ -109,7 +108,7 @@ def reduce_singleton(value: Any, *, stored: bool) -> Any:
 
     Args:
         stored: the pickle will be saved to a file, so a random generator is pickled with its state, not by name.
-            A sentinel that belongs to no module is copied.
+            A sentinel without a name is copied.
     """
     if stored and is_global_generator(value):
         return NotImplemented
@@ -134,29 +133,27 @@ def _is_at(value: Any, location: tuple[str, str] | None) -> bool:
     return getattr(sys.modules.get(module), attribute, None) is value
 
 
-def _reduce_sentinel(sentinel: object, *, stored: bool) -> Any:
+def _reduce_sentinel(sentinel: object, *, stored: bool = False, is_plain: bool = False) -> Any:
     from zmesh._runtime.values import sentinels  # few processes need it
 
-    key = sentinels.location_of(sentinel) if stored else sentinels.key_of(sentinel)
-    if type(key) is bytes:
-        return operator.call, (_LOAD_SENTINEL, key, Call(object))
-    return NotImplemented if key is None else (attribute_of, key)
+    _, module, name = key = sentinels.key_of(sentinel)
+    if stored:
+        return (load_sentinel, ((b"", module, name),)) if name else NotImplemented
+    location = None if is_plain else sentinels.location_of(sentinel)
+    return operator.call, (_LOAD_SENTINEL, key, Call(attribute_of, *location) if location else Call(object))
 
 
-def load_sentinel(key: bytes, default: object) -> object:
-    """Unpickle a sentinel that belongs to no module."""
+def load_sentinel(key: SentinelKey, fallback: object = None) -> object:
+    """Unpickle a sentinel. Only earlier releases use `fallback`, which is what their own pickles would contain."""
     from zmesh._runtime.values import sentinels
 
-    return sentinels.intern(key, default)
+    del fallback
+    return sentinels.load(key)
 
 
 def attribute_of(module: str, name: str) -> Any:
-    """Unpickle a module's global random generator or sentinel."""
-    if (module, name) in _SINGLETONS.values():
-        return getattr(importlib.import_module(module), name)
-    from zmesh._runtime.values import sentinels
-
-    return sentinels.of_module(module, name)
+    """Import a module and return one of its attributes."""
+    return getattr(importlib.import_module(module), name)
 
 
 # Temporary files. A plain copy of the wrapper would delete the file when it is garbage collected.

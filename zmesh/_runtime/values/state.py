@@ -20,7 +20,7 @@ CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 CapsuleContent = tuple[bytes, bytes, str]  # (digest, pickle, qualified name): the arguments of `by_value._open`
 ClassVersions = dict[Any, bytes]  # a digest for each group of classes; see session/sent_classes.py
-SentinelKey = bytes | tuple[str, str]  # random bytes, or (module, attribute)
+SentinelKey = tuple[bytes, str, str]  # (token, module, name); see sentinels.py
 VariableKey = tuple[str, str]  # (the identity of a class or the name of a module, the name of a variable)
 
 
