@@ -75,6 +75,10 @@ def test_a_memo_tells_sentinels_apart_and_returns_them_in_a_later_run(run, tmp_p
                 assert [zmesh.get(find.remote(value)) for value in named] == list(enumerate(named))
                 assert list(zmesh.map(find, named)) == list(enumerate(named))
             assert zmesh.get(zmesh.remote(lambda pair: pair[1] is SECOND).remote(find.remote(SECOND)))
+
+            unnamed, look_up = {object(): 1, object(): 2}, zmesh.remote(memo="memo")(lambda key, table: table[key])
+            for key, number in unnamed.items():
+                assert zmesh.get(look_up.remote(key, unnamed)) == number
             """,
             library="IMPORTED = object()",
         )

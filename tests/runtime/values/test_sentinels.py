@@ -37,3 +37,10 @@ def test_assigning_to_a_modules_variable_does_not_change_an_earlier_pickle(tmp_p
     modes.mode = object()
     assert pickle.loads(data) is first
     del sys.modules["modes"]
+
+
+def test_a_loop_variable_does_not_name_a_sentinel(monkeypatch):
+    named, unnamed = object(), object()
+    for name, value in {"item": unnamed, "_": unnamed, "mode": named, "FAST": named}.items():
+        monkeypatch.setitem(vars(sys.modules["__main__"]), name, value)
+    assert [sentinels.key_of(one)[2] for one in (named, unnamed)] == ["FAST", ""]

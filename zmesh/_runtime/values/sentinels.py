@@ -65,24 +65,29 @@ def _intern(key: SentinelKey, default: object) -> object:
 def _find(module: str, name: str) -> object | None:
     """Return a module's sentinel. A variable that holds a sentinel with another name does not count."""
     with contextlib.suppress(Exception):  # the module may not be usable in this process
-        names = _names_in(vars(importlib.import_module(module)), of_classes=module == "__main__")
+        names = _names_in_script() if module == "__main__" else _names_in(vars(importlib.import_module(module)))
         return next(sentinel for sentinel in names if names[sentinel] == name)
     return None
 
 
-def _names_in(namespace: Mapping[str, Any], *, of_classes: bool = False) -> dict[object, str]:
-    """Return the first name of each sentinel in a namespace, and optionally in the script's classes there."""
-    names: dict[object, str] = {}
-    for name, value in list(namespace.items()):
-        if type(value) is object:
-            names.setdefault(value, name)
-        elif of_classes and issubclass(type(value), type) and value.__module__ == "__main__":
-            names = {sentinel: f"{name}.{inner}" for sentinel, inner in _names_in(vars(value)).items()} | names
-    return names
+def _names_in(namespace: Mapping[str, Any]) -> dict[object, str]:
+    """Return the first name of each sentinel in a namespace."""
+    return {value: name for name, value in reversed(list(namespace.items())) if type(value) is object}
+
+
+def _names_in_script() -> dict[object, str]:
+    """Like `_names_in`, for the script and its classes. A lowercase global may be a loop variable, so it is ignored."""
+    constants: dict[str, Any] = {}
+    for name, value in list(vars(sys.modules["__main__"]).items()):
+        if issubclass(type(value), type) and value.__module__ == "__main__":
+            constants |= {f"{name}.{attribute}": sentinel for sentinel, attribute in _names_in(vars(value)).items()}
+        elif name.strip("_") and not name[0].islower():
+            constants[name] = value
+    return _names_in(constants)
 
 
 def _location_in_script(sentinel: object) -> tuple[str, str]:
-    name = _names_in(vars(sys.modules["__main__"]), of_classes=True).get(sentinel)
+    name = _names_in_script().get(sentinel)
     return ("__main__", name) if name else ("", "")
 
 
