@@ -49,7 +49,7 @@ def values(entries):
         pass
 
     return found | {
-        "sentinels": [MISSING, object()],
+        "sentinel": MISSING,
         "subclass": Mine("states"),
         "bound method": Store("states").load,
         "class method": tune.Checkpoint.from_directory,
