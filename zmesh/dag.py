@@ -1,6 +1,7 @@
 """Graphs of tasks and actor calls that are built with `.bind()` and run with `.execute()`, as in Ray.
 
-Executing a graph submits ordinary tasks and calls. So does a compiled graph, which only saves the traversal.
+Executing a graph submits ordinary tasks and calls. So does a compiled graph, which saves the traversal, and
+serializes an input once for all calls that take it.
 
 Example:
     >>> add = zmesh.remote(lambda a, b: a + b)
@@ -13,10 +14,11 @@ Example:
 import importlib
 import itertools
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NoReturn, Self
 
-from zmesh._api.objects import get
+from zmesh._api.objects import get, put
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
 
@@ -270,6 +272,7 @@ class CompiledDAG:
             nodes |= new
             stack += new
         self._nodes = sorted(nodes, key=lambda node: node._position)  # a node is created after its dependencies
+        self._shared = _shared_inputs(self._nodes)
         self._id = uuid.uuid4().hex
 
     @property
@@ -293,6 +296,8 @@ class CompiledDAG:
         results: dict[DAGNode, Any] = {}
         for node in nodes:
             result = results[node] = node._run(given, results)
+            if node in self._shared and not isinstance(result, ObjectRef):
+                results[node] = put(result)
         for ref in result if type(result) is list else (result,):
             if type(ref) is ObjectRef:
                 ref.__class__ = _CompiledRef
@@ -331,6 +336,15 @@ class CompiledDAG:
         for node in nodes if kill_actors else ():
             if isinstance(node, ClassMethodNode):
                 node._kill_actor()
+
+
+def _shared_inputs(nodes: Sequence[DAGNode]) -> set[DAGNode]:
+    """Return the inputs that several calls take, and only as top-level arguments, where a ref stands for its value."""
+    uses = Counter(source for node in nodes for source in node._dependencies())
+    calls = [node for node in nodes if isinstance(node, FunctionNode | ClassMethodNode)]
+    arguments = [value for call in calls for value in (*call._args, *call._kwargs.values())]
+    top_level = Counter(value for value in arguments if isinstance(value, InputNode | InputAttributeNode))
+    return {node for node, count in top_level.items() if count == uses[node] > 1}
 
 
 def _label(node: DAGNode) -> str:

@@ -99,6 +99,23 @@ def test_a_compiled_graph_calls_an_actor_in_the_order_of_binding():
         zmesh.get(counter.add.remote(1))
 
 
+def test_a_compiled_graph_serializes_a_shared_input_once():
+    pickled = []
+
+    class Seven:
+        def __reduce__(self):
+            pickled.append(self)
+            return int, (7,)
+
+    given = InputNode()
+    calls = [add.bind(given, number) for number in range(3)]
+    graph = MultiOutputNode(calls).experimental_compile()
+    assert zmesh.get(graph.execute(Seven())) == zmesh.get(graph.execute(zmesh.put(7))) == [7, 8, 9]
+    assert len(pickled) == 1
+    nested = MultiOutputNode([*calls, add.bind([given], [0])]).experimental_compile()
+    assert zmesh.get(nested.execute(7)) == [7, 8, 9, [7, 0]]
+
+
 def test_the_results_of_a_bound_method_can_be_unpacked():
     @zmesh.remote
     class Divider:
