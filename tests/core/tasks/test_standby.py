@@ -3,7 +3,7 @@
 import pytest
 
 from tests.core.roles.client_harness import CPU, NODE, W2, Driver, N, W, died
-from zmesh._core.effects import Send
+from zmesh._core.effects import Send, Warn
 from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.tasks.victim import CROWDED_S
 from zmesh._wire import messages as m
@@ -76,3 +76,14 @@ def test_standby_workers_get_tasks_again_a_fixed_time_after_the_last_task_unbloc
     assert recipients(driver) == []
     driver.pass_time(0.5)
     assert sorted(recipients(driver)) == [SPARE, SPARE2]
+
+
+@pytest.mark.parametrize(("cpus", "threshold"), [(2, 64), (10, 80)])
+def test_many_blocked_tasks_cause_one_warning(cpus, threshold):
+    driver = Driver()
+    driver.receive(NODE, m.MembersChanged([{"CPU": cpus * m.UNIT, f"node:{N.hex()}": m.UNIT}]))
+    for count in range(1, 100):
+        driver.submit()
+        driver.steal(worker := N + b"%8d" % count)
+        driver.receive(worker, m.Blocked())
+        assert len(driver.did(Warn)) == (count == threshold)

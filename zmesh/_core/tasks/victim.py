@@ -20,7 +20,7 @@ from itertools import chain, islice
 from math import inf, sqrt
 from typing import Protocol
 
-from zmesh._core.effects import Effect, Send
+from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.object_values import split_arguments
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Siblings, Spec, Task, TaskQueue, Thief
@@ -38,6 +38,8 @@ from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 # work.
 LEASED_TASKS_MAX = 512
 OVERTAKE_WINDOW = 256  # tasks are inserted only this near the front of a queue, because that takes linear time
+# The user is warned when this many tasks are blocked, and this many for each one that the mesh can run at once.
+BLOCKED_WARNING_MIN, BLOCKED_WARNING_RATIO = 64, 8
 LOOK_AHEAD_MAX = 16  # how many queued tasks are searched for one that suits the worker's host
 # The delay before the node is told that fewer workers are needed. With this delay, a loop that submits one call at a
 # time causes no such updates.
@@ -111,6 +113,7 @@ class Victim:
         self.queues: dict[ShapeKey, TaskQueue] = {}
         self.thieves: dict[PeerID, Thief] = {}
         self.host_filter: HostFilter | None = None
+        self._has_warned = False  # about many blocked tasks
         self._waiting = WaitingShapes(timers, self._visibility_changed)
         # Queues that may have requested more workers than they now need. `release_idle` lowers their requests at once;
         # otherwise `_review` does so after a delay.
@@ -278,6 +281,7 @@ class Victim:
         thief.queue.crowded_until = now + CROWDED_S
         if waits:
             thief.queue.blocked[peer] = True
+            self._warn_if_many_blocked(thief)
             self._replace_from_standby(thief, now)
         else:
             thief.queue.blocked.pop(peer, None)
@@ -423,6 +427,18 @@ class Victim:
             )
         thief.idle_thieves.pop(thief.peer, None)
         queue.standby[thief.peer] = thief
+
+    def _warn_if_many_blocked(self, thief: Thief) -> None:
+        count = len(thief.queue.blocked)
+        if count >= max(BLOCKED_WARNING_MIN, BLOCKED_WARNING_RATIO * thief.queue.workers_max) and not self._has_warned:
+            self._has_warned = True
+            name = next(iter(thief.leased.values())).spec.name
+            self._effects.append(
+                Warn(
+                    f"{count} tasks such as {name} are waiting, and each keeps a process and its memory. Submit fewer "
+                    "at a time, or pass refs as arguments instead of calling get in the task"
+                )
+            )
 
     def _replace_from_standby(self, thief: Thief, now: float) -> None:
         """Let a worker on standby use the resources that `thief` has released."""
