@@ -200,6 +200,16 @@ def test_refs_of_a_mesh_that_was_shut_down_are_refused_as_arguments() -> None:
     assert zmesh.get(two.remote(1)) == (1, 2, 3)
 
 
+def test_a_store_that_opens_during_shutdown_is_closed(monkeypatch) -> None:
+    zmesh.shutdown()
+    zmesh.init("local", num_cpus=1)
+    session = zmesh.put(0)._session
+    open_store = session._open_store
+    monkeypatch.setattr(session, "_open_store", lambda: zmesh.shutdown() or open_store())
+    with pytest.raises(zmesh.exceptions.NotRunningError, match="store is closed"):
+        zmesh.put(bytes(10_000_000))
+
+
 def test_threads_waiting_for_a_ref_get_an_error_at_shutdown() -> None:
     @zmesh.remote
     def nap() -> None:

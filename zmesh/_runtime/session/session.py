@@ -108,7 +108,10 @@ class Session:
     def store(self) -> "Store":
         """The shared memory of this host."""
         self.check_open()
-        return self._open_store()
+        store: Store = vars(self).setdefault("store", self._open_store())
+        if self.closed:  # by another thread, which may not have seen the store
+            store.close()
+        return store
 
     @lazy_attribute
     def actors(self) -> "Actors":
