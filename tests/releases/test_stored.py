@@ -64,6 +64,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "code_names",
         "definitions",
         "foreign_classes",
+        "identity_checks",
         "importability",
         "pool_globals",
         "serialization",

@@ -127,6 +127,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             token, module, name = sentinels.key_of(value)
             if name or not self._visited:  # an argument without a name cannot be recognized in another run
                 self._pass.differing.update((Scheme.SEEDED, Scheme.FORMAT_2))
+                if not name:
+                    sentinels.report_unnamed()
                 return "sentinel", module, name or token
         if isinstance(value, types.ModuleType):  # in a closure, if the enclosing function has imported it
             return "module", value.__name__

@@ -1,11 +1,19 @@
 """An `object()` keeps its identity on every route between processes."""
 
+import itertools
+import re
+
 import pytest
 
 
 @pytest.mark.parametrize(
     "definition",
-    ["MISSING = object()", "from library import MISSING", "import library; MISSING = library.default = object()"],
+    [
+        "MISSING = object()",
+        "from library import MISSING",
+        "import library; MISSING = library.default = object()",
+        "import library; MISSING = library.Mode.FAST",
+    ],
 )
 def test_generated_routes_agree_with_local_identity(run, definition):
     run(
@@ -13,6 +21,7 @@ def test_generated_routes_agree_with_local_identity(run, definition):
         import random
         {definition}
         from library import MISSING as OTHER
+        import library
         rate, rng = 0, random.Random(0)
 
         class Box:
@@ -22,7 +31,10 @@ def test_generated_routes_agree_with_local_identity(run, definition):
                 self.value = value
 
             def check(self, default=MISSING):
-                return self.value is MISSING, self.value is default, self.value is self.NONE, rate
+                return self.value is MISSING, self.value is default, self.value is self.NONE, rate, self.is_fast()
+
+            def is_fast(self):
+                return self.value is library.Mode.FAST
 
         @zmesh.remote
         class Echo:
@@ -48,14 +60,14 @@ def test_generated_routes_agree_with_local_identity(run, definition):
             rate += rng.randrange(2)
             assert zmesh.get(rng.choice(checks).remote(box)) == Box(sent).check()
         """,
-        library="MISSING = default = object()",
+        library="MISSING = default = object()\nclass Mode: FAST = object()",
     )
 
 
 def test_a_memo_tells_sentinels_apart_and_returns_them_in_a_later_run(run, tmp_path):
     pytest.importorskip("joblib")
     for _ in range(2):
-        run(
+        stderr = run(
             """
             from library import IMPORTED
             FIRST, SECOND = object(), object()
@@ -82,4 +94,53 @@ def test_a_memo_tells_sentinels_apart_and_returns_them_in_a_later_run(run, tmp_p
             """,
             library="IMPORTED = object()",
         )
+        assert stderr.count("an object() without a name") == 1
     assert (tmp_path / "calls").read_text() == "xxxx"
+
+
+COPIED = ["Token()", "lambda: 0", "[]", "tuple([1, 2])", "'no value '.strip()"]
+PRESERVED = ["object()", "Colour.RED", "Singleton()", "Token", "None", "dataclasses.MISSING"]
+COMPARISONS = [
+    "self.value is NIL",
+    "NIL is self.value",
+    "self.value is self.NIL",
+    "all(v is NIL for v in [self.value])",
+]
+
+
+def test_a_warning_names_exactly_the_comparisons_that_differ_in_a_worker(run):
+    script = """
+        import dataclasses, enum, sys
+        class Token: pass
+        class Colour(enum.Enum): RED = 1
+        from library import Singleton
+    """
+    for number, (value, comparison) in enumerate(itertools.product(COPIED + PRESERVED, COMPARISONS)):
+        if value.startswith("lambda") and "self.NIL" in comparison:
+            continue  # that would be a bound method
+        script += f"""
+        NIL = {value}
+        class Box:
+            NIL = NIL
+            def __init__(self, value): self.value = value
+            def check(self): return {comparison}
+        check = zmesh.remote(lambda box: Box.check(box))
+        assert not zmesh.get(check.remote(Box(0)))
+        print("<", file=sys.stderr)
+        print(zmesh.get(check.remote(Box(NIL))), ">", file=sys.stderr)
+        """.replace("NIL", f"NIL{number}")
+    stderr = run(script, library="import functools\nclass Singleton: __new__ = functools.cache(object.__new__)")
+    cases = re.findall(r"(?s)<(.*?)(True|False) >", stderr)
+    assert {("may be false" in logged, result) for logged, result in cases} == {(True, "False"), (False, "True")}
+    assert stderr.count("may be false") == stderr.count("False >")
+
+
+def test_later_arguments_are_sampled_for_compared_variables(run):
+    stderr = run(
+        """
+        NIL = []
+        check = zmesh.remote(lambda items: items[0] is NIL)
+        zmesh.get([check.remote([item, {}]) for item in [[]] * 100 + [NIL] * 100])
+        """
+    )
+    assert stderr.count("`is NIL`") == 1

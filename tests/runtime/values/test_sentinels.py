@@ -25,6 +25,19 @@ def test_files_do_not_depend_on_the_keys_of_a_process():
     assert stored.pack(object(), "value").data == stored.pack(object(), "value").data
 
 
+def test_saving_an_unnamed_sentinel_warns_once(monkeypatch, caplog):
+    monkeypatch.setattr(PROCESS, "has_reported_sentinel", False)
+    stored.pack([object(), object()], "value")
+    assert caplog.text.count("without a name") == 1
+
+
+def test_a_sentinel_of_a_module_that_fails_to_import_still_has_one_identity(tmp_path, monkeypatch):
+    (tmp_path / "broken_modes.py").write_text("raise RuntimeError")
+    monkeypatch.syspath_prepend(tmp_path)
+    first, again, other = (sentinels.load((b"", "broken_modes", name)) for name in "AAB")
+    assert first is again is not other
+
+
 def test_deployments_with_new_sentinels_compare_equal():
     assert len({internal.comparable(internal.serialize([object()], "value")[0]) for _ in range(100)}) == 1
 

@@ -23,6 +23,7 @@ from zmesh._base.pickling import Call
 from zmesh._runtime.values import (
     classes,
     definitions,
+    identity_checks,
     importability,
     main_module,
     modules,
@@ -273,6 +274,7 @@ class _Pickler:
             names = self._without_initialized(function, names, self._pool.initialized)
         used = slots["__globals__"] = {name: namespace[name] for name in names if name in namespace}
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
+        identity_checks.record(function)
         if self._captured is not None:
             self._captured.add_function(function, names)
         if self._pool is None:

@@ -137,10 +137,13 @@ def _reduce_sentinel(sentinel: object, *, stored: bool = False, is_plain: bool =
     from zmesh._runtime.values import sentinels  # few processes need it
 
     _, module, name = key = sentinels.key_of(sentinel)
+    if stored and not name:
+        sentinels.report_unnamed()
+        return NotImplemented
     if stored:
-        return (load_sentinel, ((b"", module, name),)) if name else NotImplemented
-    location = None if is_plain else sentinels.location_of(sentinel)
-    return operator.call, (_LOAD_SENTINEL, key, Call(attribute_of, *location) if location else Call(object))
+        return load_sentinel, ((b"", module, name),)
+    is_imported = not is_plain and module != "__main__" and _is_at(sentinel, (module, name))
+    return operator.call, (_LOAD_SENTINEL, key, Call(attribute_of, module, name) if is_imported else Call(object))
 
 
 def load_sentinel(key: SentinelKey, fallback: object = None) -> object:

@@ -17,18 +17,21 @@ import types
 from collections.abc import Mapping
 from typing import Any
 
+from zmesh._base.log import Log
 from zmesh._runtime.values.importability import unimportable
 from zmesh._runtime.values.state import PROCESS, SentinelKey
 
 PRUNE_MIN = 1024  # unused sentinels are removed once the table has grown by this number, and has doubled
 _TOKEN_PREFIX, _TOKEN_BYTES = b"zmesh sentinel", 16
 
+_log = Log("zmesh")
+
 
 def key_of(sentinel: object) -> SentinelKey:
     """Return the key of a sentinel. Its name is the one that the sentinel had when it was first pickled."""
     key = PROCESS.sentinel_keys.get(id(sentinel))
     if key is None:
-        key = (_TOKEN_PREFIX + os.urandom(_TOKEN_BYTES), *(location_of(sentinel) or _location_in_script(sentinel)))
+        key = (_TOKEN_PREFIX + os.urandom(_TOKEN_BYTES), *_location_of(sentinel))
         with PROCESS.sentinels_lock:
             if id(sentinel) not in PROCESS.sentinel_keys:
                 _intern(key, sentinel)
@@ -49,6 +52,16 @@ def load(key: SentinelKey) -> object:
         return _intern(key, object()) if sentinel is None else sentinel
 
 
+def report_unnamed() -> None:
+    """Warn once that a sentinel without a name is part of a cache key or a file."""
+    if not PROCESS.has_reported_sentinel:
+        PROCESS.has_reported_sentinel = True
+        _log.warning(
+            "an object() without a name cannot be recognized in another run: a cached call that takes it runs again, "
+            "and a saved value contains a copy. Assign it to a constant, such as MISSING"
+        )
+
+
 def without_tokens(data: bytes) -> bytes:
     """Remove the random parts of the keys from a pickle, so that it can be compared with one of another run."""
     return re.sub(b"(?s)%b.{%d}" % (_TOKEN_PREFIX, _TOKEN_BYTES), b"", data)
@@ -65,7 +78,7 @@ def _intern(key: SentinelKey, default: object) -> object:
 def _find(module: str, name: str) -> object | None:
     """Return a module's sentinel. A variable that holds a sentinel with another name does not count."""
     with contextlib.suppress(Exception):  # the module may not be usable in this process
-        names = _names_in_script() if module == "__main__" else _names_in(vars(importlib.import_module(module)))
+        names = _names_in_module(importlib.import_module(module), module)
         return next(sentinel for sentinel in names if names[sentinel] == name)
     return None
 
@@ -75,28 +88,28 @@ def _names_in(namespace: Mapping[str, Any]) -> dict[object, str]:
     return {value: name for name, value in reversed(list(namespace.items())) if type(value) is object}
 
 
-def _names_in_script() -> dict[object, str]:
-    """Like `_names_in`, for the script and its classes. A lowercase global may be a loop variable, so it is ignored."""
+def _names_in_module(module: types.ModuleType, module_name: str) -> dict[object, str]:
+    """Like `_names_in`, for a module and its classes. Skips the script's lowercase globals, such as loop variables."""
     constants: dict[str, Any] = {}
-    for name, value in list(vars(sys.modules["__main__"]).items()):
-        if issubclass(type(value), type) and value.__module__ == "__main__":
-            constants |= {f"{name}.{attribute}": sentinel for sentinel, attribute in _names_in(vars(value)).items()}
-        elif name.strip("_") and not name[0].islower():
+    # Bypass normal attribute access, which would load a lazy module.
+    for name, value in list(object.__getattribute__(module, "__dict__").items()):
+        if issubclass(type(value), type):
+            body = type.__getattribute__(value, "__dict__")
+            if body.get("__module__") == module_name:
+                constants |= {f"{name}.{attribute}": sentinel for sentinel, attribute in _names_in(body).items()}
+        elif type(value) is object and (module_name != "__main__" or (name.strip("_") and not name[0].islower())):
             constants[name] = value
     return _names_in(constants)
 
 
-def _location_in_script(sentinel: object) -> tuple[str, str]:
-    name = _names_in_script().get(sentinel)
-    return ("__main__", name) if name else ("", "")
-
-
-def location_of(sentinel: object) -> tuple[str, str] | None:
-    """Return the (module, attribute) under which an importable module holds a sentinel, or None."""
+def _location_of(sentinel: object) -> tuple[str, str]:
+    """Return the (module, name) of a sentinel, preferring an importable module to the script, or empty strings."""
     if len(sys.modules) != PROCESS.sentinel_module_count:
         _search_modules()
-    location = PROCESS.sentinel_locations.get(id(sentinel))
-    return location if location and getattr(sys.modules.get(location[0]), location[1], None) is sentinel else None
+    for module in (PROCESS.sentinel_modules.get(id(sentinel), ""), "__main__"):
+        if sys.modules.get(module) and (name := _names_in_module(sys.modules[module], module).get(sentinel)):
+            return module, name
+    return "", ""
 
 
 def _search_modules() -> None:
@@ -104,9 +117,8 @@ def _search_modules() -> None:
     for name, module in modules.items():
         is_new = name not in PROCESS.searched_for_sentinels
         if is_new and issubclass(type(module), types.ModuleType) and name.encode() not in unimportable():
-            # Bypass normal attribute access, which would load a lazy module.
-            for sentinel, attribute in _names_in(object.__getattribute__(module, "__dict__")).items():
-                PROCESS.sentinel_locations.setdefault(id(sentinel), (name, attribute))
+            for sentinel in _names_in_module(module, name):
+                PROCESS.sentinel_modules.setdefault(id(sentinel), name)
     PROCESS.searched_for_sentinels.update(modules)
     PROCESS.sentinel_module_count = len(modules)
 

@@ -26,7 +26,7 @@ from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.values import change_detection, importability, reducers
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
-from zmesh._runtime.values.state import THREAD
+from zmesh._runtime.values.state import PROCESS, THREAD
 from zmesh.exceptions import LocalProtocolError, SerializationError
 
 _SEARCH_DEPTH_MAX = 6
@@ -109,6 +109,10 @@ def pack(
     stack.append(refs)
     try:
         data = _dump(value, refs, pickle_buffers, known=known, found=found)
+        if PROCESS.compared_names:
+            from zmesh._runtime.values import identity_checks
+
+            identity_checks.check(value)
         if not pickle_buffers:
             return Packed(data, [], refs, len(data))
         buffers = list(map(pickle.PickleBuffer.raw, pickle_buffers))

@@ -5,12 +5,12 @@ A class update is a separate pickle, so it would give the class another copy of 
 
 import contextlib
 import enum
-import io
 import pickle
 import types
 from collections.abc import Mapping
 from typing import Any
 
+from zmesh._runtime.values import reducers
 from zmesh._runtime.values.state import PROCESS, THREAD
 
 
@@ -33,15 +33,21 @@ def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapp
     candidates = {name: _candidates(one) for name, one in variables.items() if not name.startswith("__")}
     if not any(candidates.values()):
         return []
-    pickler = _DataPickler(io.BytesIO(), 5, buffer_callback=lambda buffer: False)
+    contained = ids_in(value) - PROCESS.sentinel_keys.keys()  # those are never copied
+    return [name for name, objects in candidates.items() if not contained.isdisjoint(map(id, objects))]
+
+
+def ids_in(value: Any) -> set[int]:
+    """Return the id() of each object in a value, apart from numbers and the contents of classes and functions."""
+    pickler = _DataPickler(types.SimpleNamespace(write=lambda data: None), 5, buffer_callback=lambda buffer: False)
+    pickler.dispatch_table = reducers.table()
     THREAD.ref_lists.append([])
     try:
         with contextlib.suppress(Exception):
             pickler.dump(value)
     finally:
         THREAD.ref_lists.pop()
-    contained = pickler.memo.copy().keys() - PROCESS.sentinel_keys.keys()  # those are never copied
-    return [name for name, objects in candidates.items() if not contained.isdisjoint(map(id, objects))]
+    return set(pickler.memo.copy())
 
 
 def _candidates(variable: Any) -> list[Any]:

@@ -117,14 +117,20 @@ class ProcessState:
         # The module count and copies of the tables that `plain_table` last merged, and the result.
         self.merged_reducers: tuple[tuple[int, DispatchTable, DispatchTable], DispatchTable] = (0, {}, {}), {}
 
-        # sentinels.py. The keys and locations are indexed by the sentinel's id().
+        # sentinels.py. The keys and modules are indexed by the sentinel's id().
         self.sentinels: dict[SentinelKey, object] = {}
         self.sentinel_keys: dict[int, SentinelKey] = {}
         self.sentinels_in_use = 0  # the size of those two tables when they were last pruned
         self.sentinels_lock = threading.RLock()  # guards the three attributes above
         self.sentinel_module_count = 0
-        self.sentinel_locations: dict[int, tuple[str, str]] = {}
+        self.sentinel_modules: dict[int, str] = {}
         self.searched_for_sentinels = {"__main__", "__mp_main__"}
+        self.has_reported_sentinel = False
+
+        # identity_checks.py
+        self.compared_names: dict[str, str] = {}  # {variable: a function that compares it with `is`}
+        self.reported_names: set[str] = set()
+        self.values_since_compared = 0  # how many values were pickled since `compared_names` last grew
 
         # by_value.py
         # Cached pickles, by the id() of the function or class and the destination pool.

@@ -1,0 +1,76 @@
+"""Warns when a value contains an object that the script's code compares with `is`, such as `NIL = Node()`.
+
+The value and the code are separate pickles, so a worker has two copies of the object, and the comparison is false.
+"""
+
+import copyreg
+import functools
+import sys
+import types
+from typing import Any
+
+from zmesh._base.log import Log
+from zmesh._base.pickling import REDUCERS
+from zmesh._runtime.values.code_names import identity_operands
+from zmesh._runtime.values.reducers import is_singleton
+from zmesh._runtime.values.state import PROCESS
+
+# A search pickles the value again. After this many values, only one in this many is searched.
+SEARCH_INTERVAL = 17
+
+_log = Log("zmesh")
+
+
+def record(function: types.FunctionType) -> None:
+    """Record the variables that a function compares by identity, if workers get copies of them."""
+    if function.__globals__ is not vars(sys.modules["__main__"]):
+        return
+    for first, *rest in identity_operands(function.__code__):
+        name = ".".join([function.__qualname__.rpartition(".")[0] if first in ("self", "cls") else first, *rest])
+        if name not in PROCESS.compared_names and name not in PROCESS.reported_names and _is_copied(_look_up(name)):
+            PROCESS.compared_names[name] = function.__qualname__
+            PROCESS.values_since_compared = 0
+
+
+def check(value: Any) -> None:
+    """Warn once about each recorded variable that a value contains. Thread-safe; runs user code."""
+    count = PROCESS.values_since_compared = PROCESS.values_since_compared + 1
+    if count > SEARCH_INTERVAL and count % SEARCH_INTERVAL:
+        return
+    from zmesh._runtime.values.shared_variables import ids_in  # few processes need it
+
+    contained = ids_in(value)
+    for name in list(PROCESS.compared_names):
+        variable = _look_up(name)
+        if id(variable) in contained and _is_copied(variable) and (function := PROCESS.compared_names.pop(name, "")):
+            PROCESS.reported_names.add(name)
+            _log.warning(
+                "`is %s` in %s may be false in workers, because each argument and result has its own copy of that "
+                "object. Compare by value, or use None, an enum member or object()",
+                name,
+                function,
+            )
+
+
+def _look_up(name: str) -> Any:
+    """Return the value of a dotted name in the script, or None. Only modules and classes are searched."""
+    return functools.reduce(_attribute, name.split("."), sys.modules["__main__"])
+
+
+def _attribute(owner: Any, name: str) -> Any:
+    if issubclass(type(owner), type):
+        return next((vars(base)[name] for base in owner.__mro__ if name in vars(base)), None)
+    return vars(owner).get(name) if type(owner) is types.ModuleType else None
+
+
+def _is_copied(value: Any) -> bool:
+    """Return whether unpickling certainly creates another object. A class with its own hooks may be a singleton."""
+    cls: Any = type(value)
+    if cls is types.FunctionType:
+        return "<" in value.__qualname__
+    if cls is object or is_singleton(value) or cls in copyreg.dispatch_table or cls in REDUCERS:
+        return False
+    has_hooks = any(
+        getattr(cls, hook) is not getattr(object, hook) for hook in ("__new__", "__reduce__", "__reduce_ex__")
+    )
+    return not has_hooks or cls in (str, bytes, tuple, list, dict, set, frozenset)
