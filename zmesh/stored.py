@@ -103,7 +103,8 @@ def pack(value: Any, what: str) -> serialization.Packed:
     known = vars(sys.modules["__main__"])
     with tensors.native_format():
         packed = serialization.pack(value, what, known)
-        if not packed.refs and (b"zmesh." in packed.data or b"cloudpickle" in packed.data):  # the latter: bytecode
+        # No name spans two chunks. The name of cloudpickle indicates bytecode.
+        if not packed.refs and any(b"zmesh." in chunk or b"cloudpickle" in chunk for chunk in packed.chunks):
             packed = serialization.pack_with_reducer(value, what, known, _reduce)
     if packed.refs:
         raise SerializationError(

@@ -38,3 +38,14 @@ def test_a_function_of_the_script_is_pickled_by_value(monkeypatch):
         patch.setattr(sys.modules["__main__"], "answer", namespace["answer"], raising=False)
         pickled = list(pickles(namespace["answer"]))
     assert {pickle.loads(data)[1]() for data in pickled} == {42}
+
+
+def test_large_bytes_are_copied_only_into_the_segment():
+    value = {"blob": b"x" * 500_000, "mutable": bytearray(100_000), "items": list(range(50_000))}
+    packed = serialization.pack(value)
+    assert any(chunk is value["blob"] for chunk in packed.chunks)
+    segment = memoryview(bytearray(serialization.segment_bytes(packed)))
+    serialization.write_segment(packed, segment)
+    assert (
+        serialization.unpack_segment(segment) == serialization.unpack_inline(serialization.to_inline(packed)) == value
+    )

@@ -56,16 +56,21 @@ class Packed:
     """A pickle stream, and zero-copy views of its out-of-band buffers.
 
     Attributes:
-        data: the pickle stream.
+        chunks: the parts of the pickle stream. A large `bytes` object in the value is one of them, so it is not copied.
         buffers: flat views of the value's own memory, in the order of the stream; valid while the value is unchanged.
         refs: the ObjectRefs inside the value, in order. A ref that occurs twice may be listed only once.
-        nbytes: the total size of `data` and the buffers.
+        nbytes: the total size of the stream and the buffers.
     """
 
-    data: bytes
+    chunks: list[bytes]
     buffers: list[memoryview]
     refs: list[Any]
     nbytes: int
+
+    @property
+    def data(self) -> bytes:
+        """The pickle stream."""
+        return b"".join(self.chunks)
 
 
 def note_ref(ref: Any) -> None:
@@ -108,19 +113,19 @@ def pack(
     stack = THREAD.ref_lists
     stack.append(refs)
     try:
-        data = _dump(value, refs, pickle_buffers, known=known, found=found)
+        chunks = _dump(value, refs, pickle_buffers, known=known, found=found)
         if PROCESS.compared_names:
             from zmesh._runtime.values import identity_checks
 
             identity_checks.check(value)
         if not pickle_buffers:
-            return Packed(data, [], refs, len(data))
+            return Packed(chunks, [], refs, sum(map(len, chunks)))
         buffers = list(map(pickle.PickleBuffer.raw, pickle_buffers))
     except Exception as error:
         raise _unpicklable(value, what, error) from error
     finally:
         stack.pop()
-    return Packed(data, buffers, refs, sum(map(len, buffers), len(data)))
+    return Packed(chunks, buffers, refs, sum(map(len, buffers), sum(map(len, chunks))))
 
 
 def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: Callable[[Any], Any]) -> Packed:
@@ -137,7 +142,7 @@ def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: 
         raise _unpicklable(value, what, error) from error
     finally:
         THREAD.ref_lists.pop()
-    return Packed(data, buffers, refs, len(data) + sum(view.nbytes for view in buffers))
+    return Packed([data], buffers, refs, len(data) + sum(view.nbytes for view in buffers))
 
 
 def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
@@ -154,7 +159,7 @@ def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
         raise _unpicklable(value, what, error) from error
     finally:
         THREAD.ref_lists.pop()
-    return Packed(data, buffers, refs, len(data) + sum(view.nbytes for view in buffers)), left_out
+    return Packed([data], buffers, refs, len(data) + sum(view.nbytes for view in buffers)), left_out
 
 
 def _dump(
@@ -165,8 +170,8 @@ def _dump(
     known: Mapping[str, Any] | None = None,
     captured: CapturedGlobals | None = None,
     found: list[type[Any]] | None = None,
-) -> bytes:
-    """Pickle functions and classes by name if the reader can import them, else by value.
+) -> list[bytes]:
+    """Pickle functions and classes by name if the reader can import them, else by value. Return the stream's chunks.
 
     Args:
         refs: collects the ObjectRefs in the value.
@@ -180,7 +185,7 @@ def _dump(
             if pickle_buffers is not None:
                 pickle_buffers.clear()
             file = _dump_by_name(_ErrorPickler, value, buffer_callback)
-        return file.getvalue()
+        return file.chunks
     except (RecursionError, MemoryError):
         raise
     except Exception:
@@ -190,7 +195,7 @@ def _dump(
         pickle_buffers.clear()
     from zmesh._runtime.values import by_value  # like cloudpickle, it is imported only if it is needed
 
-    return by_value.dumps(value, buffer_callback, known, captured, found=found)
+    return [by_value.dumps(value, buffer_callback, known, captured, found=found)]
 
 
 class _ErrorPickler(pickle.Pickler):
@@ -201,20 +206,24 @@ class _ErrorPickler(pickle.Pickler):
         return reduce_error(value)
 
 
-class _PlainPickle(io.BytesIO):
+class _PlainPickle:
     """Collects a pickle, and raises PicklingError as soon as it names a module that the reader cannot import."""
 
-    has_classes = False
+    def __init__(self) -> None:
+        self.chunks: list[bytes] = []
+        self.has_classes = False
 
-    def write(self, chunk: Any) -> int:
+    def write(self, chunk: Any) -> None:
         """Add a frame, or the content of a large string. Searching the latter would take longer than copying it."""
-        if type(chunk) is bytes and (len(chunk) < _FRAME_BYTES or chunk.startswith((pickle.PROTO, pickle.FRAME))):
+        if type(chunk) is not bytes:  # a mutable buffer
+            chunk = bytes(pickle.PickleBuffer(chunk).raw())
+        elif len(chunk) < _FRAME_BYTES or chunk.startswith((pickle.PROTO, pickle.FRAME)):
             # `find` is several times faster than `in`, which first tries to convert its operand to an integer.
             unimportable = importability.unimportable()
             if chunk.find(b"__main__") >= 0 or (unimportable and max(map(chunk.find, unimportable)) >= 0):
                 raise pickle.PicklingError
             self.has_classes = self.has_classes or chunk.find(_CLASS) >= 0
-        return io.BytesIO.write(self, chunk)
+        self.chunks.append(chunk)
 
 
 def _dump_by_name(pickler_class: type[pickle.Pickler], value: Any, buffer_callback: Any) -> _PlainPickle:
@@ -249,16 +258,16 @@ def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
 
 def to_inline(packed: Packed) -> bytes:
     """Join the pickle stream and its buffers into one bytes object. If there are no buffers, return `packed.data`."""
-    return b"".join(inline_parts(packed)) if packed.buffers else packed.data
+    return b"".join(inline_parts(packed) if packed.buffers else packed.chunks)
 
 
 def inline_parts(packed: Packed) -> list[bytes | memoryview]:
     """Return the chunks that `to_inline` would join, so that they can be written to a file without copying."""
     if not packed.buffers:
-        return [packed.data]
+        return [*packed.chunks]
     head = _head(packed)
-    parts: list[bytes | memoryview] = [head, packed.data]
-    offset = len(head) + len(packed.data)
+    parts: list[bytes | memoryview] = [head, *packed.chunks]
+    offset = sum(map(len, parts))
     for view in packed.buffers:
         pad = -offset % _INLINE_ALIGN
         parts += (bytes(pad), view)
@@ -320,7 +329,7 @@ def dumps_function(
     edited = change_detection.edited_modules()
     THREAD.ref_lists.append(refs)
     try:
-        data = _dump(
+        chunks = _dump(
             change_detection.reload_first(edited, function) if edited else function, refs, buffers, captured=captured
         )
     except Exception as error:
@@ -331,7 +340,7 @@ def dumps_function(
     if captured is not None:
         captured.add_callable(first)
         captured.complete()
-    return data, refs
+    return b"".join(chunks), refs
 
 
 def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
@@ -339,7 +348,7 @@ def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
     refs: list[Any] = []
     THREAD.ref_lists.append(refs)
     try:
-        return _dump(error, refs, None, is_error=True), refs
+        return b"".join(_dump(error, refs, None, is_error=True)), refs
     finally:
         THREAD.ref_lists.pop()
 
@@ -349,7 +358,7 @@ def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
 
 def segment_bytes(packed: Packed) -> int:
     """Return the number of bytes that `write_segment` writes."""
-    offset = _HEAD.size + 8 * len(packed.buffers) + len(packed.data)
+    offset = _HEAD.size + 8 * len(packed.buffers) + sum(map(len, packed.chunks))
     for view in packed.buffers:
         offset += -offset % _SEGMENT_ALIGN + view.nbytes
     return offset
@@ -363,9 +372,11 @@ def write_segment(packed: Packed, target: memoryview) -> None:
         target: a writable, 64-byte aligned buffer of at least `segment_bytes(packed)` bytes.
     """
     head = _head(packed)
-    offset = len(head) + len(packed.data)
-    target[: len(head)] = head
-    _copy(target[len(head) : offset], packed.data)
+    offset = len(head)
+    target[:offset] = head
+    for chunk in packed.chunks:
+        _copy(target[offset : offset + len(chunk)], chunk)
+        offset += len(chunk)
     for view in packed.buffers:
         offset += -offset % _SEGMENT_ALIGN
         _copy(target[offset : offset + view.nbytes], view)
@@ -377,7 +388,7 @@ def _head(packed: Packed) -> bytes:
     for view in packed.buffers:
         frozen |= view.readonly
         sizes += view.nbytes.to_bytes(8, "little")
-    return _HEAD.pack(0, frozen, len(packed.buffers), len(packed.data)) + sizes
+    return _HEAD.pack(0, frozen, len(packed.buffers), sum(map(len, packed.chunks))) + sizes
 
 
 def unpack_segment(view: memoryview) -> Any:
