@@ -379,13 +379,16 @@ def test_object_longer_than_its_segment_is_reported_as_lost(alice: Store, bob: S
 # The cache of mappings.
 
 
-def test_idle_mappings_are_limited_in_number(monkeypatch: pytest.MonkeyPatch, alice: Store, bob: Store) -> None:
-    monkeypatch.setattr(store, "MAPPINGS_MAX", 3)
-    locations = [put(alice, np.arange(10_000)) for _ in range(8)]
+@pytest.mark.parametrize(("mappings_max", "files_max", "kept"), [(3, 1024, 3), (4096, 1024, 64), (4096, 4096, 70)])
+def test_idle_mappings_are_limited_in_number(monkeypatch, alice, bob, mappings_max, files_max, kept) -> None:
+    monkeypatch.setattr(store, "MAPPINGS_MAX", mappings_max)
+    monkeypatch.setattr(store, "MAPPINGS_SHARE", 1)
+    monkeypatch.setattr(store.descriptors, "limit", lambda: files_max)
+    locations = [put(alice, np.arange(10_000)) for _ in range(70)]
     before = mapped_segments()
     for location in locations:
         get(bob, location)
-    assert mapped_segments() == before + 3
+    assert mapped_segments() == before + kept
 
 
 def test_idle_mappings_are_limited_in_bytes(alice: Store, bob: Store) -> None:

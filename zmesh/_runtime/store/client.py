@@ -39,7 +39,7 @@ from zmesh.exceptions import (
     StoreFullError,
 )
 
-MAPPINGS_MAX = 64  # the maximum number of mappings that a process caches for later reads of the same segments
+MAPPINGS_MAX = 4096  # the maximum number of mappings that a process caches for later reads of the same segments
 MAPPINGS_SHARE = 4  # cached mappings cover at most 1/4 of the store's capacity
 # How long an allocation waits for other processes to release their cached segments when the store is full.
 FULL_WAIT_S = 1.0
@@ -517,7 +517,8 @@ class Store:
             self._recent[segment] = mapping
             self._recent.move_to_end(segment)
             limit = self._channel.capacity_bytes // MAPPINGS_SHARE
-            while len(self._recent) > MAPPINGS_MAX or self._recent_bytes > limit:
+            count_max = min(MAPPINGS_MAX, descriptors.limit() // 16)  # a read-only mapping keeps a descriptor
+            while len(self._recent) > count_max or self._recent_bytes > limit:
                 oldest = next(iter(self._recent))
                 self._recent_bytes -= self._recent[oldest].size
                 del self._recent[oldest]
