@@ -217,6 +217,28 @@ def _window(api: Any) -> Program:
     yield run, sum(range(500))
 
 
+@program("A chain of 200 tasks while the driver computes", dask=False)
+def _busy_driver(api: Any) -> Program:
+    increment = api.remote(lambda value: value + 1)
+
+    def run() -> int:
+        ref = 0
+        for _ in range(200):
+            ref = increment.remote(ref)
+        while not api.wait([ref], timeout=0)[0]:
+            sum(n * n for n in range(300_000))
+        return api.get(ref)
+
+    yield run, 200
+
+
+@program("20 tasks that each read a column of 100 arrays of 4 MB", dask=False)
+def _shards(api: Any) -> Program:
+    shards = [api.put(np.ones((2000, 250))) for _ in range(100)]
+    scan = api.remote(lambda refs: sum(shard[:, 0].sum() for shard in api.get(refs)))
+    yield lambda: api.get([scan.remote(shards) for _ in range(20)]), [200_000] * 20
+
+
 @program("A generator of 1,000 items", dask=False)
 def _stream(api: Any) -> Program:
     @api.remote

@@ -58,6 +58,27 @@ def test_thread_that_consumes_a_socket_event_wakes_the_waiting_thread(mesh: Any)
             thread.join()
 
 
+def test_a_busy_program_has_a_short_switch_interval_only_while_tasks_run(mesh):
+    until(lambda: sys.getswitchinterval() == 0.005)
+    deadline, ref = time.monotonic() + 60, 0
+    for _ in range(300):
+        ref = same.remote(ref)
+    while sys.getswitchinterval() == 0.005:
+        assert time.monotonic() < deadline
+        ref = same.remote(ref)
+        sum(number for number in range(1_000_000))
+    assert zmesh.get(ref) == 0
+    until(lambda: sys.getswitchinterval() == 0.005)
+
+
+def test_the_background_thread_dispatches_tasks_although_the_program_polled_recently(mesh, monkeypatch, tmp_path):
+    monkeypatch.setattr(mesh.reactor, "_watch_s", 1e12)
+    step, ref = zmesh.remote(lambda _, path: time.sleep(0.01) or path.touch()), None
+    for number in range(10):
+        ref = step.remote(ref, tmp_path / str(number))
+    until((tmp_path / "9").exists)
+
+
 def test_ctrl_c_still_works_after_an_exception_under_the_reactor_lock(mesh: Any) -> None:
     with pytest.raises(ZeroDivisionError), mesh.reactor.turn():
         raise ZeroDivisionError

@@ -15,6 +15,7 @@ The reactor follows three rules, each enforced by a test (tests/runtime/reactor/
 At most one thread, the *leader*, sleeps on the sockets: a thread in `wait`, or else the background thread. Other
 waiting threads are *followers*, and each sleeps on a lock of its own, its *gate*. The background thread stays inactive
 if another thread has polled the sockets within the last WATCH_S, so a loop of get() calls needs no thread switches.
+It takes over sooner if it finds unfinished tasks while the program is doing other work.
 """
 
 import enum
@@ -35,6 +36,7 @@ from zmesh._core.roles.client import ClientCore
 from zmesh._runtime.host.interrupts import defer_if_entering
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.reactor.spinning import Spinning
+from zmesh._runtime.reactor.switch_interval import SLOW_POLL_S, SwitchInterval
 from zmesh._runtime.reactor.waiter import IDLE_S, SIGNAL_S, Waiter, poll_of
 from zmesh._runtime.values import arguments as calls
 from zmesh._system import allowed_cpus, clear_wakeup, close_wakeup, open_wakeup, send_wakeup
@@ -140,6 +142,7 @@ class Reactor:
         self._back_parked = False
         # Decides how long a waiting thread busy-polls before it blocks. The background thread does not use it.
         self.spinning = Spinning(os.cpu_count() or 1, len(allowed_cpus()))
+        self._switch_interval = SwitchInterval()
         self._closed = self._disowned = False
         self.on_background = on_background
         self.handlers: dict[type[Any], Callable[[Any], None]] = {  # DirectSockets adds its own handlers later
@@ -263,10 +266,12 @@ class Reactor:
                 # message.
                 if not effects and not self.dropped and not self.unpinned:
                     break
+                self._adapt_switch_interval(now, monotonic())  # a slow poll may always find new messages
         except Exception as error:  # a bug in zmesh: waiting threads must get an error rather than hang
             self._fail(error)
         # Record when the poll ended, not when it began. Otherwise a long poll would make the next one due immediately.
         self.last_pump = monotonic()
+        self._adapt_switch_interval(now, self.last_pump)
         leading = self._leading
         if leading is not None and leading.sleeping:
             is_satisfied = leading.condition is not None and leading.condition()
@@ -275,6 +280,12 @@ class Reactor:
         for follower in self._followers:
             if follower.sleeping and follower.condition is not None and follower.condition():
                 self._wake(follower)
+
+    def _adapt_switch_interval(self, poll_started: float, now: float) -> None:
+        if now - poll_started > SLOW_POLL_S and self.core.tasks.open and not self._closed:
+            self._switch_interval.shorten(now)
+        elif now >= self._switch_interval.restore_at:
+            self._switch_interval.restore()
 
     def pump_between_calls(self, now: float) -> None:
         """Poll the sockets between two task submissions, and adapt `poll_interval_s`. Requires the lock."""
@@ -375,6 +386,7 @@ class Reactor:
         where = "this ObjectRef or handle belongs to the parent of this forked process"
         self._error = MeshError(f"{where}: call zmesh.init() and submit the work again")
         self._disowned = True
+        self._switch_interval.restore()
 
     # Signals.
 
@@ -664,9 +676,13 @@ class Reactor:
 
     def _background(self) -> None:
         me = threading.get_ident()
+        pause_s = WATCH_S
         while not self._closed:
-            if monotonic() - self.last_pump < self._watch_s:
-                self._back_gate.acquire(timeout=self._watch_s)
+            unpolled_s = monotonic() - self.last_pump
+            is_needed = self._leader == _NOBODY and self.core.tasks.open and unpolled_s > self.poll_interval_s
+            if unpolled_s < self._watch_s and not is_needed:
+                self._back_gate.acquire(timeout=min(pause_s, self._watch_s))
+                pause_s = min(2 * pause_s, WATCH_S)
                 continue
             with self.lock:
                 self.holder = me
@@ -675,13 +691,15 @@ class Reactor:
                 if park:
                     self._back_parked = True
                 else:
+                    if is_needed:  # the program does other work between its calls, and will probably do so again
+                        pause_s = POLL_INTERVAL_S
                     next_call_s = self.on_background(monotonic())
                     self._leader = _BACKGROUND
                     self.pump(monotonic())
                     if self.sockets.changed:
                         self._register()
-                    due = [time for time in (next_call_s, self.core.timers.next_deadline()) if time is not None]
-                    until = min(due, default=None)
+                    times = next_call_s, self.core.timers.next_deadline(), self._switch_interval.restore_at
+                    until = min((time for time in times if time is not None and time != inf), default=None)
                 self.holder = 0
             if park:
                 self._back_gate.acquire()
@@ -709,6 +727,7 @@ class Reactor:
         with self.lock:
             self.holder = threading.get_ident()
             self._closed = True
+            self._switch_interval.restore()
             self.core.effects.clear()
             if started:
                 send_wakeup(self._back_wake, 1)
