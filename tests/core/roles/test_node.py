@@ -15,7 +15,7 @@ from zmesh._wire import messages as m
 from zmesh._wire.constraints import ENVIRONMENT
 from zmesh._wire.ids import node_peer
 from zmesh._wire.messages.actors import BecomeActor, Outlive
-from zmesh._wire.messages.groups import CreateGroup
+from zmesh._wire.messages.groups import CreateGroup, RemoveGroup
 from zmesh._wire.messages.nodes import EndJob, Expelled, HostLeaves
 from zmesh._wire.messages.output import Flush, Shown
 from zmesh._wire.messages.store import SegmentsInUse
@@ -506,6 +506,26 @@ def test_only_workers_that_hold_the_needed_resource_are_preempted() -> None:
     ]
     assert detached == [cpu_worker]
     assert gpu_worker in host.core.matchmaking.workers
+
+
+def test_group_is_created_soon_after_the_last_worker_leaves_a_removed_one(host):
+    first, second, bundles = NODE + b"first...", NODE + b"second..", [{"CPU": 2 * m.UNIT}]
+    host.core.receive(DRIVER, CreateGroup(1, first, DRIVER, "", "PACK", bundles), host.now)
+
+    def settle():
+        for _ in range(10):
+            host.pass_time(0.001)
+
+    settle()
+    host.demand(1, {f"CPU@{first.hex()}": m.UNIT})
+    (worker,) = host.start_workers()
+    host.core.receive(DRIVER, RemoveGroup(2, first), host.now)
+    host.core.receive(DRIVER, CreateGroup(3, second, DRIVER, "", "PACK", bundles), host.now)
+    settle()
+    assert host.core.groups.coordinator.describe()[second.hex()]["state"] == "PENDING"
+    host.core.receive(worker, m.WorkerFree(host.take_sent(worker)[-1].epoch), host.now)
+    settle()
+    assert host.core.groups.coordinator.describe()[second.hex()]["state"] == "CREATED"
 
 
 def spawned(host: Host) -> int:

@@ -37,6 +37,7 @@ from zmesh._wire.messages.groups import (
 FRESH_S = 0.02
 LEAVE_S = 2.0  # a worker that is still in a removed bundle after this time is killed, even if it is idle
 EVICT_S = 0.05  # how often workers in removed bundles are checked again, since an idle worker may have started a task
+EVICT_FIRST_S = 0.002  # the first such interval, which doubles up to EVICT_S
 
 
 class NodeGroups:
@@ -157,7 +158,7 @@ class NodeGroups:
             if bundle is not None and bundle.group == group and parked:
                 self._matchmaking.recall(worker)
 
-    def evict(self, now: float) -> None:
+    def evict(self, now: float, delay_s: float = EVICT_FIRST_S) -> None:
         """Detach or kill the workers in removed bundles, and repeat until none is left."""
         self._timers.cancel(self._timer)
         self._timer = 0
@@ -174,7 +175,9 @@ class NodeGroups:
             elif since is not None:
                 self._matchmaking.recall(worker)
         if self._leaving:
-            self._timer = self._timers.set(now + EVICT_S, self.evict)
+            self._timer = self._timers.set(now + delay_s, lambda then: self.evict(then, min(2 * delay_s, EVICT_S)))
+        if any(peer not in self._leaving for peer in before):  # a bundle is freed when its last worker leaves
+            self.coordinator.retry_waiting(now)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
