@@ -679,7 +679,8 @@ class Reactor:
         pause_s = WATCH_S
         while not self._closed:
             unpolled_s = monotonic() - self.last_pump
-            is_needed = self._leader == _NOBODY and self.core.tasks.open and unpolled_s > self.poll_interval_s
+            is_unattended = self._leader == _NOBODY and not self.holder and unpolled_s > 2 * self.poll_interval_s
+            is_needed = is_unattended and self.core.tasks.open
             if unpolled_s < self._watch_s and not is_needed:
                 self._back_gate.acquire(timeout=min(pause_s, self._watch_s))
                 pause_s = min(2 * pause_s, WATCH_S)
