@@ -5,6 +5,7 @@ import pytest
 
 import zmesh
 from tests.until import until
+from zmesh import _system
 from zmesh.cluster_utils import Cluster
 
 MB = 1 << 20
@@ -48,3 +49,22 @@ def test_a_killed_actor_leaves_only_the_results_that_are_still_referenced(is_rem
             assert zmesh.get(holder.read.remote()) == [4, 3]
     finally:
         cluster.shutdown()
+
+
+def test_readers_unmap_the_freed_results_of_a_killed_actor():
+    @zmesh.remote
+    class Large:
+        def make(self):
+            return np.ones(8 * MB, np.uint8)
+
+    with zmesh.init("local", num_cpus=1):
+        producer = Large.remote()
+        refs = [producer.make.remote() for _ in range(3)]
+        kept, cached = zmesh.get(refs)[0], refs[0]._session.store._recent
+        assert len(cached) == 3 * _system.CAN_RESET_MAPPINGS
+        zmesh.kill(producer)
+        del refs
+        until(lambda: len(cached) <= 1)
+        assert kept.all()
+        del kept
+        until(lambda: not cached)

@@ -322,6 +322,10 @@ class Spilling:
             self._nominate(segment, cell)
             self._spill_as_needed(now)
 
+    def mappers(self, segment: int) -> list[PeerID]:
+        """Return the processes that may have a mapping of a segment."""
+        return list(self._cells[segment].mappers)
+
     def open(self, segment: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> None:
         """Call `then` once a segment is in memory. If the segment cannot be opened, pass the error to `then`.
 

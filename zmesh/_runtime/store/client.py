@@ -259,14 +259,14 @@ class Store:
             self._unmaps += 1
             for segment in segments:
                 slab = self._slabs.get(segment)
+                mapping = self._recent.pop(segment, None)  # one that is in use lasts as long as its views
+                if mapping is not None:
+                    self._recent_bytes -= mapping.size
+                    del mapping
                 if self._is_busy(segment):
                     busy.append(segment)
                     continue
                 self._arenas.leases.pop(segment, None)
-                mapping = self._recent.pop(segment, None)
-                if mapping is not None:
-                    self._recent_bytes -= mapping.size
-                    del mapping
                 if slab is not None:
                     del self._slabs[segment]
                 if slab is not None and slab.free:

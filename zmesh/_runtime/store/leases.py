@@ -8,7 +8,7 @@ is closed as well.
 
 import os
 import select
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 
 from zmesh._base.dataclass import dataclass, field
@@ -72,9 +72,9 @@ class Leases:
         for lessee in self._lessees.pop(segment, ()):
             del lessee.extents[segment]
 
-    def recall(self, segment: int, now: float) -> None:
-        """Schedule unmap requests to the clients that may still be reading a freed segment."""
-        for lessee in self._lessees.get(segment, ()):
+    def recall(self, segment: int, now: float, readers: Iterable[Lessee] = ()) -> None:
+        """Schedule unmap requests for a freed segment, to the clients that lease it and to further `readers`."""
+        for lessee in (*self._lessees.get(segment, ()), *readers):
             lessee.recalled.add(segment)
             self._to_recall.add(lessee)
             self.due = min(self.due, now + RECALL_DELAY_S)

@@ -233,10 +233,17 @@ class SegmentServer:
                 del produced[segment]
                 if not produced:
                     del self._produced[record.producer]
-                self._leases.recall(segment, monotonic())
+                self._leases.recall(segment, monotonic(), self._readers_of_file(segment, record))
                 if self.accounting.drop(segment, monotonic()):
                     self._close(record)
         self._run_orders()
+
+    def _readers_of_file(self, segment: int, record: _Segment) -> list[Lessee]:
+        """Return the clients whose cached mappings would keep a segment's own file, and so its memory, alive."""
+        if record.extent is None or record.extent.arena is not None:
+            return []
+        peers = set(self.accounting.mappers(segment)) - {record.producer}
+        return [connection.lessee for connection in self._connections.values() if connection.peer in peers]
 
     def _close(self, segment: _Segment) -> None:
         segment.extent = None
