@@ -42,8 +42,10 @@ def test_a_function_of_the_script_is_pickled_by_value(monkeypatch):
 
 def test_large_bytes_are_copied_only_into_the_segment():
     value = {"blob": b"x" * 500_000, "mutable": bytearray(100_000), "items": list(range(50_000))}
+    value["many"] = [str(number) * 300_000 for number in range(20)]
     packed = serialization.pack(value)
     assert any(chunk is value["blob"] for chunk in packed.chunks)
+    assert len(packed.chunks) < 20
     segment = memoryview(bytearray(serialization.segment_bytes(packed)))
     serialization.write_segment(packed, segment)
     assert (

@@ -18,7 +18,7 @@ import reprlib
 import struct
 import sys
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
@@ -49,6 +49,9 @@ _dumps = pickle.dumps
 _CLASS = b"\x94\x93\x94"
 # A pickler ends a frame after this many bytes, and writes a string of at least this size outside any frame (PEP 3154).
 _FRAME_BYTES = 64 * 1024
+# A few strings of at least this size are kept as separate chunks. Everything else is collected in one buffer, because
+# malloc would not return many small blocks to the system.
+_CHUNK_BYTES_MIN, _CHUNKS_MAX = 256 * 1024, 16
 
 
 @dataclass(slots=True)
@@ -185,7 +188,7 @@ def _dump(
             if pickle_buffers is not None:
                 pickle_buffers.clear()
             file = _dump_by_name(_ErrorPickler, value, buffer_callback)
-        return file.chunks
+        return [*file.chunks, file.getvalue()]
     except (RecursionError, MemoryError):
         raise
     except Exception:
@@ -206,24 +209,25 @@ class _ErrorPickler(pickle.Pickler):
         return reduce_error(value)
 
 
-class _PlainPickle:
+class _PlainPickle(io.BytesIO):
     """Collects a pickle, and raises PicklingError as soon as it names a module that the reader cannot import."""
 
-    def __init__(self) -> None:
-        self.chunks: list[bytes] = []
-        self.has_classes = False
+    has_classes = False
+    chunks: Sequence[bytes] = ()  # the parts of the stream before those in the buffer
 
-    def write(self, chunk: Any) -> None:
+    def write(self, chunk: Any) -> int:
         """Add a frame, or the content of a large string. Searching the latter would take longer than copying it."""
-        if type(chunk) is not bytes:  # a mutable buffer
-            chunk = bytes(pickle.PickleBuffer(chunk).raw())
-        elif len(chunk) < _FRAME_BYTES or chunk.startswith((pickle.PROTO, pickle.FRAME)):
+        if type(chunk) is bytes and (len(chunk) < _FRAME_BYTES or chunk.startswith((pickle.PROTO, pickle.FRAME))):
             # `find` is several times faster than `in`, which first tries to convert its operand to an integer.
             unimportable = importability.unimportable()
             if chunk.find(b"__main__") >= 0 or (unimportable and max(map(chunk.find, unimportable)) >= 0):
                 raise pickle.PicklingError
             self.has_classes = self.has_classes or chunk.find(_CLASS) >= 0
-        self.chunks.append(chunk)
+        elif type(chunk) is bytes and len(chunk) >= _CHUNK_BYTES_MIN and len(self.chunks) < _CHUNKS_MAX:
+            self.chunks = (*self.chunks, self.getvalue(), chunk)
+            self.truncate(self.seek(0))
+            return len(chunk)
+        return io.BytesIO.write(self, chunk)
 
 
 def _dump_by_name(pickler_class: type[pickle.Pickler], value: Any, buffer_callback: Any) -> _PlainPickle:
