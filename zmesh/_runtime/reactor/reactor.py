@@ -282,7 +282,9 @@ class Reactor:
                 self._wake(follower)
 
     def _adapt_switch_interval(self, poll_started: float, now: float) -> None:
-        if now - poll_started > SLOW_POLL_S and self.core.tasks.open and not self._closed:
+        is_slow = now - poll_started > SLOW_POLL_S and self.core.tasks.open and not self._closed
+        # The main thread does not compete for the GIL if the only other one is the background thread.
+        if is_slow and (threading.get_ident() != threading.main_thread().ident or threading.active_count() > 2):
             self._switch_interval.shorten(now)
         elif now >= self._switch_interval.restore_at:
             self._switch_interval.restore()
