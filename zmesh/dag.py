@@ -11,6 +11,7 @@ Example:
     21
 """
 
+import contextlib
 import importlib
 import itertools
 import uuid
@@ -20,7 +21,7 @@ from typing import Any, NoReturn, Self
 
 from zmesh._api.objects import get, put
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.exceptions import ConfigError
+from zmesh.exceptions import ConfigError, SerializationError
 
 __all__ = [
     "ClassMethodNode",
@@ -296,8 +297,9 @@ class CompiledDAG:
         results: dict[DAGNode, Any] = {}
         for node in nodes:
             result = results[node] = node._run(given, results)
-            if node in self._shared and not isinstance(result, ObjectRef):
-                results[node] = put(result)
+            if node in self._shared and not isinstance(result, (ObjectRef, int, float)):
+                with contextlib.suppress(SerializationError):  # the first call raises it, and names the argument
+                    results[node] = put(result)
         for ref in result if type(result) is list else (result,):
             if type(ref) is ObjectRef:
                 ref.__class__ = _CompiledRef

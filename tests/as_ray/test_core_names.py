@@ -112,8 +112,10 @@ def test_a_compiled_graph_serializes_a_shared_input_once():
     graph = MultiOutputNode(calls).experimental_compile()
     assert zmesh.get(graph.execute(Seven())) == zmesh.get(graph.execute(zmesh.put(7))) == [7, 8, 9]
     assert len(pickled) == 1
+    with pytest.raises(zmesh.exceptions.SerializationError, match=r"args\[0\]"):
+        graph.execute(number for number in ())
     nested = MultiOutputNode([*calls, add.bind([given], [0])]).experimental_compile()
-    assert zmesh.get(nested.execute(7)) == [7, 8, 9, [7, 0]]
+    assert zmesh.get(nested.execute(Seven())) == [7, 8, 9, [7, 0]]
 
 
 def test_the_results_of_a_bound_method_can_be_unpacked():
