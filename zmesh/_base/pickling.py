@@ -52,3 +52,18 @@ class Call:
 
     def __reduce__(self) -> Any:
         return self._reduced
+
+
+class LimitedFile:
+    """Discards what is written, and raises OverflowError after `bytes_left` bytes."""
+
+    def __init__(self, bytes_left: float) -> None:
+        self.bytes_left = bytes_left
+
+    def write(self, data: Any) -> int:
+        """Count the bytes."""
+        nbytes = memoryview(data).nbytes
+        self.bytes_left -= nbytes
+        if self.bytes_left < 0:
+            raise OverflowError
+        return nbytes

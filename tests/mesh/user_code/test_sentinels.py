@@ -144,3 +144,24 @@ def test_later_arguments_are_sampled_for_compared_variables(run):
         """
     )
     assert stderr.count("`is NIL`") == 1
+
+
+def test_assigning_to_an_imported_class_does_not_turn_one_sentinel_into_another(run):
+    run(
+        """
+        import library
+        from library import Mode
+        OWN = object()
+        Mode.CURRENT, Mode.DEFAULT, Mode.variable = library.EXACT, Mode.B, OWN
+        check = zmesh.remote(lambda a, b, c: (a is library.EXACT, b is not Mode.A, c is not Mode.initial[0]))
+        assert all(zmesh.get(check.remote(library.EXACT, Mode.B, OWN)))
+        """,
+        library="""
+        class Mode:
+            CURRENT = DEFAULT = None
+            A, B, variable = object(), object(), object()
+            initial = [variable]
+        FAST, EXACT = object(), object()
+        Mode.CURRENT, Mode.DEFAULT = FAST, Mode.A
+        """,
+    )

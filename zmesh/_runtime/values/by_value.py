@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
-from zmesh._base.pickling import Call
+from zmesh._base.pickling import Call, LimitedFile
 from zmesh._runtime.values import (
     classes,
     definitions,
@@ -102,23 +102,9 @@ def dumps(
     return data
 
 
-class _LimitedFile(io.BytesIO):
-    """Discards what is written, and raises OverflowError after `bytes_left` bytes."""
-
-    bytes_left = 0
-
-    def write(self, data: Any) -> int:
-        nbytes = memoryview(data).nbytes
-        self.bytes_left -= nbytes
-        if self.bytes_left < 0:
-            raise OverflowError
-        return nbytes
-
-
 def is_larger_than(value: Any, nbytes: int) -> bool:
     """Return whether a value's pickle would exceed a size, without pickling the rest. Ignores pickling errors."""
-    file = _LimitedFile()
-    file.bytes_left = nbytes
+    file = LimitedFile(nbytes)
     THREAD.ref_lists.append([])
     try:
         with contextlib.suppress(Exception):

@@ -17,6 +17,7 @@ from zmesh._runtime.values.state import PROCESS
 
 # A search pickles the value again. After this many values, only one in this many is searched.
 SEARCH_INTERVAL = 17
+SEARCH_BYTES_MAX = 100_000  # the rest of a larger pickle is not searched
 
 _log = Log("zmesh")
 
@@ -39,7 +40,7 @@ def check(value: Any) -> None:
         return
     from zmesh._runtime.values.shared_variables import ids_in  # few processes need it
 
-    contained = ids_in(value)
+    contained = ids_in(value, SEARCH_BYTES_MAX)
     for name in list(PROCESS.compared_names):
         variable = _look_up(name)
         if id(variable) in contained and _is_copied(variable) and (function := PROCESS.compared_names.pop(name, "")):
@@ -68,9 +69,11 @@ def _is_copied(value: Any) -> bool:
     cls: Any = type(value)
     if cls is types.FunctionType:
         return "<" in value.__qualname__
+    if cls in (str, bytes):
+        return len(value) > 1  # Python caches the shortest ones
     if cls is object or is_singleton(value) or cls in copyreg.dispatch_table or cls in REDUCERS:
         return False
     has_hooks = any(
         getattr(cls, hook) is not getattr(object, hook) for hook in ("__new__", "__reduce__", "__reduce_ex__")
     )
-    return not has_hooks or cls in (str, bytes, tuple, list, dict, set, frozenset)
+    return not has_hooks or cls in (tuple, list, dict, set, frozenset)

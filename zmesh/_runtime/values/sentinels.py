@@ -9,6 +9,7 @@ identifies the sentinel in a process that imports the module itself, and in file
 
 import contextlib
 import importlib
+import itertools
 import os
 import re
 import sys
@@ -78,7 +79,8 @@ def _intern(key: SentinelKey, default: object) -> object:
 def _find(module: str, name: str) -> object | None:
     """Return a module's sentinel. A variable that holds a sentinel with another name does not count."""
     with contextlib.suppress(Exception):  # the module may not be usable in this process
-        names = _names_in_module(importlib.import_module(module), module)
+        importlib.import_module(module)
+        names = _names_in_script() if module == "__main__" else _names_in_module(module, of_classes="." in name)
         return next(sentinel for sentinel in names if names[sentinel] == name)
     return None
 
@@ -88,37 +90,55 @@ def _names_in(namespace: Mapping[str, Any]) -> dict[object, str]:
     return {value: name for name, value in reversed(list(namespace.items())) if type(value) is object}
 
 
-def _names_in_module(module: types.ModuleType, module_name: str) -> dict[object, str]:
-    """Like `_names_in`, for a module and its classes. Skips the script's lowercase globals, such as loop variables."""
+def _names_in_script() -> dict[object, str]:
+    """Like `_names_in`, for the script and its classes. A lowercase global may be a loop variable, so it is ignored."""
     constants: dict[str, Any] = {}
-    # Bypass normal attribute access, which would load a lazy module.
-    for name, value in list(object.__getattribute__(module, "__dict__").items()):
-        if issubclass(type(value), type):
-            body = type.__getattribute__(value, "__dict__")
-            if body.get("__module__") == module_name:
-                constants |= {f"{name}.{attribute}": sentinel for sentinel, attribute in _names_in(body).items()}
-        elif type(value) is object and (module_name != "__main__" or (name.strip("_") and not name[0].islower())):
+    for name, value in list(vars(sys.modules["__main__"]).items()):
+        if issubclass(type(value), type) and value.__module__ == "__main__":
+            constants |= {f"{name}.{attribute}": sentinel for sentinel, attribute in _names_in(vars(value)).items()}
+        elif name.strip("_") and not name[0].islower():
             constants[name] = value
     return _names_in(constants)
 
 
+def _names_in_module(module: str, *, of_classes: bool) -> dict[object, str]:
+    """Name the sentinels at the top level of an imported module, or those of its classes.
+
+    The latter are named by all their attributes, except lowercase ones, so that an assignment cannot make one
+    sentinel pass for another.
+    """
+    imported = sys.modules.get(module)
+    # Bypass normal attribute access, which would load a lazy module.
+    namespace = object.__getattribute__(imported, "__dict__") if issubclass(type(imported), types.ModuleType) else {}
+    if not of_classes:
+        return _names_in(namespace)
+    names: dict[object, list[str]] = {}
+    for name, cls in list(namespace.items()):
+        body = type.__getattribute__(cls, "__dict__") if issubclass(type(cls), type) else {}
+        for attribute, value in list(body.items()) if body.get("__module__") == module else ():
+            if type(value) is object and not str(attribute)[:1].islower():
+                names.setdefault(value, []).append(f"{name}.{attribute}")
+    return {sentinel: " ".join(aliases) for sentinel, aliases in names.items()}
+
+
 def _location_of(sentinel: object) -> tuple[str, str]:
-    """Return the (module, name) of a sentinel, preferring an importable module to the script, or empty strings."""
+    """Return the (module, name) of a sentinel, or empty strings. An importable module takes precedence."""
     if len(sys.modules) != PROCESS.sentinel_module_count:
         _search_modules()
-    for module in (PROCESS.sentinel_modules.get(id(sentinel), ""), "__main__"):
-        if sys.modules.get(module) and (name := _names_in_module(sys.modules[module], module).get(sentinel)):
+    for of_classes in (False, True):
+        module = PROCESS.sentinel_modules.get((id(sentinel), of_classes))
+        if module and (name := _names_in_module(module, of_classes=of_classes).get(sentinel)):
             return module, name
-    return "", ""
+    name = _names_in_script().get(sentinel)
+    return ("__main__", name) if name else ("", "")
 
 
 def _search_modules() -> None:
-    modules = sys.modules.copy()
-    for name, module in modules.items():
-        is_new = name not in PROCESS.searched_for_sentinels
-        if is_new and issubclass(type(module), types.ModuleType) and name.encode() not in unimportable():
-            for sentinel in _names_in_module(module, name):
-                PROCESS.sentinel_modules.setdefault(id(sentinel), name)
+    modules = list(sys.modules)
+    for module, of_classes in itertools.product(modules, (False, True)):
+        if module not in PROCESS.searched_for_sentinels and module.encode() not in unimportable():
+            for sentinel in _names_in_module(module, of_classes=of_classes):
+                PROCESS.sentinel_modules.setdefault((id(sentinel), of_classes), module)
     PROCESS.searched_for_sentinels.update(modules)
     PROCESS.sentinel_module_count = len(modules)
 

@@ -5,11 +5,13 @@ A class update is a separate pickle, so it would give the class another copy of 
 
 import contextlib
 import enum
+import math
 import pickle
 import types
 from collections.abc import Mapping
 from typing import Any
 
+from zmesh._base.pickling import LimitedFile
 from zmesh._runtime.values import reducers
 from zmesh._runtime.values.state import PROCESS, THREAD
 
@@ -37,9 +39,12 @@ def shared_names(value: Any, cls: type[Any], attributes: Mapping[type[Any], Mapp
     return [name for name, objects in candidates.items() if not contained.isdisjoint(map(id, objects))]
 
 
-def ids_in(value: Any) -> set[int]:
-    """Return the id() of each object in a value, apart from numbers and the contents of classes and functions."""
-    pickler = _DataPickler(types.SimpleNamespace(write=lambda data: None), 5, buffer_callback=lambda buffer: False)
+def ids_in(value: Any, bytes_max: float = math.inf) -> set[int]:
+    """Return the id() of each object in a value, apart from numbers and the contents of classes and functions.
+
+    The search stops when the value's pickle exceeds `bytes_max`.
+    """
+    pickler = _DataPickler(LimitedFile(bytes_max), 5, buffer_callback=lambda buffer: False)
     pickler.dispatch_table = reducers.table()
     THREAD.ref_lists.append([])
     try:

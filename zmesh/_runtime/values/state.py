@@ -123,7 +123,7 @@ class ProcessState:
         self.sentinels_in_use = 0  # the size of those two tables when they were last pruned
         self.sentinels_lock = threading.RLock()  # guards the three attributes above
         self.sentinel_module_count = 0
-        self.sentinel_modules: dict[int, str] = {}
+        self.sentinel_modules: dict[tuple[int, bool], str] = {}  # the flag marks attributes of classes
         self.searched_for_sentinels = {"__main__", "__mp_main__"}
         self.has_reported_sentinel = False
 
