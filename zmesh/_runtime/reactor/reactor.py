@@ -15,7 +15,7 @@ The reactor follows three rules, each enforced by a test (tests/runtime/reactor/
 At most one thread, the *leader*, sleeps on the sockets: a thread in `wait`, or else the background thread. Other
 waiting threads are *followers*, and each sleeps on a lock of its own, its *gate*. The background thread stays inactive
 if another thread has polled the sockets within the last WATCH_S, so a loop of get() calls needs no thread switches.
-It takes over sooner if it finds unfinished tasks while the program is doing other work.
+It takes over sooner if it finds several unfinished tasks while the program is doing other work.
 """
 
 import enum
@@ -682,7 +682,7 @@ class Reactor:
         while not self._closed:
             unpolled_s = monotonic() - self.last_pump
             is_unattended = self._leader == _NOBODY and not self.holder and unpolled_s > 2 * self.poll_interval_s
-            is_needed = is_unattended and self.core.tasks.open
+            is_needed = is_unattended and self.core.tasks.open > 1  # a loop of get() calls has only one
             if unpolled_s < self._watch_s and not is_needed:
                 self._back_gate.acquire(timeout=min(pause_s, self._watch_s))
                 pause_s = min(2 * pause_s, WATCH_S)
