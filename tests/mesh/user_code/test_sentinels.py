@@ -99,7 +99,7 @@ def test_a_memo_tells_sentinels_apart_and_returns_them_in_a_later_run(run, tmp_p
 
 
 COPIED = ["Token()", "lambda: 0", "[]", "tuple([1, 2])", "'no value '.strip()"]
-PRESERVED = ["object()", "Colour.RED", "Singleton()", "Token", "None", "dataclasses.MISSING"]
+PRESERVED = ["object()", "Colour.RED", "Singleton()", "Token", "None", "'#'", "dataclasses.MISSING"]
 COMPARISONS = [
     "self.value is NIL",
     "NIL is self.value",

@@ -15,7 +15,7 @@ DURATION_S = 1.0  # the program's interval is restored this long after the last 
 
 
 class SwitchInterval:
-    """Requires the reactor's lock.
+    """Shortens the switch interval, and restores it later. Requires the reactor's lock.
 
     Attributes:
         restore_at: The monotonic time at which `restore` is due, or infinity.
