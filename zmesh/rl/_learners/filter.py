@@ -11,10 +11,13 @@ class Filter:
     Args:
         size: The number of features in an observation.
         is_on: If False, observations pass through unchanged.
+        divisors: (size,) A fixed number by which to divide each feature, or 0 to standardize it. By default all are 0.
     """
 
-    def __init__(self, size: int, is_on: bool) -> None:
-        self._is_on = is_on
+    _divisors: Array | None = None  # absent from the pickles of earlier releases
+
+    def __init__(self, size: int, is_on: bool, divisors: Array | None = None) -> None:
+        self._is_on, self._divisors = is_on, divisors
         self._count, self._mean = 0.0, np.zeros(size)
         self._squares = np.zeros(size)  # of distances from the mean, summed
 
@@ -28,6 +31,8 @@ class Filter:
 
     def _scales(self) -> tuple[Array, Array]:
         deviation = np.sqrt(self._squares / max(self._count, 1) + 1e-8) if self._count else np.ones_like(self._mean)
+        if self._divisors is not None:
+            deviation = np.where(self._divisors, self._divisors, deviation)
         return self._mean.astype(np.float32), (1 / np.maximum(deviation, 1e-4)).astype(np.float32)
 
     def update(self, observations: Array) -> None:
@@ -43,6 +48,9 @@ class Filter:
         self._squares += ((new - mean) ** 2).sum(0) + distance**2 * self._count * count / total
         self._mean += distance * count / total
         self._count = total
+        if self._divisors is not None:  # with these statistics, earlier releases compute the same values
+            fixed = self._divisors > 0
+            self._mean[fixed], self._squares[fixed] = 0, total * self._divisors[fixed] ** 2
 
     def folded(self, layers: Layers) -> Layers:
         """Return a copy of a network's layers with the normalization folded into the first layer."""
@@ -55,10 +63,11 @@ class Filter:
 
     def state(self) -> dict[str, Array]:
         """Return the state to save in a checkpoint."""
-        return {"seen": np.array(self._count), "seen_mean": self._mean, "seen_squares": self._squares}
+        state = {"seen": np.array(self._count), "seen_mean": self._mean, "seen_squares": self._squares}
+        return state if self._divisors is None else state | {"seen_divisors": self._divisors}
 
-    def load(self, arrays: dict[str, Array]) -> None:
-        """Restore the state returned by `state`."""
-        self._count = float(arrays["seen"])
-        self._is_on |= self._count > 0  # the weights were trained on normalized observations
+    def load(self, arrays: dict[str, Array], is_on: bool) -> None:
+        """Restore the state returned by `state`. `is_on` applies only if that does not show the filter to be on."""
+        self._count, self._divisors = float(arrays["seen"]), arrays.get("seen_divisors")
+        self._is_on = is_on or self._count > 0 or self._divisors is not None
         self._mean, self._squares = arrays["seen_mean"].copy(), arrays["seen_squares"].copy()

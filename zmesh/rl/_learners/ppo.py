@@ -9,20 +9,19 @@ from typing import Any
 
 import numpy as np
 
-from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_torch_networks, is_image_space
+from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_torch_networks
 from zmesh.rl._learners.distributions import Categorical, Gaussian
 from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.fragment import Fragment
 from zmesh.rl._learners.masks import blocked_actions, mask_columns, masked
 from zmesh.rl._learners.networks import Array, one_thread
 from zmesh.rl._learners.policy import Policy, with_mask
+from zmesh.rl._learners.scaling import STANDARDIZED, choose_divisors, is_plain_array
 from zmesh.rl._learners.sharding import Peers, ShardedActorCritic
 from zmesh.rl._options import at_step
 
 SCALE_MEMORY = 0.9  # per-batch decay of the running scale of returns
 SCALE_MIN = 1e-3
-FEW = 4  # observations with up to this many features are not normalized
-WIDE = 10  # nor are integer observations up to this value, such as board cells; RAM bytes are larger
 SEQUENCE_MAX = 20  # steps of backpropagation through time. Source: RLlib's max_seq_len
 
 
@@ -72,7 +71,16 @@ class PPO:
         self._square_sum = self._weight_sum = 0.0
         self._mask = mask_columns(config["observation_space"], config["action_space"])
         self._kl_coeff = self._initial_kl_coeff = config["kl_coeff"] if config["use_kl_loss"] else 0.0
-        self._filter = Filter(inputs, is_on=_is_filtered(config, inputs))
+        self._custom: Any = None if config["rl_module_spec"] is None else self._nets
+        divisors = choose_divisors(config, self._custom and self._custom.find_uses)
+        self._filter = Filter(inputs, divisors is not None, divisors)
+        # A custom model keeps some of its inputs unscaled, and may not have meant to.
+        self._checks_scale = (
+            self._custom is not None
+            and config["observation_filter"] == "auto"
+            and is_plain_array(config["observation_space"])
+            and (divisors is None or bool((divisors != STANDARDIZED).any()))
+        )
 
     def policy(self) -> Policy:
         """Return a snapshot of the current policy."""
@@ -114,6 +122,10 @@ class PPO:
         left = batch.returns - self._nets.values(batch.observations, batch.memory)
         for fragment in fragments:
             self._filter.update(fragment.observations[:-1][fragment.real])
+        if self._checks_scale:
+            self._checks_scale = False
+            sampled = np.concatenate([fragment.observations[:-1][fragment.real] for fragment in fragments])
+            self._custom.warn_if_unscaled(self._filter(sampled))
         values, spread = config["vf_loss_coeff"] * vf_loss, config["entropy_coeff"] * entropy
         return {
             "total_loss": policy_loss + values - spread + self._kl_coeff * kl,
@@ -150,12 +162,21 @@ class PPO:
     def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
         """Restore the state returned by `state`."""
         self._nets.load(arrays["weights"], arrays["optimizer"])
-        self._filter.load(arrays["weights"])
+        self._filter.load(arrays["weights"], self._starts_filter(facts))
         self._rng.bit_generator.state = facts["rng"]
         self._scale, self._square_sum, self._weight_sum = facts["scale"]
         initial = self._initial_kl_coeff  # a changed option, as after a PBT mutation, replaces the adapted value
         is_same = facts.get("initial_kl_coeff", initial if facts["kl_coeff"] else 0.0) == initial
         self._kl_coeff = facts["kl_coeff"] if initial and is_same else initial
+
+    def _starts_filter(self, facts: dict[str, Any]) -> bool:
+        """Return whether to standardize from now on, after loading a state that records no filter."""
+        config, (_, _, weight_sum) = self._config, facts["scale"]
+        if config["observation_filter"] != "auto":
+            return bool(config["observation_filter"] == "MeanStdFilter")
+        # An untrained policy keeps the choice of its release. Only 0.2, which lacks this key, included custom models.
+        is_included = self._custom is None or "initial_kl_coeff" not in facts
+        return not weight_sum and is_included and is_plain_array(config["observation_space"])
 
     def _batch(self, fragments: list[Fragment]) -> Batch:
         """Return all real steps, with their advantages and scaled returns."""
@@ -263,16 +284,3 @@ def discounted_sums(errors: Array, keeps: Array) -> Array:
     for step in range(len(errors) - 1, -1, -1):
         last = found[step] = errors[step] + keeps[step] * last
     return found
-
-
-def _is_filtered(config: dict[str, Any], inputs: int) -> bool:
-    """Return whether to normalize observations.
-
-    LunarLander, with 8 features, never learns to land without it. Pendulum, with 3, takes twice as long with it.
-    """
-    given, space = config["observation_filter"], config["observation_space"]
-    if given != "auto":
-        return bool(given == "MeanStdFilter")
-    kind = getattr(getattr(space, "dtype", None), "kind", "")
-    is_wide = kind == "f" or np.max(getattr(space, "high", 0), initial=0) > WIDE
-    return inputs > FEW and bool(is_wide) and not is_image_space(space) and config["rl_module_spec"] is None

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import logging
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -14,11 +15,15 @@ from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.networks import TANH, Array
 from zmesh.rl._learners.policy import CATEGORICAL, GAUSSIAN, Policy
 from zmesh.rl._pytorch.buffers import read_buffers, write_buffers
+from zmesh.rl._pytorch.input_uses import find_uses, largest_layer_input
 from zmesh.rl._pytorch.modules import Own, Standard
 from zmesh.rl._pytorch.networks import TorchParameters, learner_device, select_device
 
 LARGE = 100_000  # networks with at least this many weights train faster with several threads
 ROWS = 1024  # rows per inference call; a whole batch of images would need gigabytes
+UNSCALED = 100  # a layer with its initial weights saturates on inputs of this size
+
+_log = logging.getLogger("zmesh.rl")
 
 
 def tensor_of(observations: Array, shape: tuple[int, ...], device: torch.device) -> Tensor:
@@ -134,6 +139,24 @@ class TorchActorCritic:
         place(self._module, self._shapes, self._flat[: self._size], self.gradient)
         self.log_std, self.log_std_gradient = np.zeros(spread, np.float32), np.zeros(spread, np.float32)
         self._answers: tuple[Tensor, Tensor] | None = None
+
+    def find_uses(self, examined: Array) -> tuple[Array, Array]:
+        """Return which of some features the module uses as indexes, and which it interprets in any way."""
+        module = copy.deepcopy(self._module)  # a call may change its state
+        with torch.random.fork_rng(devices=[]), threads(1):
+            return find_uses(lambda rows: module(rows.to(self._device).reshape(-1, *self._shape), None, None), examined)
+
+    def warn_if_unscaled(self, observations: Array) -> None:
+        """Warn if the module passes large values to its layers."""
+        module, rows = copy.deepcopy(self._module), tensor_of(observations[:ROWS], self._shape, self._device)
+        with torch.random.fork_rng(devices=[]), threads(1):
+            size = largest_layer_input(module, lambda: module(rows, None, None))
+        if size > UNSCALED:
+            _log.warning(
+                "the layers of the custom model get values as large as %.0f, and may not learn. Features that it "
+                'computes with are not standardized. Scale them yourself, or set observation_filter="MeanStdFilter"',
+                size,
+            )
 
     def values(self, observations: Array, memory: Array) -> Array:
         """See ActorCritic."""

@@ -1,0 +1,113 @@
+"""Finds the features of an observation whose original values a custom model needs.
+
+Standardizing a feature that only feeds trained layers does not change what the model can learn. It does break a model
+that uses the feature as an index or a mask, or that computes with it in the environment's units. To tell these apart,
+the model is called once with a unique marker in each feature. Slicing, reshaping and concatenation preserve the
+markers, so the arguments of each torch function show which features it gets.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from zmesh.rl._learners.networks import Array
+
+ROWS = 2  # a feature counts only if the markers of all rows are seen, since one may equal a constant of the model
+SUMS = re.compile("[ri]?(add|sub)|subtract")
+PRODUCTS = re.compile("[ri]?(mul|div|truediv)|multiply|divide|true_divide")
+NEED_UNITS = re.compile(
+    "log(1p|2|10)?|r?sqrt|reciprocal|r?pow|exp|sin|cos|tan|atan2|deg2rad|round|floor|ceil|trunc|floordiv|floor_divide"
+    "|f?mod|remainder|addcmul|addcdiv|lerp"
+)
+VALIDITY_CHECKS = frozenset(("isnan", "isinf", "isfinite"))
+
+
+def find_uses(call: Callable[[Tensor], object], examined: Array) -> tuple[Array, Array]:
+    """Return which features a model converts to integers, and which it interprets in any way.
+
+    Args:
+        call: Runs a copy of the model on flattened observations.
+        examined: (size,) bool. The other features are 0, and are never returned.
+    """
+    count = int(examined.sum())
+    # They lie between 0 and 1, so they are valid indexes once truncated.
+    markers = np.linspace(0.1234567, 0.4567891, ROWS * count, dtype=np.float32).reshape(ROWS, count)
+    rows = np.zeros((ROWS, len(examined)), np.float32)
+    rows[:, examined] = markers
+    recorder = _Recorder(markers)
+    try:
+        with torch.enable_grad(), recorder:
+            call(torch.from_numpy(rows))
+    except Exception:  # it accepts only certain values
+        recorder.interpreted[:] = True
+    indexes, interpreted = examined.copy(), examined.copy()
+    indexes[examined], interpreted[examined] = recorder.indexes.all(0), recorder.interpreted.all(0)
+    return indexes, interpreted
+
+
+class _Recorder(TorchFunctionMode):  # type: ignore[misc]  # torch may be absent, and is Any
+    def __init__(self, markers: Array) -> None:
+        super().__init__()
+        self._markers = markers
+        self.indexes, self.interpreted = np.zeros((2, *markers.shape), bool)
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        operands = [value for value in (*args, *(kwargs or {}).values()) if isinstance(value, Tensor)]
+        given = self._markers_in(operands)  # before an in-place operation overwrites them
+        result = function(*args, **(kwargs or {}))
+        name = getattr(function, "__name__", "").strip("_")
+        if not given.any() or name in VALIDITY_CHECKS:
+            return result
+        if isinstance(result, Tensor) and not result.is_floating_point():  # a conversion or a comparison
+            self.interpreted |= given
+            self.indexes |= given & (result.dtype != torch.bool)
+        elif name.startswith(("clamp", "clip")):  # limits around 0 suit standardized values
+            self.interpreted |= given & ~self._markers_in([result])
+        elif _needs_units(name, operands):
+            self.interpreted |= given
+        return result
+
+    def _markers_in(self, tensors: list[Tensor]) -> Array:
+        seen = np.zeros(self._markers.shape, bool)
+        for tensor in tensors:
+            if tensor.is_floating_point() and tensor.layout == torch.strided and not isinstance(tensor, nn.Parameter):
+                seen |= np.isin(self._markers, tensor.detach().float().cpu().numpy())
+        return seen
+
+
+def _needs_units(name: str, operands: list[Tensor]) -> bool:
+    """Return whether a function's result has its intended meaning only for features in their original units."""
+    if SUMS.fullmatch(name):  # except for a residual connection or a trained offset
+        return not any(operand.requires_grad for operand in operands)
+    if PRODUCTS.fullmatch(name):  # a fixed scale, or a mask
+        return not any(operand.requires_grad and operand.is_leaf for operand in operands)
+    if name == "batch_norm":  # with statistics that the model has loaded
+        statistics = [operand for operand in operands[1:] if not isinstance(operand, nn.Parameter)]
+        return any(((values != 0) & (values != 1)).any() for values in statistics)
+    if name == "linear" or name.startswith("conv"):  # a frozen layer, trained elsewhere
+        return any(isinstance(operand, nn.Parameter) and not operand.requires_grad for operand in operands)
+    return bool(NEED_UNITS.fullmatch(name))
+
+
+def largest_layer_input(module: nn.Module, call: Callable[[], object]) -> float:
+    """Return the largest magnitude that a call passes to the module's linear and convolutional layers."""
+    sizes = [0.0]
+    hooks = [
+        layer.register_forward_pre_hook(
+            lambda _, inputs: sizes.extend(float(x.abs().max()) for x in inputs if x.numel())
+        )
+        for layer in module.modules()
+        if isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d)
+    ]
+    try:
+        with torch.no_grad():
+            call()
+    finally:
+        for hook in hooks:
+            hook.remove()
+    return max(sizes)
