@@ -14,7 +14,6 @@ from gymnasium.spaces import Box
 
 from tests.rl.environments import Drift
 from tests.rl.small import small_config
-from zmesh.exceptions import ConfigError
 from zmesh.rl.envs import Spaces, env_factory
 
 
@@ -33,8 +32,6 @@ def test_integer_actions_have_equal_shares(low, high, dtype):
 def test_each_dimension_is_scaled_by_its_own_bounds():
     space = Box(np.float32([0, 50, -np.inf]), np.float32([100, np.inf, np.inf]))
     assert actions(space, [[-1] * 3, [1] * 3]).tolist() == [[0, 50, -1], [100, 51, 1]]
-    with pytest.raises(ConfigError, match="SAC requires finite bounds"):
-        small_config("SAC", action_space=space).build_algo().train()
 
 
 class MaskFirst(Drift):

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -14,12 +15,18 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from zmesh._api import cluster
+from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.extras import missing_package
 from zmesh._base.urls import redact
 from zmesh._runs.storage import is_url, plain_path
-from zmesh.exceptions import ActorError, ConfigError, DivergedError, PlacementGroupUnschedulableError
+from zmesh.exceptions import (
+    ActorError,
+    ConfigError,
+    DivergedError,
+    PlacementGroupUnschedulableError,
+    SerializationError,
+)
 from zmesh.rl import _checkpoint, _plots, _stored_options
 from zmesh.rl._callbacks import split_callbacks
 from zmesh.rl._learners import masks
@@ -38,13 +45,14 @@ from zmesh.rl._multi_agent.team import (
     PolicyMapping,
     StoredMapping,
     assign_policies,
+    is_fixed,
     policy_spaces,
 )
 from zmesh.rl._options import learner_resources, merged
 from zmesh.rl._runner import RunnerConfig
 from zmesh.rl._runner_group import TRIES_MAX, EnvRunnerGroup
 from zmesh.rl._seeding import GlobalGenerators
-from zmesh.rl._unused_options import check_single_step, check_unused, warn_unused
+from zmesh.rl._unused_options import check_implied, check_merge, check_single_step, check_unused, warn_once, warn_unused
 from zmesh.rl.config import AlgorithmConfig, config_of
 from zmesh.rl.envs import EnvFactory, Spaces, env_factory
 from zmesh.rl.module import RLModule
@@ -91,8 +99,16 @@ class Algorithm:
         if "train_batch_size" not in options:
             options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
         check_unused(options, config.known)
+        check_implied(options, set(config))
         if options["num_learners"] == 1 and _holds(*learner_resources(options)):
             options["num_learners"] = 0  # an actor might wait forever for these very resources
+        if (
+            options["num_learners"] == 1
+            and not options["num_gpus_per_learner"]
+            and not _can_send(options.get("rl_module_spec"))
+        ):
+            warn_once("learning in this process, because rl_module_spec cannot be pickled for a learner actor")
+            options["num_learners"] = 0
         if options["num_learners"] > 1 and find_spec("torch") is None:
             raise missing_package("num_learners above 1", "torch")
         self._entropy = np.random.SeedSequence(options["seed"]).entropy
@@ -138,6 +154,11 @@ class Algorithm:
         finally:
             if hasattr(env, "close"):
                 env.close()
+        function = self._options["policy_mapping_fn"]
+        has_actors = self._options["num_env_runners"] or self._options["evaluation_num_env_runners"]
+        if has_actors and self._policy_agents and is_fixed(self._policy_agents) and not _can_send(function):
+            warn_once("each agent keeps its first policy, because policy_mapping_fn cannot be pickled for the runners")
+            self._options["policy_mapping_fn"] = StoredMapping(self._policy_agents)
         if self._policy_agents is None and self._options["policies_to_train"] is not None:
             warn_unused("policies_to_train", "the environment has a single agent")
         for spaces in self._spaces.values():
@@ -165,6 +186,11 @@ class Algorithm:
 
             with_torch = count > 1 or getattr(self._learner.policy(), "net", None) is not None
             self._learner_group = _learner_group.LearnerGroup(self._learner, create, count, with_torch)
+            if count == 1 and with_torch and options["num_gpus_per_learner"] is None and _has_gpu():
+                warn_once(
+                    "num_learners=1 learns in an actor without a GPU, although this process has one. Set "
+                    "num_gpus_per_learner, or num_learners=0"
+                )
 
     def _seed(self, purpose: int) -> np.random.SeedSequence:
         """Return a seed for the current step count. `purpose` is 0 for the learner, 1 for runners, 2 for evaluation."""
@@ -286,8 +312,9 @@ class Algorithm:
         if self.config.name == "SAC" and not self._legacy_actions:
             for spaces in self._spaces.values():
                 if not spaces.action.is_bounded("both"):
-                    raise ConfigError(
-                        f"SAC requires finite bounds for every action; got {spaces.action}. Set them, or use PPO"
+                    warn_once(
+                        f"SAC keeps each unbounded action of {spaces.action} within 1 of the valid value nearest to "
+                        "0. For a wider range, set finite bounds or use PPO"
                     )
 
     def _with_learners(self, call: Callable[["LearnerGroup"], Any]) -> Any:
@@ -498,6 +525,10 @@ class Algorithm:
             by_steps = given["evaluation_duration_unit"] == "timesteps"  # of one environment: more would end less often
             width = 1 if by_steps else min(EVALUATED_ENVS, -(-count // runners))
             runner_config = RunnerConfig(changes.get("explore", False), **self._needs())
+            for key, value in changes.get("env_config", {}).items():
+                check_merge(
+                    f"env_config[{key!r}]", given["env_config"].get(key), value, "Set them in evaluation_config"
+                )
             factory = (
                 self._factory_for(merged(given["env_config"], changes["env_config"]))
                 if "env_config" in changes
@@ -667,6 +698,20 @@ def _holds(cpus: float, gpus: float) -> bool:
     """Return whether this is a task or actor, such as a trial, that has reserved a learner's resources."""
     held = get_runtime_context().get_assigned_resources() if api.is_initialized() else {}
     return bool(held) and (held.get("GPU", 0) > 0 if gpus else held.get("CPU", 0) >= cpus)
+
+
+def _can_send(value: object) -> bool:
+    try:
+        if value is not None:
+            internal.serialize(value, "an option")
+    except SerializationError:
+        return False
+    return True
+
+
+def _has_gpu() -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and bool(torch.cuda.is_available())
 
 
 def _is_portable(spaces: Spaces) -> bool:

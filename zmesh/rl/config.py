@@ -9,7 +9,7 @@ from zmesh.exceptions import ConfigError
 from zmesh.rl import _options
 from zmesh.rl._callbacks import RLlibCallback, methods_of
 from zmesh.rl._options import Option
-from zmesh.rl._unused_options import warn_unused
+from zmesh.rl._unused_options import check_merge, warn_unused
 from zmesh.rl.envs import portable_env
 from zmesh.rl.trainable import APPO, DQN, IMPALA, PPO, SAC, AlgorithmTrainable
 from zmesh.tune.trainables import register_trainable
@@ -80,6 +80,8 @@ class AlgorithmConfig(Mapping[str, Any]):
         for name, value in given.items():
             self._name_of(name, mine)
             is_merged = name in ("env_config", "evaluation_config", "replay_buffer_config")
+            if is_merged:
+                check_merge(name, self._given.get(name), value, f"To replace it, assign to config.{name}")
             self.set(**{name: _options.merged(self._given.get(name), value) if is_merged else value})
         return self
 

@@ -11,11 +11,13 @@ from zmesh.exceptions import ConfigError, EnvError
 from zmesh.rl._episodes import MultiAgentEpisode, episode_id
 from zmesh.rl._learners.fragment import Episode
 from zmesh.rl._learners.networks import Array
-from zmesh.rl._multi_agent.adapters import agent_spaces, possible_agents
+from zmesh.rl._multi_agent.adapters import TurnBasedEnv, agent_spaces, possible_agents
+from zmesh.rl._multi_agent.env import MultiAgentEnv
 from zmesh.rl._multi_agent.team import MultiAgentFragment, StoredMapping, policy_spaces
 from zmesh.rl._multi_agent.trajectory import Step, Trajectory, take_fragment
 from zmesh.rl._multi_agent.turns import ALL, Turns
 from zmesh.rl._runner import EnvRunner
+from zmesh.rl._unused_options import warn_once
 from zmesh.rl.module import RLModule
 
 _log = logging.getLogger("zmesh.rl")
@@ -154,6 +156,13 @@ class MultiAgentEnvRunner(EnvRunner):
             ended = turns.advance(rows, terminated, truncated)
         except EnvError as error:
             raise EnvError(f"{self._location(at)}: {error}") from None
+        if ALL not in terminated and not isinstance(self._envs[at], MultiAgentEnv | TurnBasedEnv):
+            skipped = actions.keys() - rows.keys() - ended.keys()
+            if skipped and actions.keys() <= rewards.keys() & terminated.keys() and len(actions) > 1:
+                warn_once(
+                    f"{self._factory.name} omits the observations of unfinished agents, so they do not act in the next "
+                    "step, unlike in zmesh 0.2. Return their observations, or subclass rl.MultiAgentEnv to take turns"
+                )
         self._observe(at, rows)
         for agent, is_terminated in ended.items():
             if trajectory := self._agents[at].get(agent):

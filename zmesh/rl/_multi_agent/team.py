@@ -15,6 +15,7 @@ from zmesh.rl._learners.policy import Policy
 from zmesh.rl._learners.sharding import Peers
 from zmesh.rl._multi_agent.adapters import agent_spaces, is_multi_agent, possible_agents
 from zmesh.rl._multi_agent.turns import Turns
+from zmesh.rl._unused_options import warn_once
 from zmesh.rl.envs import EnvFactory, Spaces
 from zmesh.rl.module import RLModule
 
@@ -79,6 +80,9 @@ class StoredMapping:
 def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
     """Return the agents that each policy is seen to get, or None for a single-agent environment.
 
+    A `policy_mapping_fn` that runs out of results, as one that pops from a list does, is replaced in
+    `options` by its first results.
+
     Raises:
         ConfigError: A policy is unknown.
     """
@@ -104,19 +108,61 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
         return {name: tuple(agent for agent in agents if str(agent) in stored.get(name, ())) for name in names}
     seen: dict[str, dict[Any, None]] = {name: {} for name in names}
     rng, is_uniform = np.random.default_rng(0), _has_uniform_spaces(env)
+    first: PolicyAgents = {}
+    probe = _MappingProbe(PolicyMapping(function, names))
     for count in range(PROBED_EPISODES_MAX):
         if count >= PROBED_EPISODES and (is_uniform or all(seen.values())):
             break
-        episode = MultiAgentEpisode(episode_id(rng), PolicyMapping(function, names))
+        episode = MultiAgentEpisode(episode_id(rng), probe)
         try:
-            for agent in agents:
-                seen[episode.module_for(agent)][agent] = None
-        except LookupError as error:  # the function may read what only a real episode has, such as its infos
-            if is_uniform:
+            chosen = {agent: episode.module_for(agent) for agent in agents}
+        except Exception as error:
+            if first and not probe.reads_episode:
+                options["policy_mapping_fn"] = StoredMapping(first)
+                return first
+            if not isinstance(error, LookupError):
+                raise
+            if is_uniform:  # the function may read what only a real episode has, such as its infos
                 return dict.fromkeys(names, agents)
             error.add_note("the agents have different spaces, so policy_mapping_fn must also accept an empty episode")
             raise
-    return {name: tuple(agents) for name, agents in seen.items()}
+        for agent, name in chosen.items():
+            seen[name][agent] = None
+        first = first or {name: tuple(agents) for name, agents in seen.items()}
+    policy_agents = {name: tuple(agents) for name, agents in seen.items()}
+    if not probe.reads_episode and not is_fixed(policy_agents):
+        warn_once(
+            "policy_mapping_fn gives an agent different policies, and is called in every episode; zmesh 0.2 kept its "
+            "first result. Choose by the agent alone for a fixed assignment, or by episode.id_ for a varying one"
+        )
+    return policy_agents
+
+
+def is_fixed(policy_agents: PolicyAgents) -> bool:
+    """Return whether no agent has had more than one policy."""
+    agents = [agent for assigned in policy_agents.values() for agent in assigned]
+    return len(agents) == len(set(agents))
+
+
+class _MappingProbe:
+    """Calls a mapping function, and records whether it looks at the episode."""
+
+    def __init__(self, mapping: PolicyMapping) -> None:
+        self._mapping, self.reads_episode = mapping, False
+
+        class WatchedEpisode(MultiAgentEpisode):
+            def __getattribute__(episode, name: str) -> Any:
+                self.reads_episode = True
+                return super().__getattribute__(name)
+
+        self._watched = WatchedEpisode
+
+    def __call__(self, agent: Any, episode: Any) -> str:
+        before, episode.__class__ = type(episode), self._watched
+        try:
+            return self._mapping(agent, episode)
+        finally:
+            episode.__class__ = before
 
 
 def _has_uniform_spaces(env: Any) -> bool:

@@ -1,0 +1,115 @@
+"""Programs whose meaning differed between releases work, or get one warning."""
+
+import itertools
+import threading
+
+import numpy as np
+import pytest
+from gymnasium import spaces
+
+import zmesh
+from tests.rl.small import TWO_POLICIES, random_features, small_config
+from zmesh import rl
+from zmesh.rl._unused_options import warn_once
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings():
+    warn_once.cache_clear()
+
+
+@pytest.mark.parametrize(
+    ("algo", "options", "text", "count"),
+    [
+        ("PPO", {"kl_coeff": 0.3}, "enables use_kl_loss", 1),
+        ("PPO", {"kl_coeff": 0.3, "use_kl_loss": True}, "enables use_kl_loss", 0),
+        ("PPO", {"kl_coeff": 0.0}, "enables use_kl_loss", 0),
+        ("DQN", {"target_network_update_freq": 8}, "makes tau 1", 1),
+        ("DQN", {"target_network_update_freq": 8, "tau": 1.0}, "makes tau 1", 0),
+        ("DQN", {}, "makes tau 1", 0),
+    ],
+)
+def test_an_implied_option_gets_one_warning(algo, options, text, count, caplog):
+    for _ in range(2):
+        small_config(algo, **options).build_algo()
+    assert caplog.text.count(text) == count
+
+
+def test_only_a_merge_that_keeps_entries_gets_a_warning(caplog):
+    config = rl.PPOConfig().environment(env_config={"a": {"b": 1}})
+    config.environment(env_config={"a": {"b": np.arange(2)}, "c": 3})
+    assert not caplog.text
+    config.environment(env_config={"a": {"d": 4}})
+    assert "env_config keeps c, a/b" in caplog.text
+
+
+def test_sac_trains_with_unbounded_actions(caplog):
+    with small_config("SAC", action_space=spaces.Box(-np.inf, np.inf, (2,))).build_algo() as algo:
+        algo.train()
+        algo.train()
+    assert caplog.text.count("unbounded action") == 1
+
+
+def two_policies(function, **options):
+    return small_config("PPO", **TWO_POLICIES | {"policy_mapping_fn": function}, **options).build_algo()
+
+
+@pytest.mark.parametrize("names", ["ba", "baab"])
+def test_a_mapping_that_runs_out_keeps_its_first_results(names):
+    left = iter(names)
+    with two_policies(lambda agent, episode: next(left)) as algo:
+        algo.train()
+        assert algo._policy_agents == {"a": (1,), "b": (0,)}
+
+
+def test_only_a_mapping_that_varies_without_the_episode_gets_a_warning(caplog):
+    two_policies(lambda agent, episode: "ab"[agent])
+    two_policies(lambda agent, episode: "ab"[int(episode.id_, 16) % 2])
+    assert not caplog.text
+    names = itertools.cycle("aab")
+    two_policies(lambda agent, episode: next(names))
+    assert "called in every episode" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_mapping_and_a_model_need_not_be_picklable():
+    pytest.importorskip("torch", reason=".ci/run installs it")
+    lock = threading.Lock()
+    options = {"rl_module_spec": lambda *both: lock and random_features(*both), "num_learners": 1}
+    with zmesh.init("local", num_cpus=1):
+        with two_policies(lambda agent, episode: lock and "ab"[agent], num_env_runners=1) as algo:
+            assert algo.train()["learners"].keys() == {"a", "b"}
+        with small_config("PPO", **options).build_algo() as algo:
+            assert algo.train()["learners"]
+
+
+@pytest.mark.parametrize(("gpus", "count"), [(None, 1), (0, 0)])
+def test_a_learner_that_leaves_the_gpu_unused_gets_a_warning(gpus, count, monkeypatch, caplog):
+    pytest.importorskip("torch", reason=".ci/run installs it")
+    monkeypatch.setattr("zmesh.rl.algorithm._has_gpu", lambda: True)
+    small_config("PPO", use_lstm=True, num_learners=1, num_gpus_per_learner=gpus).build_algo()
+    assert caplog.text.count("without a GPU") == count
+
+
+class Parallel:
+    possible_agents = (0, 1)
+
+    def __init__(self, observed):
+        self.observations = dict.fromkeys(observed, 0)
+
+    def observation_space(self, agent):
+        return spaces.Discrete(2)
+
+    action_space = observation_space
+
+    def reset(self, seed=None):
+        return {0: 0, 1: 0}, {}
+
+    def step(self, actions):
+        return self.observations, {0: 0, 1: 0}, {0: False, 1: False}, {0: False, 1: False}, {}
+
+
+@pytest.mark.parametrize(("observed", "count"), [([0], 1), ([0, 1], 0)])
+def test_a_parallel_environment_that_omits_an_observation_gets_a_warning(observed, count, caplog):
+    rl.train(lambda: Parallel(observed), steps=50, train_batch_size=50)
+    assert caplog.text.count("omits the observations") == count
