@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.serve.updated_apps import Front, Gated, Model, Process, Stalls, WarmsUp
+from tests.serve.updated_apps import Front, Gated, Loads, Model, Process, Stalls, WarmsUp
 from tests.until import until
 from zmesh import serve
 from zmesh.serve import schema
@@ -231,3 +231,29 @@ def test_a_replica_that_does_not_check_its_files_in_time_is_replaced(monkeypatch
 
     monkeypatch.setattr("zmesh.serve._deploy._has_outdated_replica", check_while_stopped)
     assert serve.run(Process.options(user_config=1).bind()).pid.remote().result() != pid
+
+
+def test_a_surprising_replacement_is_explained_once(caplog):
+    def warnings(**options):
+        caplog.clear()
+        serve.run(Process.options(**options).bind(), name="explained")
+        return " ".join(record.message for record in caplog.records if record.levelname == "WARNING")
+
+    assert not warnings()
+    assert "repeated unchanged" in warnings()
+    assert not warnings() + warnings(user_config={"a": 1, "b": 2})
+    assert "one of its keys, was removed" in warnings(user_config={"a": 1})
+    assert not warnings(user_config={"a": 1}, version="2")
+
+
+def test_requests_continue_while_an_async_reconfigure_loads(tmp_path):
+    serve.run(Loads.bind())
+    marker = tmp_path / "loading"
+    with ThreadPoolExecutor() as threads:
+        update = threads.submit(serve.run, Loads.options(user_config=str(marker)).bind())
+        until(marker.exists)
+        try:
+            assert responses("default", "/") == {'["old"]'}
+        finally:
+            marker.unlink()
+    assert update.result().remote().result() == ["new"]

@@ -47,3 +47,13 @@ def test_a_file_changes_options_of_what_a_module_binds(tmp_path: pathlib.Path, m
     ):
         with pytest.raises(ConfigError, match=text):
             schema.read(wrong)
+
+
+@pytest.mark.parametrize(("own", "count"), [({"B": "2"}, 1), ({"A": "2"}, 0), (None, 0)])
+def test_a_runtime_env_that_inherits_variables_gets_one_warning(own, count, caplog):
+    schema._warn_inherited.cache_clear()
+    options = {"name": "Process", "ray_actor_options": {"runtime_env": {"env_vars": own}} if own else {}}
+    application = {"import_path": "tests.serve.updated_apps:Process", "runtime_env": {"env_vars": {"A": "1"}}}
+    for _ in range(2):
+        schema.read({"applications": [application | {"deployments": [options]}]})
+    assert caplog.text.count("also gets A") == count

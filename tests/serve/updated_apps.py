@@ -131,3 +131,17 @@ class Stalls:
 
     def __call__(self):
         return self.state
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1)
+class Loads:
+    model = "old"
+
+    async def reconfigure(self, path):
+        pathlib.Path(path).touch()
+        while os.path.exists(path):
+            await asyncio.sleep(0.01)
+        self.model = "new"
+
+    def __call__(self):
+        return [self.model]

@@ -27,6 +27,7 @@ from zmesh.serve.deployment import DeploymentPlan, has_app_factory
 from zmesh.serve.exceptions import RayServeException
 
 _log = logging.getLogger("zmesh.serve")
+_logged: set[tuple[str, str]] = set()  # (application, the reason why its replicas were replaced)
 _ABORT_TIMEOUT_S = 5.0  # a controller that has not replied by then has not started
 _OPEN_FILES_TIMEOUT_S = 5.0  # how long a start is checked for a lack of open files, and how long that may last
 _OUTDATED_TIMEOUT_S = 10.0  # a replica that has not checked its files by then counts as outdated
@@ -76,9 +77,13 @@ def run_in_replicas(
     deployments = [(*one, names) for one, names in zip(packed, needed, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
     digest = _digest([internal.comparable(blob) for blob, *_ in deployments], plans)
-    if known is not None and known["digest"] == digest and _keeps_replicas(known, options, prefix, source):
-        api.get(known["controller"].update.remote(options, prefix))
-        return
+    if known is not None:
+        level, reason = _why_replace(known, digest, options, prefix, source)
+        if not reason:
+            api.get(known["controller"].update.remote(options, prefix))
+            return
+        _log.log(logging.INFO if (name, reason) in _logged else level, "replacing the replicas of %r: %s", name, reason)
+        _logged.add((name, reason))
     created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
     here = this_host()
     scarce = frozenset() if known is None else rolling_update.scarce_resources(options.values())
@@ -122,27 +127,42 @@ def run_in_replicas(
         api.get(controller.wait_until_all_ready.remote())
 
 
-def _keeps_replicas(
-    known: dict[str, Any], options: dict[str, DeploymentOptions], prefix: str | None, source: dict[str, Any]
-) -> bool:
-    """Return whether to update a running application with the same digest in place.
+def _why_replace(
+    known: dict[str, Any],
+    digest: str,
+    options: dict[str, DeploymentOptions],
+    prefix: str | None,
+    source: dict[str, Any],
+) -> tuple[int, str]:
+    """Return a log level and the reason why a running application needs new replicas. It is "" if it needs none.
 
     A program that repeats its call can only want new replicas, for a reason that may be invisible here, such as new
     weights in a bucket. A command, which has a `source`, declares a state and leaves unchanged applications alone.
     """
     old_prefix, old_options = known["config"][1]
-    if (old_prefix is None) != (prefix is None):
-        return False
-    if any(_removes_setting(old_options[name].user_config, new.user_config) for name, new in options.items()):
-        return False
+    if known["digest"] != digest or (old_prefix is None) != (prefix is None):
+        return logging.INFO, "its code, its arguments, its version or an option that replicas start with has changed"
+    for name, new in options.items():
+        if _removes_setting(old_options[name].user_config, new.user_config):
+            return logging.WARNING, (
+                f"the user_config of {name}, or one of its keys, was removed, which reconfigure() may not undo. To "
+                "keep the replicas and their state, give each key a value"
+            )
     is_repeated = old_prefix == prefix and all(
         _is_same_value(getattr(old_options[name], field.name), getattr(new, field.name))
         for name, new in options.items()
         for field in fields(new)
     )
-    if not source and (is_repeated or internal.has_ray_semantics()):
-        return False
-    return not _has_outdated_replica(known)
+    if not source and is_repeated:
+        return logging.WARNING, (
+            "serve.run was repeated unchanged, which loads the model afresh and discards the replicas' state. To use "
+            "the running application, call serve.get_app_handle"
+        )
+    if not source and internal.has_ray_semantics():
+        return logging.INFO, "serve.run always does so with ray_semantics"
+    if _has_outdated_replica(known):
+        return logging.WARNING, "a module or file that they loaded has changed, or they did not check that in time"
+    return logging.INFO, ""
 
 
 def _has_outdated_replica(known: dict[str, Any]) -> bool:

@@ -1,10 +1,9 @@
 """Admission control: limits the number of requests that run in a replica, and queues the rest in order of arrival."""
 
 import asyncio
-import contextlib
 import logging
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 
 from zmesh.serve.exceptions import BackPressureError, ElsewhereError
 
@@ -19,16 +18,19 @@ class ConcurrencyLimiter:
 
     Attributes:
         free: The number of free slots. It is negative while requests are queued.
+        earlier: While `watch` is in effect, the number of requests that have been running since before it.
     """
 
     def __init__(self, number: int) -> None:
         self.free = number
         self._callbacks: list[Callable[[], None]] = []
         self._notify_threshold = -1.0
-        self._number = number
+        self.earlier = 0
+        self._check: Callable[[], None] | None = None
+        self._recent: set[object] = set()  # the tasks of the other running requests
+        self._number = self._slots = number
         self._running = 0
-        self._pausing = asyncio.Lock()
-        self._waiting: dict[asyncio.Future[None], bool] = {}  # {waiter: whether it is evictable}
+        self._waiting: dict[asyncio.Future[bool], bool] = {}  # {waiter: whether it is evictable}
 
     @property
     def ongoing(self) -> int:
@@ -36,8 +38,18 @@ class ConcurrencyLimiter:
         return self._number - self.free
 
     @property
+    def running(self) -> int:
+        """The number of requests that have a slot."""
+        return self._running
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether a request is waiting for a slot."""
+        return bool(self._waiting)
+
+    @property
     def is_paused(self) -> bool:
-        """Whether all new requests are queued; see `paused`."""
+        """Whether all new requests are queued; see `pause`."""
         return not self._number
 
     def add_callback(self, callback: Callable[[], None], free_max: float = math.inf) -> None:
@@ -47,6 +59,10 @@ class ConcurrencyLimiter:
 
     def try_acquire(self) -> bool:
         """Take a slot if one is free, and return whether one was."""
+        if self._check is not None:
+            self._check()
+            if self.free > 0:
+                self._recent.add(asyncio.current_task())
         if self.free <= 0:
             return False
         self.free -= 1
@@ -62,14 +78,17 @@ class ConcurrencyLimiter:
             ElsewhereError: The request is `evictable`, and should run on another host.
             BackPressureError: A pause has lasted too long.
         """
+        if self._check is not None:
+            self._check()
         self._change(1)
         if self._running < self._number:
             self._running += 1
+            is_recent = self._check is not None
         else:
-            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self._waiting[waiter] = evictable
             try:
-                await waiter
+                is_recent = await waiter
             except ElsewhereError:
                 self._change(-1)
                 raise
@@ -82,10 +101,17 @@ class ConcurrencyLimiter:
                 else:  # it had already been given the slot
                     self.release()
                 raise
+        if is_recent:
+            self._recent.add(asyncio.current_task())
 
     def release(self) -> None:
         """Release a slot to the next queued request."""
         self._running -= 1
+        if self._check is not None:
+            if (task := asyncio.current_task()) in self._recent:
+                self._recent.remove(task)
+            else:
+                self.earlier = max(0, self.earlier - 1)
         if self._waiting:
             self._admit()
         self.free += 1
@@ -93,41 +119,40 @@ class ConcurrencyLimiter:
             self._notify()
 
     def _admit(self) -> None:
+        if self._check is not None:
+            self._check()
         while self._waiting and self._running < self._number:
             waiter = next(iter(self._waiting))
             del self._waiting[waiter]
             if not waiter.done():
                 self._running += 1
-                waiter.set_result(None)
+                waiter.set_result(self._check is not None)
 
-    @contextlib.asynccontextmanager
-    async def paused(self, timeout_s: float, limit_s: float) -> AsyncIterator[int]:
-        """Queue new requests, and wait up to `timeout_s` for the running ones. Yield the number that still run.
+    def watch(self, check: Callable[[], None] | None) -> None:
+        """Count `earlier`, and call a function, which may call `pause`, before each request starts. None ends this."""
+        self._check, self._recent = check, set()
+        self.earlier = 0 if check is None else self._running
 
-        A request that has been queued for `limit_s` is rejected, because the block may be waiting for it.
-        """
+    def pause(self) -> None:
+        """Queue all new requests until `resume`."""
+        self._resize(0)
 
-        def resume() -> None:
-            self._number = number
-            self._admit()
-            self._change(-number)
+    def resume(self) -> None:
+        """End the pause, if there is one."""
+        self._resize(self._slots)
+        self._admit()
 
-        async with self._pausing, contextlib.AsyncExitStack() as cleanup:
-            number, self._number = self._number, 0
-            self._change(number)
-            cleanup.callback(resume)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    while self._running:
-                        await asyncio.sleep(0.005)
-            cleanup.callback(asyncio.create_task(self._reject_queued(limit_s)).cancel)
-            yield self._running
+    def _resize(self, number: int) -> None:
+        before, self._number = self._number, number
+        self._change(before - number)
 
-    async def _reject_queued(self, limit_s: float) -> None:
-        deadlines: dict[asyncio.Future[None], float] = {}
+    async def reject_paused(self, limit_s: float) -> None:
+        """Reject each request that a pause has kept queued for `limit_s`. This runs until it is cancelled."""
+        deadlines: dict[asyncio.Future[bool], float] = {}
         while True:
             now = asyncio.get_running_loop().time()
-            deadlines = {waiter: deadlines.get(waiter, now + limit_s) for waiter in self._waiting if not waiter.done()}
+            waiting = self._waiting if self.is_paused else ()
+            deadlines = {waiter: deadlines.get(waiter, now + limit_s) for waiter in waiting if not waiter.done()}
             if late := [waiter for waiter, deadline in deadlines.items() if deadline <= now]:
                 reason = (
                     f"reconfigure() has not returned within {limit_s:g} s; it is slow, or waits for its own request"

@@ -19,6 +19,7 @@ from zmesh.serve._server import forwarding
 from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.input_files import InputFiles
 from zmesh.serve._server.listener import is_draining
+from zmesh.serve._server.reconfiguring import Reconfigurer
 from zmesh.serve._server.replica_logging import start_log
 from zmesh.serve._server.user_callable import UserCallable, wait_forever
 from zmesh.serve._system_actors import PRELOAD_MODULES, this_host
@@ -94,7 +95,7 @@ class Replica:
             event_loop.adopt_running_loop(min(self._settings["ongoing_max"], THREADS_MAX))
             if servable.init is not None:
                 await servable.init
-            self._servable = servable
+            self._servable, self._reconfigurer = servable, Reconfigurer(servable, self._limiter)
             self._context.servable_object = servable.object
             await self.reconfigure(user_config)
         await self.check_health()
@@ -235,16 +236,13 @@ class Replica:
             raise RetiredError(f"replica {self._context.replica_tag} is not accepting requests")
 
     async def reconfigure(self, user_config: Any) -> None:
-        """Call the user's `reconfigure` between requests, unless `user_config` is None."""
+        """Call the user's `reconfigure`, unless `user_config` is None."""
         assert self._servable is not None
         if user_config is None:
             return
         token = context.request.set(RequestContext(RECONFIGURE_ID))
         try:
-            async with self._limiter.paused(RECONFIGURE_WAIT_S, RECONFIGURE_PAUSE_S) as running:
-                if running:
-                    _log.warning("calling reconfigure() while %d long requests are still running", running)
-                await self._servable.call("reconfigure", (user_config,), {})
+            await self._reconfigurer.apply(user_config, RECONFIGURE_WAIT_S, RECONFIGURE_PAUSE_S)
         except Exception as error:
             error.add_note(f"zmesh.serve: raised while passing user_config to {self._context.deployment}.reconfigure()")
             raise

@@ -1,0 +1,125 @@
+"""Calls the user's `reconfigure` so that requests see no half-applied configuration, and wait as little as possible.
+
+An `async def` runs in steps, from one suspension to the next. Each step runs between requests. Requests continue while
+it is suspended, as when it loads a model, until it has changed state that they use; then they wait for it to return.
+A plain `def` has no such steps, so requests wait for all of it.
+"""
+
+import asyncio
+import logging
+import time
+import types
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any
+
+from zmesh.serve._server.admission import ConcurrencyLimiter
+from zmesh.serve._server.request_state import RequestState
+from zmesh.serve._server.user_callable import UserCallable
+
+POLL_INTERVAL_S = 0.005
+SLOW_PAUSE_S = 1.0  # warn if requests wait for `reconfigure` during a longer pause
+
+_log = logging.getLogger("zmesh.serve")
+
+
+class Reconfigurer:
+    """Reconfigures one replica. Use it only from the event loop."""
+
+    def __init__(self, servable: UserCallable, limiter: ConcurrencyLimiter) -> None:
+        self._servable, self._limiter = servable, limiter
+        self._lock = asyncio.Lock()
+        self._wait_s = 0.0  # what is left of the time to wait for running requests
+        self._cause = ""  # why requests must wait until the call returns, if they must
+        self._held_at = 0.0
+        self._has_warned = False
+
+    async def apply(self, user_config: Any, wait_s: float, limit_s: float) -> None:
+        """Call `reconfigure`.
+
+        Args:
+            wait_s: The total time for which new requests wait for running ones.
+            limit_s: Reject a request that has waited this long, because `reconfigure` may be waiting for it.
+        """
+        function, is_async = self._servable.function("reconfigure")
+        async with self._lock:
+            self._wait_s, self._cause = wait_s, ""
+            rejecting = asyncio.create_task(self._limiter.reject_paused(limit_s))
+            try:
+                if is_async:
+                    await self._run_in_steps(partial(function, user_config), RequestState(self._servable.object))
+                else:
+                    await self._drain()
+                    self._hold("is not an `async def`")
+                    await self._servable.call("reconfigure", (user_config,), {})
+            finally:
+                rejecting.cancel()
+                self._limiter.watch(None)
+                self._warn_if_slow()
+                self._limiter.resume()
+
+    @types.coroutine
+    def _run_in_steps(self, start: Callable[[], Any], state: RequestState) -> Generator[Any, Any, None]:
+        def check_assignments() -> None:  # by a thread or task that `reconfigure` has started
+            if not self._cause and (name := state.reassigned()):
+                self._hold(f"changed {name!r} before it had finished")
+
+        self._limiter.watch(check_assignments)
+        yield from self._skip_long_requests().__await__()
+        coroutine = start()
+        error: BaseException | None = None
+        while True:
+            try:
+                yield from self._drain().__await__()
+            except asyncio.CancelledError as cancellation:  # possibly by a timeout within `reconfigure`
+                error = cancellation
+            before = None if self._cause else state.snapshot()
+            try:
+                awaited = coroutine.send(None) if error is None else coroutine.throw(error)
+            except StopIteration:
+                return
+            if before is not None and (name := state.changed_since(before)):
+                self._hold(f"changed {name!r} before an `await`")
+            if not self._cause:
+                self._limiter.resume()
+            try:
+                error = None
+                yield awaited
+            except BaseException as caught:
+                error = caught
+
+    async def _skip_long_requests(self) -> None:
+        """Wait for the running requests without a pause. No step will wait for those that remain, such as streams."""
+        deadline = time.monotonic() + self._wait_s
+        while self._limiter.earlier and time.monotonic() < deadline:
+            await asyncio.sleep(POLL_INTERVAL_S)
+        if self._limiter.earlier:
+            self._warn_of_long_requests()
+
+    def _warn_of_long_requests(self) -> None:
+        _log.warning("calling reconfigure() while %d long requests are still running", self._limiter.running)
+
+    async def _drain(self) -> None:
+        """Queue new requests, and wait for the running ones."""
+        self._limiter.pause()
+        while self._limiter.running > self._limiter.earlier and self._wait_s > 0:
+            began = time.monotonic()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self._wait_s -= time.monotonic() - began
+            if self._wait_s <= 0 and self._limiter.running > self._limiter.earlier:
+                self._warn_of_long_requests()
+
+    def _hold(self, cause: str) -> None:
+        self._cause, self._held_at = cause, time.monotonic()
+        self._limiter.pause()
+
+    def _warn_if_slow(self) -> None:
+        seconds = time.monotonic() - self._held_at
+        if self._cause and seconds > SLOW_PAUSE_S and self._limiter.has_queued and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "requests were paused for %.1f s because reconfigure() %s. To keep serving, load into local variables "
+                "in an `async def`, and assign them after the last `await`",
+                seconds,
+                self._cause,
+            )

@@ -1,0 +1,139 @@
+"""Notices changes to the variables that a deployment's requests use."""
+
+import contextlib
+import dis
+import inspect
+import sys
+import zlib
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from itertools import chain, islice
+from types import CodeType, MemberDescriptorType, ModuleType, SimpleNamespace
+from typing import Any
+
+OBJECTS_MAX = 500  # objects examined per variable, nearest first
+ITEMS_MAX = 10_000  # items of containers compared per variable
+BYTES_MAX = 1 << 20  # bytes compared per array
+_NOT_FOR_REQUESTS = ("__init__", "__del__", "reconfigure", "check_health")
+_REFLECTION = frozenset(("getattr", "vars", "__dict__", "attrgetter"))
+
+
+@dataclass
+class _Usage:
+    """The attributes and globals that some methods mention, directly or through the functions that they call."""
+
+    names: set[str] = field(default_factory=set)
+    assigned: set[str] = field(default_factory=set)
+    globals: dict[str, dict[str, Any]] = field(default_factory=dict)  # {name: the namespace that it is in}
+    is_complete: bool = True  # otherwise they may use any attribute
+
+
+class RequestState:
+    """The attributes and globals that the request handlers of a deployment's object may read."""
+
+    def __init__(self, target: object) -> None:
+        self._target = target
+        members = {name: value for cls in type(target).__mro__[-2::-1] for name, value in vars(cls).items()}
+        handlers = [
+            name
+            for name, value in members.items()
+            if name not in _NOT_FOR_REQUESTS and (callable(value) or not name.startswith("__"))
+        ]
+        reconfiguring = _usage(members, ["reconfigure"])
+        # Any method may be a route or be called through a handle, but a private helper of `reconfigure` hardly is.
+        self._usage = _usage(members, [name for name in handlers if name[0] != "_" or name not in reconfiguring.names])
+        if any(map(inspect.isroutine, getattr(target, "__dict__", {}).values())):  # such as a closure over the object
+            self._usage.is_complete = False
+        names = (reconfiguring.assigned & self._usage.names) - self._usage.assigned
+        self._assigned = {name: _identity(self._value(name)) for name in sorted(names)}
+
+    def _value(self, name: str) -> object:
+        value = inspect.getattr_static(self._target, name, self._usage.globals.get(name, {}).get(name))
+        return getattr(self._target, name, None) if isinstance(value, MemberDescriptorType) else value
+
+    def reassigned(self) -> str:
+        """Return a variable that only `reconfigure` assigns and that has a new value, or "". This is fast."""
+        return next((name for name, value in self._assigned.items() if _identity(self._value(name)) != value), "")
+
+    def snapshot(self) -> dict[str, list[object]]:
+        """Return the current contents of the variables."""
+        others = () if self._usage.is_complete else getattr(self._target, "__dict__", ())
+        values = {name: self._value(name) for name in sorted({*self._usage.names, *others})}
+        return {name: _contents(value) for name, value in values.items() if value is not None}
+
+    def changed_since(self, before: dict[str, list[object]]) -> str:
+        """Return a variable that was assigned or modified in place since a snapshot, or ""."""
+        now = self.snapshot()
+        return next((name for name in before | now if before.get(name) != now.get(name)), "")
+
+
+def _usage(members: dict[str, Any], methods: Iterable[str]) -> _Usage:
+    usage, seen = _Usage(), set[int]()
+    pending = [members.get(name) for name in methods]
+    while pending:
+        value = pending.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        pending += [inspect.getattr_static(value, name, None) for name in ("__wrapped__", "func")]
+        if isinstance(value, property | staticmethod | classmethod):
+            pending.append(value.fget if isinstance(value, property) else value.__func__)
+        if not inspect.isfunction(value) or _is_in(value.__module__, "zmesh"):
+            continue
+        for cell in value.__closure__ or ():  # a decorator's function
+            with contextlib.suppress(ValueError):
+                pending.append(cell.cell_contents)
+        for instruction in _instructions(value.__code__):
+            if instruction.opcode not in dis.hasname:
+                continue
+            name = instruction.argval
+            usage.names.add(name)
+            usage.is_complete &= name not in _REFLECTION and name != "super"
+            if instruction.opname.startswith("STORE"):
+                usage.assigned.add(name)
+            if "GLOBAL" not in instruction.opname:
+                pending.append(members.get(name))
+            elif "-packages" not in value.__code__.co_filename:
+                usage.globals[name] = value.__globals__
+                pending.append(value.__globals__.get(name))
+    return usage
+
+
+def _instructions(code: CodeType) -> Iterable[dis.Instruction]:
+    nested = [_instructions(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
+    return chain(dis.get_instructions(code), *nested)
+
+
+def _is_in(module: str | None, package: str) -> bool:
+    """Return whether a module belongs to a package or to the standard library."""
+    top = (module or "").partition(".")[0]
+    return top == package or top in sys.stdlib_module_names
+
+
+def _identity(value: object) -> tuple[object, object]:
+    """Identify a value without keeping it alive: `reconfigure` may free one model to make room for the next."""
+    kind = type(value)
+    return kind, value if kind in (int, float, str) else id(value)
+
+
+def _contents(value: object) -> list[object]:
+    objects: list[Any] = [value]
+    values: list[object] = []
+    for item in islice(objects, OBJECTS_MAX):  # it grows meanwhile
+        room = max(0, ITEMS_MAX - len(objects))
+        with contextlib.suppress(Exception):  # a thread is changing it, or it has no buffer
+            if isinstance(item, dict | list | tuple | set | deque):
+                values.append(len(item))
+                objects += islice(chain(item.values(), item) if isinstance(item, dict) else item, room)
+            elif isinstance(item, getattr(sys.modules.get("torch"), "Tensor", ())):
+                values.append(item._version)
+            elif isinstance(item, getattr(sys.modules.get("numpy"), "ndarray", ())):
+                values.append(zlib.crc32(item.flat[: BYTES_MAX // item.itemsize].tobytes()))
+            elif isinstance(item, SimpleNamespace) or not (
+                isinstance(item, ModuleType) or _is_in(type(item).__module__, "zmesh")  # such as a lock or a handle
+            ):
+                objects += getattr(item, "__dict__", {}).values()
+                slots = [slot for slot in vars(type(item)).values() if isinstance(slot, MemberDescriptorType)]
+                objects += [getattr(item, slot.__name__, None) for slot in slots]
+    return [*values, *map(_identity, objects)]
