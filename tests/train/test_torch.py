@@ -177,3 +177,21 @@ def test_a_reported_tensor_of_several_numbers_is_a_copy_without_gradients() -> N
     reported = plain({"counts": counts})["counts"]
     counts.data += 1
     assert (reported.tolist(), reported.requires_grad) == ([0, 0], False)
+
+
+@pytest.mark.parametrize("starts_server", [False, True])
+def test_ranks_on_one_node_share_a_store_at_the_master_port(starts_server):
+    def loop():
+        from datetime import timedelta
+
+        rank, address = (
+            train.get_context().get_world_rank(),
+            (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])),
+        )
+        store = torch.distributed.TCPStore(*address, 2, starts_server and rank == 0, timedelta(seconds=30))
+        store.set(str(rank), f"from {rank}")
+        value = store.get(str(1 - rank))
+        torch.distributed.barrier()
+        return address[0], value
+
+    assert fit(loop) == ("127.0.0.1", b"from 1")

@@ -120,6 +120,8 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
         join()
     elif info.local_world_size == info.world_size:  # unlike a port, a file is closed to other users
         folder = session.shared_resources.enter_context(scratch.folder()) if info.rank == 0 else None
+        if info.rank == 0:
+            session.shared_resources.enter_context(_store_for_user_code(int(os.environ["MASTER_PORT"])))
         store = distributed.FileStore(os.path.join(session.broadcast(folder), "store"))
         store.set_timeout(timedelta(seconds=config.timeout_s))
         join(store=store, rank=info.rank, world_size=info.world_size)
@@ -127,6 +129,35 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
         master = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         _server = _start_store_server(*master) if info.rank == 0 else None  # must live until `join` shares it
         join()
+
+
+@contextlib.contextmanager
+def _store_for_user_code(port: int) -> Iterator[None]:
+    """Serve a store on loopback for the training function's own clients. The process group does not use it.
+
+    A function that starts its own `TCPStore` server on that port shares this one instead of failing to bind.
+    """
+    from torch import distributed
+
+    original = distributed.TCPStore.__init__
+
+    def init(store: Any, *args: Any, **kwargs: Any) -> None:
+        names = "host_name", "port", "world_size", "is_master", "timeout", "wait_for_workers", "multi_tenant"
+        given = dict(zip(names, args, strict=False)) | kwargs
+        if given.get("port") == port and len(args) <= len(names):
+            args, kwargs = (), given | {"multi_tenant": True}
+        original(store, *args, **kwargs)
+
+    _server = None  # it stops with its last reference
+    try:
+        _server = _start_store_server(LOOPBACK, port)
+    except OSError as error:
+        _log.warning("cannot serve a TCPStore at MASTER_PORT: %s", error)
+    distributed.TCPStore.__init__ = init
+    try:
+        yield
+    finally:
+        distributed.TCPStore.__init__ = original
 
 
 @contextlib.contextmanager
