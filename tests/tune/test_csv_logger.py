@@ -25,3 +25,15 @@ def test_a_resumed_trial_keeps_its_rows_and_columns(tmp_path):
     for result in ({"=a": 1, "b": 2}, {"b": 4, "=a": 3}):
         CSVLoggerCallback().log_trial_result(0, trial, result)
     assert (tmp_path / "progress.csv").read_text().split() == ["'=a,b", "1,2", "3,4"]
+
+
+def test_iterations_that_a_trial_repeats_appear_once(tmp_path):
+    trial = types.SimpleNamespace(trial_id="0", local_path=str(tmp_path))
+    expected = []
+    for attempt, (first, last) in enumerate([(1, 4), (3, 5), (6, 6), (1, 2)]):
+        logger, text = CSVLoggerCallback(), f"é\n{attempt}"
+        for iteration in range(first, last + 1):
+            logger.log_trial_result(0, trial, {"text": text, "training_iteration": iteration})
+        expected[first - 1 :] = [[text, str(iteration)] for iteration in range(first, last + 1)]
+        with (tmp_path / "progress.csv").open(encoding="utf-8") as file:
+            assert list(csv.reader(file))[1:] == expected

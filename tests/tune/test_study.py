@@ -550,3 +550,26 @@ def test_a_separate_limit_on_host_losses(limit, starts):
         if trial := study.next_trial():
             study.on_host_lost(trial, ConnectionError())
     assert study.trials[0].losses == starts
+
+
+@pytest.mark.parametrize(("samples", "count"), [(1, 0), (5, 1), (6, 1), (7, 0)])
+def test_hyperband_warns_if_its_strictest_bracket_stays_empty(samples, count, caplog):
+    play(study_of(samples, total=samples, scheduler=HyperBandScheduler(max_t=4, reduction_factor=2)), 1)
+    assert caplog.text.count("stops few or none") == count
+
+
+@pytest.mark.parametrize(("limit", "count"), [(2, 1), (100, 0)])
+def test_a_stopper_that_ends_a_resumed_study_at_once_gets_a_warning(limit, count, caplog):
+    class Budget(tune.Stopper):
+        calls = 0
+
+        def __call__(self, trial_id, result):
+            self.calls += 1
+
+        def stop_all(self):
+            return self.calls >= limit
+
+    earlier = study_of(3)
+    play(earlier, 1)
+    study_of(6, stopper=Budget()).resume(earlier.trials)
+    assert caplog.text.count("ends the resumed experiment") == count

@@ -4,6 +4,7 @@ The controller calls `next_trial` when a slot is free, and reports what happened
 it directly.
 """
 
+import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -23,6 +24,8 @@ from zmesh.tune.stopper import Stopper
 
 MAX_HOST_LOSSES = 5  # restarts of a trial after host failures; these do not count as trial failures
 _SEEN_STUDY = "_zmesh_study"  # an attribute of a stopper: the study whose results it has received
+
+_log = logging.getLogger("zmesh.tune")
 
 
 @dataclass(frozen=True)
@@ -406,6 +409,11 @@ class Study:
             if is_retained and stopper(trial.trial_id, trial.result(at)):
                 stopped.add(trial)
         self.closing = stopper.stop_all()
+        if self.closing and reports:
+            _log.warning(
+                "the stopper has received the stored results again, and ends the resumed experiment at once. If its "
+                "limit is meant for one run of the program, make it ignore results with an earlier timestamp"
+            )
         return stopped
 
     def _was_ending(self, trial: Trial) -> bool:

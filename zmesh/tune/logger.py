@@ -3,6 +3,7 @@
 No logger is enabled by default. Enable one with `RunConfig(callbacks=[CSVLoggerCallback()])`.
 """
 
+import contextlib
 import csv
 import json
 import os
@@ -67,6 +68,8 @@ class LoggerCallback(Callback):
 class CSVLoggerCallback(LoggerCallback):
     """Writes `progress.csv` to each trial directory. A trial's first report determines the columns.
 
+    A trial that resumes keeps its earlier rows, except for the iterations that it repeats.
+
     Strings that a spreadsheet would evaluate as a formula, such as `=1+1`, are prefixed with an apostrophe.
     """
 
@@ -77,6 +80,8 @@ class CSVLoggerCallback(LoggerCallback):
         """Write a row."""
         row = {_header(name): value for name, value in flat(result).items()}
         path = os.path.join(trial.local_path, "progress.csv")
+        if trial.trial_id not in self._columns and "training_iteration" in result:
+            _drop_repeated_rows(path, result["training_iteration"])
         with open(path, "a+", newline="", encoding="utf-8", errors="backslashreplace") as file:
             writer = csv.writer(file)
             if not file.tell():
@@ -91,6 +96,18 @@ class CSVLoggerCallback(LoggerCallback):
     def log_trial_end(self, trial: "Trial", failed: bool = False) -> None:
         """Discard the trial's column names."""
         self._columns.pop(trial.trial_id, None)
+
+
+def _drop_repeated_rows(path: str, first: int) -> None:
+    """Remove the rows from iteration `first` on, which a trial that was resumed or restarted reports again."""
+    with contextlib.suppress(FileNotFoundError, ValueError, csv.Error), open(path, "r+b") as file:
+        rows = csv.reader(line.decode() for line in file)
+        column, end = next(rows, []).index("training_iteration"), file.tell()
+        for row in rows:
+            if len(row) <= column or float(row[column] or first) >= first:
+                file.truncate(end if first > 1 else 0)  # a restarted trial may report other metrics
+                return
+            end = file.tell()
 
 
 def _header(name: Any) -> str:

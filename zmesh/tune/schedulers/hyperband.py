@@ -3,6 +3,7 @@
 Source: Li et al., Hyperband: A Novel Bandit-Based Approach to Hyperparameter Optimization, arXiv 1603.06560.
 """
 
+import logging
 from math import ceil, inf, log
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +15,8 @@ from zmesh.tune.schedulers.scheduler import TrialScheduler
 if TYPE_CHECKING:
     from zmesh.tune._study import Study
     from zmesh.tune.experiment import Trial
+
+_log = logging.getLogger("zmesh.tune")
 
 
 class HyperBandScheduler(TrialScheduler):
@@ -64,18 +67,35 @@ class HyperBandScheduler(TrialScheduler):
         """Add the trial to the newest bracket, or to a new one if that is full."""
         if trial.number == 0:  # this object may have scheduled an earlier run
             self._brackets, self._of = [], {}
+            self._warn_if_small(study.rules.total)
         if not self._brackets or self._brackets[-1].room == 0:
             self._brackets.append(self._next_bracket())
         bracket = self._of[trial.trial_id] = self._brackets[-1]
         bracket.room -= 1
         bracket.passed[trial.trial_id] = 0
 
-    def _next_bracket(self) -> "_Bracket":
-        """Return the next bracket of the cycle. Sizes and times are rounded as in Ray."""
+    def _cycle(self) -> list[tuple[int, int]]:
+        """Return the time of the first comparison and the size of each bracket. Both are rounded as in Ray."""
         kinds = round(log(self._max_t) / log(self._factor)) + 1
-        first_times = [time for halvings in range(kinds) if (time := int(self._max_t * self._factor**-halvings))]
-        halvings = len(self._brackets) % len(first_times)
-        time, size = first_times[halvings], ceil(kinds / (halvings + 1) * self._factor**halvings)
+        times = [time for halvings in range(kinds) if (time := int(self._max_t * self._factor**-halvings))]
+        return [(time, ceil(kinds / (halvings + 1) * self._factor**halvings)) for halvings, time in enumerate(times)]
+
+    def _warn_if_small(self, total: int | None) -> None:
+        """Warn if a search never reaches the bracket that stops the most trials, with which zmesh 0.2 began."""
+        before_last = sum(size for _, size in self._cycle()[:-1])
+        if total is not None and 1 < total <= before_last:
+            _log.warning(
+                "HyperBandScheduler stops few or none of %d trials, and fewer than in zmesh 0.2, because it fills its "
+                "strictest bracket only after %d. For a small search, use ASHAScheduler",
+                total,
+                before_last,
+            )
+
+    def _next_bracket(self) -> "_Bracket":
+        """Return the next bracket of the cycle."""
+        cycle = self._cycle()
+        halvings = len(self._brackets) % len(cycle)
+        time, size = cycle[halvings]
         bracket = _Bracket(size)
         for _ in range(halvings):
             size = ceil(size / self._factor)
