@@ -125,6 +125,7 @@ def rejects_fractions(self, x):
         (SENSORS, lambda self, x: self.loaded(x), 6),
         (SENSORS, lambda self, x: self.frozen(x), 6),
         (COUNTS, rejects_fractions, 6),
+        (COUNTS, lambda self, x: x if (x[:, :2] % 1 == 0).all() else None, 2),
     ],
 )
 def test_a_custom_model_gets_the_original_values_that_it_interprets(space, prepare, raw):

@@ -72,7 +72,7 @@ class PPO:
         self._mask = mask_columns(config["observation_space"], config["action_space"])
         self._kl_coeff = self._initial_kl_coeff = config["kl_coeff"] if config["use_kl_loss"] else 0.0
         self._custom: Any = None if config["rl_module_spec"] is None else self._nets
-        divisors = choose_divisors(config, self._custom and self._custom.find_uses)
+        divisors = choose_divisors(config, getattr(self._custom, "find_uses", None))
         self._filter = Filter(inputs, divisors is not None, divisors)
         # A custom model keeps some of its inputs unscaled, and may not have meant to.
         self._checks_scale = (

@@ -17,7 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from zmesh.rl._learners.networks import Array
 
-ROWS = 2  # a feature counts only if the markers of all rows are seen, since one may equal a constant of the model
+ROWS = 4  # a feature counts only if the markers of all rows are seen, since one may equal another value by chance
 SUMS = re.compile("[ri]?(add|sub)|subtract")
 PRODUCTS = re.compile("[ri]?(mul|div|truediv)|multiply|divide|true_divide")
 NEED_UNITS = re.compile(
@@ -40,13 +40,20 @@ def find_uses(call: Callable[[Tensor], object], examined: Array) -> tuple[Array,
     rows = np.zeros((ROWS, len(examined)), np.float32)
     rows[:, examined] = markers
     recorder = _Recorder(markers)
+    has_failed = False
     try:
         with torch.enable_grad(), recorder:
             call(torch.from_numpy(rows))
     except Exception:  # it accepts only certain values
-        recorder.interpreted[:] = True
+        has_failed = True
     indexes, interpreted = examined.copy(), examined.copy()
     indexes[examined], interpreted[examined] = recorder.indexes.all(0), recorder.interpreted.all(0)
+    if has_failed:  # try again without the features that it was checking
+        rest = examined & ~interpreted
+        if not (interpreted.any() and rest.any()):
+            return indexes, examined
+        more_indexes, more_interpreted = find_uses(call, rest)
+        return indexes | more_indexes, interpreted | more_interpreted
     return indexes, interpreted
 
 
