@@ -111,6 +111,10 @@ def _is_in(module: str | None, package: str) -> bool:
     return top == package or top in sys.stdlib_module_names
 
 
+def _is_instance(value: object, module: str, name: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
 def _identity(value: object) -> tuple[object, object]:
     """Identify a value without keeping it alive: `reconfigure` may free one model to make room for the next."""
     kind = type(value)
@@ -126,9 +130,9 @@ def _contents(value: object) -> list[object]:
             if isinstance(item, dict | list | tuple | set | deque):
                 values.append(len(item))
                 objects += islice(chain(item.values(), item) if isinstance(item, dict) else item, room)
-            elif isinstance(item, getattr(sys.modules.get("torch"), "Tensor", ())):
+            elif _is_instance(item, "torch", "Tensor"):
                 values.append(item._version)
-            elif isinstance(item, getattr(sys.modules.get("numpy"), "ndarray", ())):
+            elif _is_instance(item, "numpy", "ndarray"):
                 values.append(zlib.crc32(item.flat[: BYTES_MAX // item.itemsize].tobytes()))
             elif isinstance(item, SimpleNamespace) or not (
                 isinstance(item, ModuleType) or _is_in(type(item).__module__, "zmesh")  # such as a lock or a handle
