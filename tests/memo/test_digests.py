@@ -82,7 +82,7 @@ def test_the_state_of_a_global_generator_counts_only_in_the_former_key(source: s
         assert later[1] != former
 
 
-@pytest.mark.parametrize(("digests", "text"), [("aaaa", "a"), ("abba", "a\0b"), ("aaba", "a\0a\0b")])
+@pytest.mark.parametrize(("digests", "text"), [("aaaaa", "a"), ("abbaa", "a\0b"), ("aabaa", "a\0a\0b")])
 def test_digests_are_sent_as_earlier_releases_expect_if_possible(digests, text):
     assert join_digests(list(digests)) == text
     assert split_digests(text) == list(digests)

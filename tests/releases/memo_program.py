@@ -21,7 +21,7 @@ SAMPLE_ARGUMENTS = (), ("a",), (1,), (1, 2), (["a"],), ("a", "b")
 # Their instances start processes, are valid in one run only, or hold the time.
 LIVE = ("Pool", "Executor", "Queue", "Client", "Cluster", "Watch", "Mesh", "Lock", "Event", "Semaphore", "Barrier")
 LIVE += ("tqdm", "ObjectRef", "Reporter", "Actor", "Handle", "Response", "Iterator")
-# They are identified by their query plan, which may change with a release.
+# memo_datasets.py has these.
 DATASETS = ("zmesh.data.dataset", "zmesh.data.grouped")
 MISSING = object()
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.releases import memo_plans
 from tests.releases.history import ROOT, extract_release
 from zmesh import rl, serve
 from zmesh._memo.keys import split_digests
@@ -48,6 +49,32 @@ def test_the_results_of_a_release_are_found(commit, tmp_path):
     if commit == "8ba8d941":  # it could not pickle this, so its key ignored the settings and must not match
         del before["zmesh.tune.search.optuna:OptunaSearch() as global"]
     assert_found(before, run_program(tmp_path, "", commit))
+
+
+def run_datasets(folder, release):
+    command = [sys.executable, shutil.copy(Path(__file__).with_name("memo_datasets.py"), folder)]
+    environment = os.environ | {"PYTHONPATH": str(release)}
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES[1:])
+def test_the_results_of_a_release_for_datasets_are_found(commit, tmp_path):
+    for package in ("pandas", "polars", "openpyxl"):
+        pytest.importorskip(package)
+    before = run_datasets(tmp_path, extract_release(commit, tmp_path / "release"))
+    after = run_datasets(tmp_path, "")
+    assert len(before) > 200
+    assert_found(before, after)
+    assert len(set(after.values())) == len(after), "different datasets have shared a result"
+
+
+@pytest.mark.slow
+def test_the_archive_of_released_code_is_that_of_the_history(tmp_path):
+    pytest.importorskip("polars")
+    assert json.loads(gzip.decompress(memo_plans.ARCHIVE.read_bytes())) == memo_plans.archive(tmp_path)
 
 
 @pytest.mark.slow

@@ -198,9 +198,11 @@ class Memo:
 
     def _locate(self, digests: dict[str, str]) -> tuple[str, str]:
         """Return the file that has or will have a call's result, and the digest that identifies the call in others."""
-        file, seeded, format_1, format_2 = (f"{self._place}/{key}" for key in keys_of(digests))
+        file, seeded, format_1, format_2, release_0_3 = (f"{self._place}/{key}" for key in keys_of(digests))
         if seeded != file and self._folder.has(seeded):
             file = seeded
+        elif release_0_3 not in (file, seeded) and self._folder.has(release_0_3):
+            file = release_0_3
         elif format_2 not in (file, seeded) and self._folder.has(format_2):
             file = format_2
         call = join_digests([file, file, format_1])

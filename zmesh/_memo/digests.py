@@ -23,7 +23,7 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._memo import released
-from zmesh._memo.keys import BASES, Scheme, join_digests, split_digests
+from zmesh._memo.keys import BASES, RELEASES, Scheme, join_digests, split_digests
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -37,6 +37,7 @@ _PYTHON = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib"
 _PACKAGES = ("/site-packages/", "/dist-packages/")  # also of other environments
 _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
+_RECENT = (Scheme.CURRENT, Scheme.RELEASE_0_3)
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
 
 # {(id(), scheme): (function or class, what notices its changes, digest, the schemes that hash it differently)}
@@ -51,6 +52,7 @@ class _Pass:
     scheme: Scheme
     differing: set[Scheme] = field(default_factory=set)
     classes: list[type[Any]] = field(default_factory=list)
+    cache: dict[Any, Any] = field(default_factory=dict)  # for `__zmesh_key__`
 
 
 @ray_mode.durable_pickle()
@@ -73,7 +75,8 @@ def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[ty
     for scheme, base in BASES.items():
         digests.append(digests[base])
         if scheme in first.differing:
-            with contextlib.suppress(TypeError):  # a generator's state cannot be pickled, so no result has this key
+            # No result has this key if a generator's state cannot be pickled, or if a plan is nested too deeply.
+            with contextlib.suppress(TypeError, RecursionError):
                 digests[-1] = _digest(value, _Pass(of_ref, scheme), [])
     return join_digests(digests)
 
@@ -107,7 +110,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Add an instance to the digest, given what its `__reduce__` has returned."""
         if isinstance(state, dict) and (added := getattr(type(obj), "__zmesh_added__", None)):
             self._pass.differing.add(Scheme.SEEDED)
-            if self._pass.scheme is not Scheme.CURRENT:
+            if self._pass.scheme not in _RECENT:
                 state = {name: value for name, value in state.items() if name not in added}
         if self._pass.scheme is Scheme.FORMAT_1 and isinstance(state, dict):
             state = released.format_1_state(type(obj), state)
@@ -116,14 +119,20 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _substitute(self, value: Any) -> Any:
         """Return what to hash in place of a value. For most values that is the value itself."""
         scheme = self._pass.scheme
+        if hasattr(type(value), "__zmesh_key__"):
+            self._pass.differing.update((Scheme.FORMAT_2, Scheme.RELEASE_0_3))
+            cache, key = self._pass.cache, ("substitute", id(value))
+            if key not in cache:
+                cache[key] = value, value.__zmesh_key__(RELEASES.get(scheme), cache)
+            value = cache[key][1]
         if isinstance(value, ObjectRef):
             digests = split_digests(self._pass.of_ref(value))
             self._pass.differing.update(one for one, base in BASES.items() if digests[one] != digests[base])
             return "ref", digests[scheme]
-        if scheme in (Scheme.CURRENT, Scheme.FORMAT_2) and is_global_generator(value):
+        if scheme in (*_RECENT, Scheme.FORMAT_2) and is_global_generator(value):
             self._pass.differing.add(Scheme.SEEDED)
             return "global generator", type(value).__module__
-        if scheme is Scheme.CURRENT and type(value) is object:
+        if scheme in _RECENT and type(value) is object:
             token, module, name = sentinels.key_of(value)
             if name or not self._visited:  # an argument without a name cannot be recognized in another run
                 self._pass.differing.update((Scheme.SEEDED, Scheme.FORMAT_2))
@@ -222,8 +231,19 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             except Exception as error:
                 if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
                     raise  # of a ref whose value is needed
-                found.append((name, type(value).__qualname__))
+                found.append((name, self._of_unhashable(value)))
         return found
+
+    def _of_unhashable(self, value: Any) -> str:
+        """Return the type of a value, or of those parts of its `__zmesh_key__` that cannot be hashed."""
+        if not hasattr(type(value), "__zmesh_key__"):
+            return type(value).__qualname__
+        return self._of_parts(value.__zmesh_key__(None, {}))
+
+    def _of_parts(self, value: Any) -> str:
+        if type(value) in (list, tuple):
+            return self._part([*map(self._of_parts, value)])
+        return self._attributes({"": value})[0][1]
 
     def _part(self, value: Any) -> str:
         """Return the digest of an element of an unordered collection, independently of the other elements."""

@@ -5,6 +5,10 @@ each `Scheme`. For most values they are all the same, and a call has a single ke
 
 A class of zmesh lists in `__zmesh_added__` the attributes that it has gained since its release. Only the current scheme
 hashes them. New instances that differ in such an attribute must all have it, or one could find the results of another.
+
+A class whose pickle may change between releases, such as `Dataset`, defines `__zmesh_key__(release, cache)` instead. It
+returns what to hash in place of an instance: a stable description if `release` is None, and otherwise what that release
+has hashed. `cache` is a dict that lasts for one pass over a value.
 """
 
 import enum
@@ -22,10 +26,17 @@ class Scheme(enum.IntEnum):
     SEEDED = 1  # includes the state of global random generators, so a program that sets a seed finds format 1 results
     FORMAT_1 = 2  # as SEEDED, with the classes and functions of zmesh as they were in the release that wrote format 1
     FORMAT_2 = 3  # as CURRENT, except that all sentinels are alike, as they are in the two schemes above
+    RELEASE_0_3 = 4  # as CURRENT, except for the classes with `__zmesh_key__`
 
 
 # The scheme whose digest each other one repeats, unless the value contains something that they treat differently.
-BASES = {Scheme.SEEDED: Scheme.CURRENT, Scheme.FORMAT_1: Scheme.SEEDED, Scheme.FORMAT_2: Scheme.CURRENT}
+BASES = {
+    Scheme.SEEDED: Scheme.CURRENT,
+    Scheme.FORMAT_1: Scheme.SEEDED,
+    Scheme.FORMAT_2: Scheme.CURRENT,
+    Scheme.RELEASE_0_3: Scheme.CURRENT,
+}
+RELEASES = {Scheme.SEEDED: "0.1.0", Scheme.FORMAT_1: "0.1.0", Scheme.FORMAT_2: "0.2.0", Scheme.RELEASE_0_3: "0.3.0"}
 
 
 def join_digests(digests: Sequence[str]) -> str:

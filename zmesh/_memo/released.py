@@ -32,12 +32,16 @@ _FORMAT_1_ATTRIBUTES: dict[str, dict[str, str | None]] = {
 def is_own(definition: type | types.FunctionType) -> bool:
     """Return whether a class or function is defined at the top level of one of zmesh's modules."""
     module, name = str(definition.__module__), definition.__qualname__
+    if "__zmesh_path__" in vars(definition):  # it is the code of an earlier release, and knows how that has hashed it
+        return True
     return module.partition(".")[0] == "zmesh" and getattr(sys.modules.get(module), name, None) is definition
 
 
 @functools.cache
 def path_of(definition: type | types.FunctionType, *, format_1: bool) -> tuple[str, str]:
     """Return the (module, name) by which a top-level class or function is hashed."""
+    if recorded := vars(definition).get("__zmesh_path__"):
+        return recorded[0], recorded[1]
     if definition.__module__ == "zmesh" and not format_1:  # it has set its public path as its module
         return "zmesh", definition.__qualname__
     return (

@@ -24,6 +24,7 @@ from zmesh.data._engine.formats import files
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.pieces import Block, Piece
 from zmesh.data._engine.settings import RunSettings
+from zmesh.data._identity import recipes
 from zmesh.data._types import Path, Paths, Seed, WriteOptions
 from zmesh.data.dataset import Dataset, MaterializedDataset
 from zmesh.data.datasource import BlockMetadata
@@ -47,6 +48,7 @@ def stats(ds: Dataset) -> str:
 # Order and splits
 
 
+@recipes.recorded
 def shuffle_batches(ds: Dataset, batch_size: int | None = None, *, seed: Seed = None, **options: Any) -> Dataset:
     """Shuffle the rows within each block, or within each `batch_size` rows of it. The task options are ignored."""
     check_integer("batch_size", batch_size, special={None: "whole blocks"}, error=ValueError)
@@ -106,6 +108,7 @@ class MixStoppingCondition(enum.StrEnum):
     STOP_ON_LONGEST_DROP = "stop_on_longest_drop"
 
 
+@recipes.recorded
 def mix(
     ds: Dataset,
     *other: Dataset,
@@ -231,6 +234,7 @@ def _decode_orc(file: File) -> Iterator[pa.Table]:
             yield pa.Table.from_batches([reader.read_stripe(stripe)])
 
 
+@recipes.recorded
 def read_orc(paths: Paths, **options: Any) -> Dataset:
     """Read ORC files. See `read_parquet` for the options."""
     pieces = partial(files.whole_file_pieces, _decode_orc, "parquet")  # they expand in memory as Parquet files do

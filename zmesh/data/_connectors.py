@@ -9,6 +9,7 @@ from zmesh._base.urls import redacted_errors
 from zmesh.data._engine.counts import parse_optional_count
 from zmesh.data._engine.formats import excel, files, media, table_formats
 from zmesh.data._engine.plan import parse_columns
+from zmesh.data._identity import recipes
 from zmesh.data._types import FileOptions, Path, Paths, ReadOptions
 from zmesh.data._write import _absolute_path
 from zmesh.data.dataset import Dataset
@@ -75,6 +76,7 @@ def read_iceberg(
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_excel(
     paths: Paths, *, sheet_name: str | int | None = None, skip_rows: int | None = None, **options: Unpack[FileOptions]
 ) -> Dataset:
@@ -94,6 +96,7 @@ def read_excel(
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_audio(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
     """Read each audio file as a row with `amplitude`, float32 of shape (channels, samples), and `sample_rate` in Hz.
 
@@ -107,6 +110,7 @@ def read_audio(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_videos(paths: Paths, *, include_timestamps: bool = False, **options: Unpack[FileOptions]) -> Dataset:
     """Read each frame of videos as a row with `frame`, RGB of shape (height, width, 3), and `frame_index`.
 

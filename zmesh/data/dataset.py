@@ -44,6 +44,7 @@ from zmesh.data._engine.settings import RunSettings
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
 from zmesh.data._engine.summary import summarize
+from zmesh.data._identity import descriptions, recipes, released_plans
 from zmesh.data._types import (
     AddColumnOptions,
     Batch,
@@ -127,6 +128,8 @@ class Dataset:
         [{'square': 0}, {'square': 1}, {'square': 4}]
     """
 
+    _recipe: recipes.Recipe | None = None
+
     def __init__(self, node: Node, name: str | None = None) -> None:
         self._node, self.name = node, name
         self._report: RunStats | None = None
@@ -138,6 +141,19 @@ class Dataset:
     def _derive(self, node: Node) -> "Dataset":
         """Return a dataset with another plan and the same name."""
         return Dataset(node, self.name)
+
+    def _get_recipe(self) -> recipes.Recipe:
+        return self._recipe or recipes.of_plan(self._node)
+
+    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
+        """Return what the cache keys of a release hash in place of this dataset; see `zmesh._memo.keys`."""
+        if release in released_plans.RELEASES:
+            rebuilt = released_plans.rebuild_dataset(release, self._get_recipe(), self.name, cache)
+            if rebuilt is not None:
+                return rebuilt
+            if release == "0.3.0":  # its results are found for as long as the engine builds the same plan
+                return released_plans.wrap_plan(release, self._node, self.name)
+        return "dataset", self.name, descriptions.describe_recipe(self._get_recipe())
 
     def _run(
         self, rows_max: int | None = None, stop: threading.Event | None = None, *, retains_blocks: bool = False
@@ -161,6 +177,7 @@ class Dataset:
 
     # User functions
 
+    @recipes.recorded
     def map_batches(
         self,
         fn: BatchFunction,
@@ -232,6 +249,7 @@ class Dataset:
             BatchStep, "map_batches", fn, options, size=size, batch_format=batch_format, writable=not zero_copy_batch
         )
 
+    @recipes.recorded
     def map(self, fn: RowFunction, **options: Unpack[MapOptions]) -> "Dataset":
         """Apply a function that takes a row, as a dict, and returns a row.
 
@@ -239,11 +257,13 @@ class Dataset:
         """
         return self._add_udf(RowStep, MAP, fn, options, kind=MAP)
 
+    @recipes.recorded
     def flat_map(self, fn: FlatMapFunction, **options: Unpack[MapOptions]) -> "Dataset":
         """Apply a function that takes a row and returns any number of rows. See `map` for the options."""
         return self._add_udf(RowStep, FLAT_MAP, fn, options, kind=FLAT_MAP)
 
     @has_ray_variant
+    @recipes.recorded
     def filter(
         self, fn: Predicate | Expr | None = None, expr: Expr | str | None = None, **options: Unpack[MapOptions]
     ) -> "Dataset":
@@ -292,6 +312,7 @@ class Dataset:
         return self.with_columns({column_name: expr})
 
     @has_ray_variant
+    @recipes.recorded
     def with_columns(self, exprs: Mapping[str, Expr]) -> "Dataset":
         """Add or replace columns, given as {name: expression}. All expressions see the original columns."""
         for one in exprs.values():
@@ -299,6 +320,7 @@ class Dataset:
                 raise TypeError(f"with_column requires an expression such as col('price') * 2 or lit(5); got {one!r}")
         return self._derive(plan.with_columns_node(self._node, exprs))
 
+    @recipes.recorded
     def add_column(
         self,
         col: str,
@@ -317,14 +339,17 @@ class Dataset:
         node: Any = self.map_batches(partial(columns.add, col, fn, batch_format), **options)._node
         return self._derive(replace(node, step=replace(node.step, batch_format=BLOCK_FORMAT)))
 
+    @recipes.recorded
     def select_columns(self, cols: str | Sequence[str]) -> "Dataset":
         """Keep only these columns, in this order."""
         return self._derive(plan.select_node(self._node, plan.parse_columns(cols, unique=True)))
 
+    @recipes.recorded
     def drop_columns(self, cols: str | Sequence[str]) -> "Dataset":
         """Remove these columns."""
         return self._derive(plan.drop_node(self._node, plan.parse_columns(cols, unique=True)))
 
+    @recipes.recorded
     def rename_columns(self, names: Mapping[str, str] | Sequence[str]) -> "Dataset":
         """Rename columns, given either {old name: new name} or a new name for every column, in order."""
         given = dict(names) if isinstance(names, Mapping) else tuple(names)
@@ -332,11 +357,13 @@ class Dataset:
 
     # Rows
 
+    @recipes.recorded
     def limit(self, limit: int) -> "Dataset":
         """Keep only the first `limit` rows."""
         check_integer("limit", _as_int(limit), 0, error=ValueError)
         return self._derive(Limit(self._node, int(limit)))
 
+    @recipes.recorded
     def union(self, *other: "Dataset") -> "Dataset":
         """Append the rows of other datasets. A column that only some of them have is null in the others.
 
@@ -345,6 +372,7 @@ class Dataset:
         """
         return self._derive(plan.union_node(self._node, *plan.nodes_of(other)))
 
+    @recipes.recorded
     def zip(self, *other: "Dataset") -> "Dataset":
         """Append the columns of other datasets with as many rows. A duplicate name gets a suffix, as in `id_1`.
 
@@ -352,6 +380,7 @@ class Dataset:
         """
         return self._add_exchange("zip", exchange.zip_columns, *other)
 
+    @recipes.recorded
     def random_sample(self, fraction: float, *, seed: Seed = None) -> "Dataset":
         """Keep each row with probability `fraction`. With an integer seed, every execution keeps the same rows."""
         check_number("fraction", fraction)
@@ -360,17 +389,20 @@ class Dataset:
         draw, there = partial(exchange.sample, fraction, seed), plan.known_columns(self._node)
         return self._derive(Exchange(f"random_sample({fraction})", (self._node,), draw, needs_rows=False, names=there))
 
+    @recipes.recorded
     def random_shuffle(self, *, seed: Seed = None, num_blocks: int | None = None) -> "Dataset":
         """Shuffle all rows, optionally into `num_blocks` blocks. The same seed and blocks give the same order."""
         num_blocks = parse_optional_count("num_blocks", num_blocks)
         return self._add_exchange("random_shuffle", partial(exchange.shuffle, seed, num_blocks))
 
+    @recipes.recorded
     def randomize_block_order(self, *, seed: Seed = None) -> "Dataset":
         """Shuffle the blocks, and keep the order of the rows within each."""
         function = partial(exchange.shuffle_blocks, seed)
         return self._derive(Exchange("randomize_block_order", (self._node,), function, needs_rows=False))
 
     @has_ray_variant
+    @recipes.recorded
     def repartition(
         self,
         num_blocks: int | None = None,
@@ -413,6 +445,7 @@ class Dataset:
             return shuffled if num_blocks else shuffled.repartition(None, target_num_rows_per_block)
         return self._add_exchange(name, partial(exchange.repartition, num_blocks, target_num_rows_per_block))
 
+    @recipes.recorded
     def sort(
         self,
         key: str | Sequence[str],
@@ -436,6 +469,7 @@ class Dataset:
         function = partial(exchange.sort, order, boundaries)
         return self._derive(Exchange(f"sort({', '.join(names)})", (self._node,), function, names=there, order=order))
 
+    @recipes.recorded
     def distinct(self) -> "Dataset":
         """Remove duplicate rows. Nulls count as equal, and the order of the result is undefined."""
         within_blocks = self._add_step(
@@ -448,6 +482,7 @@ class Dataset:
         num_partitions = parse_optional_count("num_partitions", num_partitions)
         return GroupedData(self, [] if key is None else plan.checked_names(self._node, key), num_partitions)
 
+    @recipes.recorded
     def join(
         self,
         ds: "Dataset",

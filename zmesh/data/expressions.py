@@ -47,7 +47,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, arrow_numpy, categories, kernels, lists, temporal
+from zmesh.data._engine import arithmetic, arrow_numpy, categories, kernels, lists, optional_keys, temporal
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pc
@@ -98,6 +98,14 @@ class Expr:
                 for node in nodes
             ],
         )
+
+    def __zmesh_key__(self, release: Text | None, cache: dict[Any, Any]) -> Any:
+        """Return what the cache keys of a release hash in place of this expression; see `zmesh._memo.keys`."""
+        from zmesh.data._identity import descriptions, released_plans
+
+        if release in released_plans.RELEASES:
+            return released_plans.rebuild_expression(release, self, cache)
+        return self if release else ("expression", descriptions.describe_expression(self))
 
     def compute(self, column: Callable[[str], Any], step: int | None = None) -> Any:
         """Evaluate the expression to an array or a scalar.
@@ -765,7 +773,9 @@ def with_columns(expressions: Mapping[str, Expr], table: Table, task: Any, step:
         return table.with_columns(kernels.as_frame(added).get_columns())
     table = kernels.as_table(table)
     columns = dict(zip(table.column_names, table.columns, strict=True)) | made
-    return pa.table(columns)
+    return optional_keys.keep_padding(
+        [name for name in optional_keys.padding(table) if name not in made], pa.table(columns)
+    )
 
 
 def _evaluate(table: Table, expression: Expr, step: int | None) -> Any:

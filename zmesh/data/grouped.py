@@ -11,6 +11,7 @@ from zmesh.data._engine import blocks, columns, exchange, grouping, plan
 from zmesh.data._engine.operations import Reduce
 from zmesh.data._engine.options import parse_resources
 from zmesh.data._engine.steps import BatchStep
+from zmesh.data._identity import recipes
 from zmesh.data._types import (
     BatchFormat,
     BatchFunction,
@@ -28,6 +29,11 @@ class GroupedData:
     def __init__(self, dataset: "Dataset", keys: list[str], num_partitions: int | None) -> None:
         self._dataset, self._keys, self._parts = dataset, keys, num_partitions
 
+    def _get_recipe(self) -> recipes.Recipe:
+        arguments = {"key": self._keys, "num_partitions": self._parts}
+        return *self._dataset._get_recipe(), ("groupby", 1, (), arguments)
+
+    @recipes.recorded
     def aggregate(self, *aggs: aggregates.AnyAggregate) -> "Dataset":
         """Return a row for each group, with the keys followed by a column for each aggregation.
 
@@ -67,6 +73,7 @@ class GroupedData:
             source = source.select_columns(reads)
         return source._add_exchange("groupby", partial(exchange.aggregate, self._keys, aggs, self._parts), names=names)
 
+    @recipes.recorded
     def map_groups(
         self, fn: BatchFunction, *, batch_format: BatchFormat = "default", **options: Unpack[MapOptions]
     ) -> "Dataset":

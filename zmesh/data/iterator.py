@@ -9,9 +9,16 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine import arrow_numpy, optional_keys
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.batch_formats import check_batch_format, stack_arrays, to_batch, to_rows
+from zmesh.data._engine.batch_formats import (
+    BLOCK_FORMAT,
+    check_batch_format,
+    stack_arrays,
+    to_batch,
+    to_rows,
+    with_structs,
+)
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import check_number, parse_optional_count
 from zmesh.data._engine.pieces import Block
@@ -141,7 +148,17 @@ class DataIterator:
         if local_shuffle_buffer_size is not None and batch_size is None:
             raise ValueError("local_shuffle_buffer_size requires a batch_size")
         mixing = local_shuffle_buffer_size, local_shuffle_seed
+        return self._batches(batch_format, prefetch_batches, batch_size, mixing, drop_last=drop_last)
 
+    def _batches(
+        self,
+        batch_format: str | None,
+        prefetch_batches: int,
+        batch_size: int | None = None,
+        mixing: tuple[int | None, int | None] = (None, None),
+        *,
+        drop_last: bool = False,
+    ) -> Iterable[Any]:
         def batches(stop: threading.Event) -> Iterator[Any]:
             source = self._source._run(stop=stop)
             try:
@@ -163,8 +180,14 @@ class DataIterator:
 
     def iter_rows(self, *, prefetch_batches: int = 1) -> Iterable[Row]:
         """Return an iterable of rows as dicts; see `iter_batches`."""
-        tables = self.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=prefetch_batches)
-        return _Reiterable(lambda: (row for table in tables for row in to_rows(table)))
+        check_number("prefetch_batches", prefetch_batches)
+        tables = self._batches(BLOCK_FORMAT, prefetch_batches)
+
+        def rows() -> Iterator[Row]:
+            for table in tables:
+                yield from to_rows(optional_keys.mark_padding(with_structs(table), optional_keys.padding(table)))
+
+        return _Reiterable(rows)
 
     def iter_torch_batches(
         self,

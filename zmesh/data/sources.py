@@ -18,9 +18,9 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._api import functions as api
-from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
+from zmesh.data._engine import allocators, arrow_numpy, blocks, columns, release_changes
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import from_batch, from_rows, is_masked
+from zmesh.data._engine.block_builder import from_batch, from_rows, index_columns, is_masked
 from zmesh.data._engine.counts import parse_count, parse_num_blocks
 from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
@@ -35,6 +35,7 @@ from zmesh.data._engine.plan import Apply, Materialized, Read, parse_columns
 from zmesh.data._engine.schemas import unify_schemas
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import parse_on_error
+from zmesh.data._identity import recipes
 from zmesh.data._types import (
     Connection,
     CsvReadOptions,
@@ -86,6 +87,8 @@ Listing = tuple[list[File], list[File], int]  # the arguments of a SchemaInferen
 PANDAS_NAMES = {"sep": "delimiter", "skiprows": "skip_rows", "dtype": "column_types"}
 HEADER_NAMES = ("header", "has_header")  # of pandas and polars
 RAY_OPTIONS = ("arrow_open_stream_args", "meta_provider", "schema", "tensor_column_schema")  # None is their default
+
+_INDEX = b"zmesh.index"
 
 _log = logging.getLogger("zmesh.data")
 
@@ -170,7 +173,7 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
         return unify_schemas([one.schema for one in tables])
 
     names = list(dict.fromkeys(column for table in tables for column in table.schema.names))
-    return Dataset(
+    dataset = Dataset(
         Read(
             name,
             pieces,
@@ -182,6 +185,7 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
             is_numeric=lambda: all(blocks.is_numeric(table.schema) for table in tables),
         )
     )
+    return recipes.with_source(dataset, recipes.TABLES, *tables, name=name, wanted=wanted, are_blocks=are_blocks)
 
 
 @_accepts_parallelism
@@ -203,6 +207,7 @@ def from_items(items: Iterable[object], *, override_num_blocks: int | None = Non
 
 
 @_accepts_parallelism
+@recipes.recorded
 def range(n: int, *, override_num_blocks: int | None = None) -> Dataset:  # noqa: A001  # its name in Ray
     """Create a dataset of the integers from 0 to n - 1, in the column `id`.
 
@@ -214,6 +219,7 @@ def range(n: int, *, override_num_blocks: int | None = None) -> Dataset:  # noqa
 
 
 @_accepts_parallelism
+@recipes.recorded
 def range_tensor(n: int, *, shape: tuple[int, ...] = (1,), override_num_blocks: int | None = None) -> Dataset:
     """Create a dataset of n arrays of this shape, in the column `data`. Each is filled with its row index."""
     shape = tuple(parse_count("each of shape", one, 0) for one in shape)
@@ -264,9 +270,9 @@ def from_pandas(
 ) -> Dataset:
     """Create a dataset from a `pandas.DataFrame` or a list of them.
 
-    A named index becomes the last column, and an unnamed one is dropped. As in Ray, and in `from_arrow` and
-    `from_numpy`, each table of up to 128 MiB is one block. `map_batches` gets all of it in one task, unless you pass
-    `batch_size` or `override_num_blocks`.
+    A named index becomes the last column, with a warning, and an unnamed one is dropped. As in Ray, and in `from_arrow`
+    and `from_numpy`, each table of up to 128 MiB is one block. `map_batches` gets all of it in one task, unless you
+    pass `batch_size` or `override_num_blocks`.
     """
     tables = [from_batch(copy.deepcopy(one), "from_pandas") for one in _as_list(dfs)]
     return _from_tables(tables, "from_pandas", parse_num_blocks(override_num_blocks), are_blocks=True)
@@ -309,15 +315,21 @@ def _from_refs(refs: list[Any], caller: str | None) -> MaterializedDataset:
     found = []
     for given, block, facts in made:
         rows, size, schema = api.get(facts)
-        found.append(Block(given if caller is None else block, rows, size, schema))
+        if index := (schema.metadata or {}).get(_INDEX):
+            release_changes.warn_of_index(index.decode().split("\0"))
+        found.append(
+            Block(given if caller is None else block, rows, size, schema.remove_metadata() if index else schema)
+        )
     return MaterializedDataset(Materialized(tuple(found)))
 
 
 def _converted(value: Any, caller: str | None) -> Any:
     if caller == "from_numpy_refs":
         value = {"data": value}
-    table = from_batch(value, caller or "from_arrow_refs")
-    return None if caller is None else table, (len(table), table.nbytes, table.schema)
+    table = from_batch(value, caller or "from_arrow_refs", warns=False)
+    names = index_columns(value)  # the driver warns; it may have another release, so the result has no field for them
+    schema = table.schema.with_metadata({_INDEX: "\0".join(names)}) if names else table.schema
+    return None if caller is None else table, (len(table), table.nbytes, schema)
 
 
 @_accepts_parallelism
@@ -349,8 +361,10 @@ def from_huggingface(
 def from_torch(dataset: "torch.utils.data.Dataset[Any]") -> Dataset:
     """Create a dataset from a PyTorch dataset, in the column `item`. The items are loaded lazily."""
     if hasattr(dataset, "__iter__"):
-        return Dataset(Read("from_torch", lambda *_: [Piece(partial(_items, dataset), (), None)]))
-    return _from_range("from_torch", "item", len(dataset), 0, partial(_items, dataset), None)
+        items = Dataset(Read("from_torch", lambda *_: [Piece(partial(_items, dataset), (), None)]))
+    else:
+        items = _from_range("from_torch", "item", len(dataset), 0, partial(_items, dataset), None)
+    return recipes.with_source(items, "from_torch", dataset)
 
 
 def _items(dataset: Any, start: int | None = None, end: int = 0) -> Iterator[Any]:
@@ -363,6 +377,7 @@ def _items(dataset: Any, start: int | None = None, end: int = 0) -> Iterator[Any
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_parquet(
     paths: Paths,
     *,
@@ -422,9 +437,9 @@ def read_parquet(
     )
     names = None if columns is None else tuple(parse_columns(columns))
     needed = names if filter is None else None  # the filter may name columns that are not asked for
-    ordered = tuple(shuffle_files(found, shuffle))
+    ordered = shuffle_files(found, shuffle)
     source = ParquetSource(
-        ordered,
+        tuple(ordered),
         needed,
         wanted=override_num_blocks or 0,
         target_schema=schema,
@@ -433,9 +448,9 @@ def read_parquet(
         is_unit_given=coerce_int96_timestamp_unit is not None,
     )
     dataset = _with_read_options(_parquet_node(source, may_narrow=not include_paths), options)
-    if filter is None:
-        return dataset
-    return _where(dataset, filter, names and (*names, *(["path"] if include_paths else [])))
+    if filter is not None:
+        dataset = _where(dataset, filter, names and (*names, *(["path"] if include_paths else [])))
+    return recipes.with_listing(dataset, found, ordered, source.names)
 
 
 def _where(dataset: Dataset, expression: Any, names: tuple[str, ...] | None) -> Dataset:
@@ -522,7 +537,7 @@ def _read_files(
         converts_objects=converts_objects,
         is_uneven=name in ("read_json", "read_excel") or len({frozenset(one.extra) for one in found}) > 1,
     )
-    return _with_read_options(node, options)
+    return recipes.with_listing(_with_read_options(node, options), found, ordered)
 
 
 def _inferred_node(
@@ -548,6 +563,7 @@ def _pop_options(options: dict[str, Any], *names: str) -> dict[str, Any]:
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_csv(
     paths: Paths,
     *,
@@ -601,10 +617,12 @@ def read_csv(
     )
     sift = partial(csv_inference.exclude_non_tables, own)
     listing = _pop_listing(paths, ("", ".csv", ".tsv", ".txt"), remaining, sift=sift, is_text=True)
-    return _with_read_options(_inferred_node("read_csv", csv_inference.CsvInference(own, *listing)), remaining)
+    dataset = _with_read_options(_inferred_node("read_csv", csv_inference.CsvInference(own, *listing)), remaining)
+    return recipes.with_listing(dataset, *listing[:2])
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_json(
     paths: Paths, *, lines: bool = False, encoding: str | None = None, **options: Unpack[JsonReadOptions]
 ) -> Dataset:
@@ -626,8 +644,9 @@ def read_json(
         read, cut = partial(json_files.read_with_schema, own), partial(json_files.split_offsets, own)
         make = partial(files.line_pieces, read, "json", cut)
         return _read_files("read_json", paths, endings, make, remaining, is_text=True)
-    inference = JsonInference(own, *_pop_listing(paths, endings, remaining, is_text=True))
-    return _with_read_options(_inferred_node("read_json", inference), remaining)
+    listing = _pop_listing(paths, endings, remaining, is_text=True)
+    dataset = _with_read_options(_inferred_node("read_json", JsonInference(own, *listing)), remaining)
+    return recipes.with_listing(dataset, *listing[:2])
 
 
 def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
@@ -643,6 +662,7 @@ def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Argume
 
 @_accepts_parallelism
 @_detects_encoding
+@recipes.recorded
 def read_text(
     paths: Paths, *, encoding: str | None = "utf-8", drop_empty_lines: bool = True, **options: Unpack[FileOptions]
 ) -> Dataset:
@@ -666,6 +686,7 @@ def _checked_encoding(encoding: str | None) -> str | None:
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_binary_files(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
     """Read each file as one row, in the column `bytes`. See `read_parquet` for the options."""
     return _read_files(
@@ -674,6 +695,7 @@ def read_binary_files(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_images(
     paths: Paths,
     *,
@@ -707,6 +729,7 @@ def read_images(
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_numpy(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
     """Read `.npy` files into the column `data`. See `read_parquet` for the options."""
     return _read_files(
@@ -715,6 +738,7 @@ def read_numpy(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
 
 
 @_accepts_parallelism
+@recipes.recorded
 def read_datasource(
     datasource: Datasource, *, override_num_blocks: int | None = None, **options: Unpack[ReadOptions]
 ) -> Dataset:
@@ -738,6 +762,7 @@ def read_datasource(
     return _with_read_options(Read(datasource.get_name(), pieces, is_uneven=True), options)
 
 
+@recipes.recorded
 def read_sql(
     sql: str,
     connection_factory: Callable[[], Connection],

@@ -8,7 +8,8 @@ import pyarrow as pa
 
 from zmesh._api import internal
 from zmesh._base.extras import require
-from zmesh.data._engine import arrow_numpy, categories
+from zmesh._base.sparse_dicts import Padded
+from zmesh.data._engine import arrow_numpy, categories, optional_keys
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.blocks import (
     EXACT_MAX,
@@ -61,7 +62,9 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) 
                 frame.insert(place, name, pandas.Series(tensors[name], index=frame.index, dtype=dtype))
         return frame
     arrays = {name: column_to_numpy(table[name]) for name in table.column_names}
-    return {name: one.copy() if writable and not one.flags.writeable else one for name, one in arrays.items()}
+    arrays = {name: one.copy() if writable and not one.flags.writeable else one for name, one in arrays.items()}
+    padding = optional_keys.padding(table)
+    return Padded.of(arrays, {name: arrays[name] for name in padding}) if padding else arrays
 
 
 def _categorical(array: pa.DictionaryArray) -> Any:
@@ -84,7 +87,7 @@ def with_structs(table: Table) -> Table:
             except (pa.ArrowException, OverflowError):  # the values of a key have no common type
                 values = Objects().wrap_array(single_chunk(table[index]).storage)
             table = table.set_column(index, field.name, values)
-    return table
+    return optional_keys.mark_padding(table, ())
 
 
 def column_to_cells(column: pa.ChunkedArray) -> Any:
@@ -105,13 +108,7 @@ def column_to_numpy(chunks: pa.ChunkedArray) -> Any:
     if isinstance(kind, pa.FixedShapeTensorType) and not chunks.null_count:
         return _stacked(chunks)
     if is_tensor_or_object(kind):
-        read = (
-            _ragged
-            if isinstance(kind, RaggedTensor)
-            else _objects
-            if isinstance(kind, Objects | Dicts)
-            else _nullable_tensors
-        )
+        read = {RaggedTensor: _ragged, Objects: _objects, Dicts: _dicts}.get(type(kind), _nullable_tensors)
         cells = np.empty(len(chunks), dtype=object)
         for place, cell in enumerate(read(chunks)):
             cells[place] = cell
@@ -189,6 +186,11 @@ def _objects(chunks: pa.ChunkedArray) -> Iterator[Any]:
             yield internal.cloud_loads(cell.as_buffer()) if cell.is_valid else None
 
 
+def _dicts(chunks: pa.ChunkedArray) -> Iterator[Any]:
+    convert = optional_keys.unpadder(chunks.type.arrow_type)
+    return _objects(chunks) if convert is None else map(convert, _objects(chunks))
+
+
 def to_arrays(table: Table, column: str | None) -> Any:
     """Return {column: array} of a table; with `column`, its array."""
     if column is None:
@@ -204,9 +206,10 @@ def to_rows(table: Table) -> Iterator[dict[str, Any]]:
 
 def rows_from_cells(table: Table, columns: Sequence[Any]) -> Iterator[dict[str, Any]]:
     """Yield the rows of a table, given `column_to_cells` of each column."""
-    names = table.column_names
+    names, padding = table.column_names, dict.fromkeys(optional_keys.padding(table))
     for values in zip(*columns, strict=True) if columns else [()] * len(table):
-        yield dict(zip(names, values, strict=True))
+        row = dict(zip(names, values, strict=True))
+        yield Padded.of(row, padding) if padding else row
 
 
 def check_batch_format(batch_format: Any) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base import pickling
-from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine import arrow_numpy, optional_keys, release_changes
 from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.blocks import (
     EXACT_MAX,
@@ -36,11 +36,12 @@ NUMPY_ONLY_UNITS = {"M": ("[Y]", "[M]", "[W]", "[h]", "[m]"), "m": ("[W]", "[D]"
 Restore = Callable[[str, Any], "Column | None"]  # takes a name and values, and returns their column if it knows it
 
 
-def from_batch(batch: Any, caller: str, restore: Restore | None = None) -> Table:
+def from_batch(batch: Any, caller: str, restore: Restore | None = None, *, warns: bool = True) -> Table:
     """Convert a dict of columns, or an Arrow, pandas or polars table, to an Arrow table.
 
     Args:
         caller: The function that supplied the batch, for error messages.
+        warns: Warn if a pandas index becomes a column.
 
     Raises:
         TypeError: The batch has an unsupported type.
@@ -63,6 +64,7 @@ def from_batch(batch: Any, caller: str, restore: Restore | None = None) -> Table
         for level, name in enumerate(batch.index.names):
             if name is not None and str(name) not in series:
                 series[str(name)] = batch.index.get_level_values(level).to_series()
+        release_changes.warn_of_index(index_columns(batch) if warns else ())
         columns = {name: _column(values, name, caller, restore, from_series) for name, values in series.items()}
         return pa.table(columns)
     if module == "polars" and hasattr(batch, "to_arrow"):
@@ -71,6 +73,13 @@ def from_batch(batch: Any, caller: str, restore: Restore | None = None) -> Table
         f"{caller} returned {type(batch).__name__}; a batch must be a dict of arrays or lists, a pandas.DataFrame or a "
         "pyarrow.Table"
     )
+
+
+def index_columns(batch: Any) -> list[str]:
+    """Return the columns that `from_batch` takes from the index of a pandas DataFrame."""
+    if type(batch).__module__.partition(".")[0] != "pandas" or not hasattr(batch, "columns"):
+        return []
+    return [str(name) for name in batch.index.names if name is not None and str(name) not in map(str, batch.columns)]
 
 
 def _column(
@@ -82,6 +91,7 @@ def _column(
 
 def _aligned(batch: dict[Any, Any]) -> dict[Any, Any]:
     """Put the pandas Series in a dict into the row order of the first one."""
+    batch = {**batch}
     series = {name: values for name, values in batch.items() if hasattr(values, "iloc")}
     index = next((values.index for values in series.values()), None)
     return batch | {name: align(values, index) for name, values in series.items()}
@@ -171,8 +181,10 @@ def build_column(values: Any, name: str, caller: str) -> Column:
             return _from_vector(_in_finest_unit(times))
         if type(first).__module__.startswith("pandas") and type(first).__name__ in ("Period", "Interval"):
             return pa.array(sys.modules["pandas"].array(values))
-        if _contains_dict(first) and _has_uneven_keys(values, inferred := pa.infer_type(values)):
-            return _dict_column(values, inferred)  # before Arrow makes a column of every key
+        if _contains_dict(first):
+            inferred = optional_keys.with_optional_fields(pa.infer_type(values), values)
+            if _has_uneven_keys(values, inferred):
+                return _dict_column(values, inferred)  # before Arrow makes a column of every key
         if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
             return pa.array(sys.modules["pandas"].Series(values))  # Arrow would cut them off
         array = arrow_numpy.array(values)
@@ -276,6 +288,7 @@ def _coerced(values: list[Any], kind: pa.DataType) -> str | None:
 
 def object_column(values: Iterable[Any], kind: Objects | Dicts | None = None) -> Column:
     """Return a column of Python objects."""
+    values = map(optional_keys.plain, values) if isinstance(kind, Dicts) else values
     cells = [None if value is None else pickling.cloud_dumps(value) for value in values]
     return pa.ExtensionArray.from_storage(kind or Objects(), pa.array(cells, pa.binary()))
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, categories, earlier_tasks, kernels
+from zmesh.data._engine import arrow_numpy, blocks, categories, earlier_tasks, kernels, optional_keys
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_batch
 from zmesh.data._engine.block_builder import align, build_column, from_series
@@ -87,7 +87,9 @@ def reorder(names: Sequence[str], table: Table, task: TaskContext) -> Table:
 
 def with_nulls(types: Mapping[str, pa.DataType], table: Table, task: TaskContext) -> Table:
     """Return the table with these columns first; those that it lacks are nulls of the given types."""
-    return conform(table, pa.schema({**types, **{field.name: field.type for field in table.schema}}))
+    padding = [*optional_keys.padding(table), *(name for name in types if name not in table.column_names)]
+    schema = pa.schema({**types, **{field.name: field.type for field in table.schema}})
+    return optional_keys.mark_padding(conform(table, schema), padding)
 
 
 def drop(names: Sequence[str], table: Table, task: TaskContext) -> Table:

@@ -3,8 +3,12 @@
 Python, NumPy and pandas cannot express all of Arrow's types, so converting a column back would change it. A column is
 recognized by the identity of its array or cells, and then taken from the input. Equal arrays are not enough: a function
 may have converted integers to floats on purpose.
+
+Integers in rows are the exception. They are Python integers there, and become int64 like the others that a function
+returns, because NumPy and pandas would silently overflow a narrower type in a later step.
 """
 
+import copyreg
 import io
 import pickle
 from collections.abc import Callable, Sequence
@@ -15,10 +19,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks
+from zmesh._base.sparse_dicts import Padded, Unpadded
+from zmesh.data._engine import arrow_numpy, blocks, optional_keys, release_changes
 from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
-from zmesh.data._engine.block_builder import from_batch, from_rows, from_series, is_masked
+from zmesh.data._engine.block_builder import from_batch, from_rows, from_series, index_columns, is_masked
 
 _TIMESTAMP_DTYPES = [f"datetime64[{unit}]" for unit in ("s", "ms", "us", "ns")]
 _INFERRED_TYPES = (pa.null(), pa.bool_(), pa.int64(), pa.float64(), pa.string(), pa.binary())
@@ -58,7 +63,9 @@ class RowInput:
 
     def __init__(self, table: Table) -> None:
         cells = [column_to_cells(column) for column in table.columns]
-        self.rows = rows_from_cells(table, cells)
+        self._padding = optional_keys.padding(table)
+        rows = rows_from_cells(table, cells)
+        self.rows = map(_watched, rows) if self._padding else rows
         self._cells = {
             name: _Cells(column, values, partial(column_to_cells, column))
             for name, column, values in zip(table.column_names, table.columns, cells, strict=True)
@@ -67,10 +74,11 @@ class RowInput:
 
     def to_table(self, rows: Sequence[Any], caller: str) -> Table:
         """Convert rows that the function has returned."""
-        return from_rows(rows, caller, self._restore)
+        return optional_keys.keep_padding(self._padding, from_rows(rows, caller, self._restore))
 
     def _restore(self, name: str, values: list[Any]) -> Column | None:
-        return self._cells[name].find(values) if name in self._cells else None
+        column = self._cells[name].find(values) if name in self._cells else None
+        return None if column is None else _widened(column)
 
 
 class BatchInput:
@@ -80,6 +88,7 @@ class BatchInput:
         self.table, self.batch = table, to_batch(table, batch_format, writable=writable)
         self._format, self._keeps_zones = batch_format, keeps_zones
         given = {} if isinstance(self.batch, pa.Table) else dict(self.batch.items())
+        _watched(self.batch)
         if isinstance(self.batch, dict):  # numbers without nulls survive the conversion
             given = {
                 name: given[name]
@@ -97,12 +106,24 @@ class BatchInput:
 
     def to_table(self, batch: Any, caller: str) -> Table:
         """Convert a batch that the function has returned."""
-        table = from_batch(batch, caller, self._restore)
+        table = from_batch(batch, caller, self._restore, warns=not self._is_aggregate(batch))
         for field in self.table.schema if self._format in ("pyarrow", None) else ():
             index = table.schema.get_field_index(field.name) if isinstance(field.type, blocks.Dicts) else -1
             if index >= 0 and table[index].equals(self.batch[field.name]):
                 table = table.set_column(index, field.name, self.table[field.name])
-        return table
+        return optional_keys.keep_padding(optional_keys.padding(self.table), table)
+
+    def _is_aggregate(self, batch: Any) -> bool:
+        """Return whether the index of a result holds the keys of groups, and not a column that was set aside."""
+        names = index_columns(batch)
+        if not names or len(batch) >= len(self.table) or not batch.index.is_unique:
+            return False
+        if self._format != "pandas" or not {*names} <= {*self.table.column_names}:
+            return True
+        keys = to_batch(self.table.select(names), "pandas")
+        with suppress(TypeError):  # they are not hashable, so the function has replaced them
+            return bool(keys.duplicated().any())
+        return True
 
     def _restore(self, name: str, values: Any) -> Column | None:
         is_same_array = id(values) in self._names
@@ -126,6 +147,39 @@ class BatchInput:
         if is_series:
             return _restore_series(values, column) if self._format == "pandas" else None
         return _restore_array(values, column, is_same_array)
+
+
+def _watched(given: Any) -> Any:
+    """Return a row or batch that warns if the function lists the columns that a union has added to it."""
+    if isinstance(given, Padded):
+        given.on_listing = release_changes.warn_of_padding
+    return given
+
+
+def _widened(column: Column) -> Column:
+    """Return a column with int64 in place of its other integers. Only values that need uint64 keep that type."""
+    if column.type == pa.uint64():
+        with suppress(pa.ArrowInvalid):
+            return column.cast(pa.int64())
+    kind = _wide_type(column.type)
+    return column if kind == column.type else column.cast(kind)
+
+
+def _wide_type(kind: pa.DataType) -> pa.DataType:
+    def wide_field(field: pa.Field) -> pa.Field:
+        return field.with_type(_wide_type(field.type))
+
+    if pa.types.is_integer(kind):
+        return pa.int64() if kind.bit_width < 64 else kind
+    if pa.types.is_dictionary(kind):
+        return pa.dictionary(kind.index_type, _wide_type(kind.value_type), kind.ordered)
+    if pa.types.is_struct(kind):
+        return pa.struct([*map(wide_field, kind)])
+    if pa.types.is_fixed_size_list(kind):
+        return pa.list_(wide_field(kind.value_field), kind.list_size)
+    if pa.types.is_list(kind) or pa.types.is_large_list(kind):
+        return (pa.list_ if pa.types.is_list(kind) else pa.large_list)(wide_field(kind.value_field))
+    return kind
 
 
 def _batch_cells(table: Table, batch_format: str | None) -> Any:
@@ -189,6 +243,7 @@ def _are_equal(values: list[Any], others: list[Any]) -> bool:
     for stream, cells in zip(streams, (values, others), strict=True):
         pickler = pickle.Pickler(stream, protocol=4)  # later ones record whether an array is writable
         pickler.fast = True  # without references between equal objects
+        pickler.dispatch_table = {**copyreg.dispatch_table, Unpadded: lambda cell: (dict, (dict(cell),))}
         try:
             pickler.dump(cells)
         except Exception:  # the function has added something that Arrow never returns

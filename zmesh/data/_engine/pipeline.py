@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh.data._engine import release_changes
 from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.missing_columns import ColumnTracker
 from zmesh.data._engine.optimizer import Chain
@@ -195,7 +196,10 @@ class Pipeline:
             self._check_divisions(result)
             self._columns[start.stage].add(result.columns)
             for topic, message in result.warnings:
-                self._warnings.log(topic, message)
+                if topic == release_changes.TOPIC:
+                    release_changes.log(message)
+                else:
+                    self._warnings.log(topic, message)
             for row, one in result.skipped:
                 self._settings.report.skipped[id(self), start.stage, start.number, row, *one.values()] = one
             used = [part for item in start.items for part in ((item,) if isinstance(item, Block) else item.blocks)]

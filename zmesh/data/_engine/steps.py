@@ -1,5 +1,6 @@
 """Steps: the per-block operations of a plan. A step takes tables and yields tables, and may call a user function."""
 
+import dis
 import functools
 import inspect
 import itertools
@@ -12,7 +13,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, kernels
+from zmesh._base.sparse_dicts import Padded, Unpadded
+from zmesh.data._engine import arrow_numpy, blocks, kernels, optional_keys, release_changes
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.lazy_modules import asyncio
@@ -218,6 +220,9 @@ class BatchStep(UdfStep):
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
+                    is_dict = self.batch_format in ("default", "numpy")  # only that can hide a column from `in`
+                    if not is_dict and optional_keys.padding(table) and _tests_membership(self.function):
+                        release_changes.warn_of_padding()
                     inputs.append(
                         BatchInput(
                             table, self.batch_format, writable=self.writable, keeps_zones=not task.is_earlier_release
@@ -234,6 +239,16 @@ class BatchStep(UdfStep):
             except Exception as error:
                 self.fail(error, task, row)
             row += len(inputs.popleft().table)
+
+
+def _tests_membership(function: Any) -> bool:
+    """Return whether the body of a function uses `in`, as `"price" in batch.columns` does."""
+    if isinstance(function, partial):
+        return any(map(_tests_membership, (function.func, *function.args)))
+    body = function if inspect.isroutine(function) else type(function).__call__
+    if not hasattr(body, "__code__") or str(body.__module__).startswith("zmesh."):
+        return False
+    return any(one.opname == "CONTAINS_OP" for one in dis.get_instructions(body.__code__))
 
 
 def is_callable_class(function: Any) -> bool:
@@ -326,4 +341,4 @@ def _checked_rows(rows: Any) -> Any:
 
 def _copied(row: Any) -> Any:
     """Return a copy of a row, as the function may change its dict for the next one."""
-    return row.copy() if type(row) is dict else row
+    return row.copy() if type(row) in (dict, Padded, Unpadded) else row

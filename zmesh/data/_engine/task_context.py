@@ -90,6 +90,11 @@ def collect_diagnostics() -> Iterator[Diagnostics]:
         _local.notes = before
 
 
+def is_collecting() -> bool:
+    """Return whether this thread is within `collect_diagnostics`."""
+    return getattr(_local, "notes", None) is not None
+
+
 def record_skipped(
     where: str, row: int | None, error: BaseException, row_of_piece: int | None = None, shown: str | None = None
 ) -> None:

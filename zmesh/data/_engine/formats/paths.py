@@ -1,5 +1,6 @@
 """Resolves paths and URLs to filesystems, lists the files to read, and derives partition columns from directories."""
 
+import contextlib
 import errno
 import io
 import logging
@@ -17,6 +18,7 @@ from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.urls import redact, redacted_errors, split_url
+from zmesh.data._engine import release_changes
 from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.data._engine.lazy_modules import fs
 from zmesh.data._types import (
@@ -282,9 +284,12 @@ def list_files(
     for one in given:
         space, path = resolve_arrow(os.fspath(one), filesystem, for_reading=True)
         info, shown = space.get_file_info(path), redact(os.fspath(one))
+        if former := _former_location(space, os.fspath(one), filesystem):
+            release_changes.warn(f"{shown} is read by its full name; zmesh 0.2.0 read and wrote {former} instead")
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:
-                raise FileNotFoundError(f"{shown} does not exist{_missing_path_hint(space, path)}")
+                hint = f"; if zmesh 0.2.0 wrote it, it is at {former}" if former else _missing_path_hint(space, path)
+                raise FileNotFoundError(f"{shown} does not exist{hint}")
             missing += 1
         elif info.type == fs.FileType.Directory:
             inside = space.get_file_info(fs.FileSelector(path, recursive=True))
@@ -315,6 +320,19 @@ def list_files(
     return with_extra
 
 
+def _former_location(space: Any, location: str, filesystem: Any) -> str | None:
+    """Return the URL up to a `#` or `?` in its path, where release 0.2.0 cut it, if something is stored there."""
+    url = split_url(location)
+    path = re.split("[#?]", url.path)[0]
+    if not url.scheme or path == url.path or path.endswith("/") or filesystem is not None:
+        return None
+    former = str(url._replace(path=path))
+    with contextlib.suppress(OSError, ValueError):  # the credentials may be limited to a prefix
+        if space.get_file_info(resolve_arrow(former, for_reading=True)[1]).type != fs.FileType.NotFound:
+            return redact(former)
+    return None
+
+
 def _check_bucket(location: str, filesystem: Any) -> None:
     """Raise FileNotFoundError if the bucket of a URL does not exist. That is a mistake, unlike a missing file."""
     if split_url(location).scheme not in OBJECT_STORES:
@@ -339,7 +357,7 @@ def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, 
             if any(part.startswith((".", "~$")) or (part.startswith("_") and "=" not in part) for part in parts):
                 continue
             message = f"{entry.path} is a broken symbolic link to {os.readlink(entry.path)}"
-            is_data = "=" in entry.name or "." not in entry.name or _has_extension(entry.name, endings, is_text)
+            is_data = "=" in entry.name or ("." in entry.name and _has_extension(entry.name, endings, is_text))
             if is_data and not may_skip:
                 raise FileNotFoundError(f"{message}; repair or remove it, or pass ignore_missing_paths=True")
             _log.warning("%s and was skipped", message)

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
-from zmesh.data._engine import arrow_numpy, blocks, kernels
+from zmesh.data._engine import arrow_numpy, blocks, kernels, release_changes
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import column_to_numpy, to_rows
 from zmesh.data._engine.block_builder import from_rows
@@ -255,6 +255,11 @@ def encode_json(force_ascii: bool, table: Table, stream: Any) -> None:
     import json
 
     encode = json.JSONEncoder(default=_json_default, ensure_ascii=force_ascii, allow_nan=False).encode
+    for name in (one.name for one in table.schema if isinstance(one.type, blocks.Dicts)):
+        release_changes.warn(
+            f"write_json omits the keys that a dict of the column {name!r} lacks, whereas zmesh 0.2.0 wrote them as "
+            "null; read_json gives None for them, but other programs must not expect them"
+        )
     for row in to_rows(table):
         try:
             text = encode(row)

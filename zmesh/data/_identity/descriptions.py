@@ -1,0 +1,158 @@
+"""Turns recipes and expressions into the plain values that cache keys hash.
+
+Stored results are found only as long as these values stay the same, which `tests/memo/test_datasets.py` checks.
+"""
+
+import functools
+import hashlib
+import os
+import types
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data import expressions
+from zmesh.data._engine.formats.paths import File
+from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Recipe
+
+CONTENT_BYTES_MAX = 64 << 20  # local files that are larger in total are identified by their modification times
+_CACHED_FILES_MAX = 1 << 16
+
+
+def describe_recipe(recipe: Recipe) -> list[Any]:
+    """Return a description of each call."""
+    described = []
+    for name, inputs, args, kwargs in recipe:
+        if name == FILES:
+            positional = _describe_files(args[1])
+        elif name == TABLES:
+            positional = [*map(_describe_table, args)]
+        elif name == BLOCKS:
+            positional = [[one.ref, one.start, one.rows, one.schema if one.is_narrow else None] for one in args]
+        else:
+            positional = [*args]
+        described.append([name, inputs, positional, [[key, _ordered(kwargs[key])] for key in sorted(kwargs)]])
+    return described
+
+
+def _ordered(value: Any) -> Any:
+    """Return a collection as a new list. The hash of a dict would ignore its order, which may be that of columns."""
+    if type(value) is dict:
+        return ["dict", [[*item] for item in value.items()]]
+    return ["list", [*value]] if type(value) in (list, tuple) else value
+
+
+def describe_expression(root: expressions.Expr) -> list[Any]:
+    """Return a description of each subexpression, which refers to its parts by position."""
+    nodes = list(expressions._walk(root))
+    positions = {id(node): position for position, node in enumerate(nodes)}
+    return [
+        [
+            _describe_operator(node._function),
+            [[positions[id(part)]] if id(part) in positions else ["value", part] for part in node._parts],
+            node.name,
+        ]
+        for node in nodes
+    ]
+
+
+def _describe_operator(value: Any) -> Any:
+    """Replace the functions of zmesh and Arrow by their names, without their modules or code."""
+    if isinstance(value, functools.partial):
+        return [*map(_describe_operator, (value.func, *value.args)), {**value.keywords}]
+    is_built_in = isinstance(value, types.FunctionType) and value.__module__.partition(".")[0] in ("zmesh", "pyarrow")
+    return ["operator", value.__name__] if (is_built_in and not value.__closure__) or _is_kernel(value) else value
+
+
+def _is_kernel(value: Any) -> bool:
+    return isinstance(value, types.FunctionType) and getattr(pc, value.__name__, None) is value
+
+
+def _describe_files(files: Sequence[File]) -> list[Any]:
+    is_small = sum(file.size for file in files) <= CONTENT_BYTES_MAX
+    return [
+        [
+            file.path,
+            file.size,
+            _version(file.path, is_small) if file.is_local else file.filesystem,
+            _ordered({**file.extra}),
+        ]
+        for file in files
+    ]
+
+
+def _version(path: str, is_small: bool) -> str | int | None:
+    """Return a value that changes when a local file is modified. None if this host cannot read it."""
+    try:
+        status = os.stat(path)
+        if is_small and status.st_size:  # the size of a pipe or a device is 0
+            return _content_digest(path, status.st_size, status.st_ino, status.st_ctime_ns)
+    except OSError:
+        return None
+    return 0 if is_small else status.st_mtime_ns
+
+
+@functools.lru_cache(_CACHED_FILES_MAX)
+def _content_digest(path: str, *version: int) -> str:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _describe_table(table: pa.Table) -> list[Any]:
+    """Describe the values of a table. Its pickle would also hold its chunks, and memory that belongs to no value."""
+    columns = [[name, [*_describe_column(one)]] for name, one in zip(table.column_names, table.columns, strict=True)]
+    return [len(table), columns, table.schema.metadata or None]
+
+
+def _describe_column(values: Any) -> Iterator[Any]:
+    """Yield the type and the buffers of an array, without those of its nulls."""
+    kind = values.type
+    if isinstance(kind, pa.BaseExtensionType):
+        yield str(kind) if isinstance(kind, pa.FixedShapeTensorType) else kind.extension_name
+        yield kind.__arrow_ext_serialize__() if isinstance(kind, pa.ExtensionType) and not _is_own(kind) else None
+        yield from _describe_column(pa.chunked_array([one.storage for one in values.chunks], kind.storage_type))
+        return
+    yield _digest(values.is_valid()) if values.null_count and not pa.types.is_null(kind) else len(values)
+    values = values.drop_null() if values.null_count else values
+    if pa.types.is_struct(kind):
+        yield "struct"
+        yield [[field.name, [*_describe_column(one)]] for field, one in zip(kind, values.flatten(), strict=True)]
+    elif pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind):
+        yield f"list {getattr(kind, 'list_size', '')}"
+        yield _digest(pc.list_value_length(values))
+        yield from _describe_column(pa.chunked_array([one.flatten() for one in values.chunks], kind.value_type))
+    elif pa.types.is_dictionary(kind):
+        yield str(kind)
+        parts = (part for chunk in values.chunks for part in (chunk.indices, chunk.dictionary))
+        yield [[*_describe_column(pa.chunked_array([part]))] for part in parts]
+    elif kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
+        yield str(kind)
+        yield _digest(pc.binary_length(values))
+        yield _digest(values.cast(pa.large_binary()))
+    elif pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or pa.types.is_fixed_size_binary(kind):
+        yield str(kind)
+        yield _digest(values)
+    else:
+        yield str(kind)
+        yield values.to_pylist()
+
+
+def _is_own(kind: pa.ExtensionType) -> bool:
+    """Return whether an extension type is zmesh's, whose parameters follow from its values."""
+    return bool(kind.extension_name.startswith("zmesh."))
+
+
+def _digest(values: pa.ChunkedArray) -> str:
+    """Return the digest of the data of an array without nulls, whose type is large_binary or has a fixed width."""
+    digest = hashlib.sha256()
+    for chunk in filter(len, values.cast(pa.uint8()).chunks if pa.types.is_boolean(values.type) else values.chunks):
+        bounds = [chunk.offset, chunk.offset + len(chunk)]
+        if pa.types.is_large_binary(chunk.type):
+            start, end = np.frombuffer(chunk.buffers()[1], np.int64, bounds[1] + 1)[bounds]
+        else:
+            start, end = (bound * chunk.type.bit_width // 8 for bound in bounds)
+        digest.update(memoryview(chunk.buffers()[-1] or b"")[start:end])
+    return digest.hexdigest()
