@@ -14,6 +14,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import urllib.parse
@@ -25,7 +26,7 @@ import zmesh
 
 CASES = {}
 KILLED = ("tune_interrupted", "train_interrupted")  # writing these ends with SIGKILL
-HOLD_BYTECODE = ("code", "memo")  # these open only with the minor version of Python that wrote them
+HOLD_BYTECODE = ("code", "memo", "sentinels")  # these open only with the minor version of Python that wrote them
 CALLS = "calls.log"
 
 
@@ -376,6 +377,69 @@ def jobs(writing):
         time.sleep(2 * writing)  # until the last state is saved
     finally:
         cli("down", "--now")
+
+
+UNSET, DELETED = object(), object()
+
+
+@case
+def sentinels(writing):
+    from zmesh.util.checkpoint import Store
+
+    @zmesh.remote(memo="memo")
+    def wrap(value):
+        log_call("wrap")
+        return (value,)
+
+    assert zmesh.get([wrap.remote(DELETED), wrap.remote(UNSET)]) == [(DELETED,), (UNSET,)]
+    assert len(logged_calls()) == (2 if writing else 0)
+    if writing:
+        Store("states").save("cells", [UNSET, DELETED])
+    assert Store("states").load("cells") == [UNSET, DELETED]
+
+
+@case
+def tune_on_a_filesystem(writing):
+    """The search also has metrics that JSON cannot hold."""
+    from pyarrow import fs
+
+    from zmesh import tune
+
+    Path("volume").mkdir(exist_ok=True)
+    volume = fs.SubTreeFileSystem(os.path.abspath("volume"), fs.LocalFileSystem())
+    metrics = {"size": (4, 5), "recall": {7: 0.25}, "center": Point(3), "curve": np.float32([1, 2])}
+    if writing:
+        run = tune.RunConfig(name="search", storage_path="runs", storage_filesystem=volume, verbose=0)
+        tune.Tuner(lambda config: metrics, run_config=run).fit()
+    [result] = tune.Tuner.restore("runs/search", epochs, storage_filesystem=volume).get_results()
+    assert repr({name: result.metrics[name] for name in metrics}) == repr(metrics)
+
+
+@case
+def ragged_arrays(writing):
+    import zmesh.data
+
+    vectors = [np.ones(size, np.float32) for size in (1, 3, 2)]
+    if writing:
+        zmesh.data.from_items([{"id": at, "vector": vectors[at]} for at in range(3)]).write_parquet("table")
+    rows = zmesh.data.read_parquet("table").sort("id").take_all()
+    assert repr([row["vector"] for row in rows]) == repr(vectors)
+
+
+@case
+def rl_replay(writing):
+    from zmesh import rl
+
+    if writing:
+        trained = rl.train("CartPole-v1", algo="DQN", steps=600, seed=0, model_config={"fcnet_hiddens": [8]})
+        trained.save_to_path(os.path.abspath("dqn"))
+        trained.stop()
+    algorithm = rl.Algorithm.from_checkpoint(os.path.abspath("dqn"))
+    with tempfile.TemporaryDirectory() as folder:
+        algorithm.save_to_path(folder)
+        arrays = [array for file in Path(folder).glob("*.npz") for array in dict(np.load(file)).values()]
+    algorithm.stop()
+    assert max(array.size for array in arrays) >= 600 * 4, "the replay buffer is missing"
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from tests.releases.stored_fixtures import FIXTURES, run_case
 from zmesh import stored, tune
 
 NEEDS = {"memo": "joblib", "rl": "gymnasium", "tune_optuna": "optuna"}
+NEEDS |= {"sentinels": "joblib", "rl_replay": "gymnasium", "ragged_arrays": "polars", "tune_on_a_filesystem": "pyarrow"}
 FAST = ("checkpoint", "searcher", "store")
 PUBLIC_MODULES = {"zmesh.exceptions", "zmesh.stored", "zmesh.tune.search.optuna", "zmesh.tune.stopper"}
 PUBLIC_MODULES |= {"zmesh.train", "zmesh.tune", "zmesh.tune.search", "zmesh.util.checkpoint"}
