@@ -275,6 +275,7 @@ def _results(
 ) -> Iterator[Any]:
     window = _window(buffersize)
     function_ref = api.put(plain)  # pickled once, not with each chunk
+    function_ref._classes = {}  # later chunks get no class updates
     chunks = _Chunks(items, sizer)
     in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
     failure: BaseException | None = None
