@@ -159,6 +159,35 @@ def test_a_call_with_class_updates_has_the_same_arguments_on_a_released_node(hos
     assert done.stdout == "Model int list\n" * 2 + "2\n", done.stderr
 
 
+STORED_INSTANCE = """
+import sys, numpy, zmesh
+
+class Model:
+    table, offsets = numpy.ones(int(sys.argv[1])), numpy.zeros(1)
+    def read(self):
+        return rate + self.table[0] + self.offsets[0]
+
+zmesh.init(sys.argv[2])
+on = {node: zmesh.remote(resources={node: 1})(lambda function, *args: function(*args)) for node in ("old", "new")}
+rate = 0
+models = [zmesh.put(Model()), *(task.remote(Model) for task in on.values())]
+for change in "rate = 1", "Model.offsets[0] = 10", "Model.offsets[0] = 20", "rate = 0":
+    exec(change)
+    results = zmesh.get([task.remote(lambda model: model.read(), one) for task in on.values() for one in models])
+    assert results == [Model().read()] * 6, (change, results)
+"""
+
+
+def test_stored_instances_follow_the_script_in_a_mesh_with_0_3_0(host, tmp_path):
+    released = extract_release("c5f72b68", tmp_path)
+    host.up(released, "old", "--resources", '{"old": 1}')
+    host.up(CURRENT, "new", "--join", "old", "--resources", '{"new": 1}')
+    for release, node in (CURRENT, "new"), (released, "old"):
+        for size in "1", "100000":
+            done = host.python(release, "-c", STORED_INSTANCE, size, node)
+            assert (done.returncode, done.stderr) == (0, ""), (node, size)
+
+
 SENTINEL = """
 import zmesh
 zmesh.init("new")
@@ -169,12 +198,12 @@ for node in "old", "new":
 """
 
 
-@pytest.mark.parametrize("commit", SHARE_A_MESH)
-def test_a_released_node_receives_a_copy_of_a_sentinel(host, commit, tmp_path):
+@pytest.mark.parametrize(("commit", "version"), SHARE_A_MESH.items())
+def test_only_a_node_of_0_2_0_receives_a_copy_of_a_sentinel(host, commit, version, tmp_path):
     host.up(extract_release(commit, tmp_path), "old", "--resources", '{"old": 1}')
     host.up(CURRENT, "new", "--join", "old", "--resources", '{"new": 1}')
     done = host.python(CURRENT, "-c", SENTINEL)
-    assert done.stdout == "True True False\nTrue True True\n", done.stderr
+    assert done.stdout == f"True True {version != '0.2.0'}\nTrue True True\n", done.stderr
 
 
 DETACHED = """

@@ -1,7 +1,6 @@
 """The rule for the script's variables (docs/guides/script-variables.md), on every route from a script to a worker."""
 
 import pathlib
-import re
 import subprocess
 import sys
 
@@ -108,36 +107,8 @@ def test_a_task_updates_the_classes_of_its_own_stored_instances(run):
     """)
 
 
-def test_a_reset_variable_is_still_reported_once_updates_are_only_sampled(run):
-    stderr = run("""
-        from zmesh._runtime.values.updates import CHECK_INTERVAL
-
-        zmesh.init(num_cpus=1)
-        rate = 0
-
-        class Model:
-            fitted = False
-
-            def read(self):
-                return rate
-
-        @zmesh.remote
-        def create(fitted):
-            Model.fitted = fitted
-            return Model()
-
-        read = zmesh.remote(lambda model: model.read())
-        for fitted in False, True:
-            stored = create.remote(fitted)
-            for _ in range(CHECK_INTERVAL + 1):
-                rate += 1
-                assert zmesh.get(read.remote(stored)) == rate
-    """)
-    assert "a task has changed Model.fitted" in stderr
-
-
-def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warning(run):
-    stderr = run("""
+def test_an_update_leaves_the_objects_alone_that_an_instance_shares_with_its_class(run):
+    run("""
         MISSING, rate = object(), 1
 
         class Node:
@@ -147,14 +118,16 @@ def test_an_instance_that_shares_sentinels_with_its_class_keeps_them_with_a_warn
         Node.END, node = Node(), Node()
         node.value, node.next = MISSING, Node.END
         stored, read = zmesh.put(node), zmesh.remote(lambda node: node.read())
+        actor = zmesh.remote(type("Reader", (), {"read": lambda _, node: node.read()})).remote()
         for rate in 1, 2, 2, 3:
-            assert zmesh.get(read.remote(stored)) == (True, True, 1)
+            refs = [read.remote(stored), actor.read.remote(stored), actor.read.remote(node)]
+            assert zmesh.get(refs) == [(True, True, rate)] * 3
     """)
-    assert "shares END with" in stderr
 
 
 @pytest.mark.parametrize("holder", ["Node.known", "self.registry", "self.enclosed()"])
-def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder):
+@pytest.mark.parametrize("grows", [False, True])
+def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder, grows):
     stderr = run(f"""
         known, rate = [], 1
 
@@ -170,17 +143,126 @@ def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder):
             Node.enclosed = (lambda registry: lambda self: registry)(known)
         known.append(Node())
         stored, read = zmesh.put(known[0]), zmesh.remote(lambda node: node.read())
+        known += [Node()] * {grows}
         for rate in 1, 2:
-            assert zmesh.get(read.remote(stored))[0]
+            assert zmesh.get(read.remote(stored)) == (True, rate)
     """)
-    assert "it shares" in stderr
+    assert ("it shares" in stderr) == grows
 
 
-def test_class_updates_follow_the_script_and_warn_only_if_they_reset_what_a_task_has_assigned():
-    command = [sys.executable, str(GENERATOR.with_name("generated_assignments.py")), "0", "60"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
-    assert done.returncode == 0, done.stderr
-    assert set(re.findall(r"later calls on its C_(\d+)", done.stderr)) == set(done.stdout.split()) != set()
+@pytest.mark.parametrize(("first", "count"), [(0, 24), pytest.param(24, 150, marks=pytest.mark.slow)])
+def test_assignments_by_the_script_and_by_workers_combine_as_in_serial_python(first, count):
+    command = [sys.executable, str(GENERATOR.with_name("generated_assignments.py")), str(first), str(count)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert done.stdout == f"{count} of {count} agree\n", done.stdout + done.stderr
+    assert not done.stderr
+
+
+@pytest.mark.parametrize("extra", ["0", "[]"], ids=["capsule", "mutable"])
+def test_each_stored_value_keeps_its_own_variables(run, extra):
+    run(f"""
+        class Model:
+            mean, extra = 0, {extra}
+            def read(self):
+                return self.mean + offset
+
+        def fit(model, mean):
+            type(model).mean = mean
+            return model
+
+        @zmesh.remote
+        class Reader:
+            def read(self, model):
+                return model.read()
+
+        def named(model: Model = None):
+            return (model or Model()).read()
+
+        zmesh.init(num_cpus=1)
+        offset, fit, named = 0, zmesh.remote(fit), zmesh.remote(named)
+        models = {{0: zmesh.put(Model())}}
+        models[1] = zmesh.remote(lambda: fit.function(Model(), 1)).remote()
+        models[2] = fit.remote(fit.remote(zmesh.remote(lambda: fit.function(Model(), 9)).remote(), 8), 2)
+        readers = [zmesh.remote(lambda model: model.read()), named, Reader.remote().read]
+        in_turn = zmesh.remote(lambda refs: [zmesh.get(ref).read() for ref in refs])
+        for offset in 0, 10, 0:
+            means = [1, 2, 1, 0, 2, 0, 1]
+            for reader in readers:
+                assert [zmesh.get(reader.remote(models[mean])) - offset for mean in means] == means, reader
+            assert zmesh.get(in_turn.remote([models[mean] for mean in means])) == [mean + offset for mean in means]
+            assert zmesh.get(named.remote()) == offset, "the function's own class is unchanged"
+    """)
+
+
+def test_a_chain_draws_new_numbers_and_a_generator_that_the_script_shares_is_reported(run):
+    program = """
+        import random
+
+        rng, expected = random.Random(1), random.Random(1)
+
+        class Walker:
+            def step(self):
+                self.last = rng.random() * temperature
+                return self
+
+        step, temperature, walker = zmesh.remote(lambda walker: walker.step()), 1, Walker()
+        for temperature in 1, 2, 3:
+            walker = step.remote(walker)
+            {}
+    """
+    assert not run(program.format("assert zmesh.get(walker).last == expected.random() * temperature"))
+    assert "modified `rng` in place" in run(program.format("zmesh.get(walker), rng.random()"))
+
+
+def test_a_deleted_global_stays_with_the_stored_instance(run):
+    run("""
+        table, rate = [5], 1
+
+        class Lookup:
+            def read(self):
+                return table[0] * rate
+
+        stored, read = zmesh.put(Lookup()), zmesh.remote(lambda lookup: lookup.read())
+        del table
+        for rate in 1, 2:
+            assert zmesh.get(read.remote(stored)) == 5 * rate
+    """)
+
+
+def test_an_update_leaves_out_large_variables_until_they_change(run):
+    run("""
+        import numpy
+        from zmesh._runtime.session import class_updates
+
+        def measured(*arguments, original=class_updates.pickle_classes):
+            sizes.append(sum(map(len, parts := original(*arguments))))
+            return parts
+
+        class Model:
+            weights = numpy.ones(100_000)
+            def read(self):
+                return table.sum() + self.weights.sum() + rate
+
+        table, rate, sizes, class_updates.pickle_classes = numpy.ones(100_000), 0, [], measured
+        stored, read = zmesh.put(Model()), zmesh.remote(lambda model: model.read())
+        for change in "rate = 1", "rate = 2", "table[0] = 5":
+            exec(change)
+            assert zmesh.get(read.remote(stored)) == Model().read()
+        assert [size // 800_000 for size in sizes] == [0, 0, 1], sizes
+    """)
+
+
+def test_map_captures_the_variables_of_classes_once(run):
+    run("""
+        class Row:
+            def scaled(self, x):
+                return x * scale
+
+        scale, values = 2, []
+        for value, scale in zmesh.map(lambda x: (Row().scaled(x), x + 3), range(300), chunksize=5):
+            values.append(value)
+        assert values == list(range(0, 600, 2))
+    """)
 
 
 @pytest.mark.parametrize("factory", ["make", "Factory()", "zmesh.put(make)", "zmesh.put(Factory())"])

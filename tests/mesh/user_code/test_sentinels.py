@@ -135,12 +135,29 @@ def test_a_warning_names_exactly_the_comparisons_that_differ_in_a_worker(run):
     assert stderr.count("may be false") == stderr.count("False >")
 
 
-def test_later_arguments_are_sampled_for_compared_variables(run):
+def test_comparing_the_classes_of_instances_causes_no_search(run):
+    run(
+        """
+        import dataclasses
+        from zmesh._runtime.values.state import PROCESS
+
+        @dataclasses.dataclass
+        class Point:
+            x: int
+
+        assert zmesh.get(zmesh.remote(lambda a: a).remote(Point(1))) == Point(1)
+        assert not PROCESS.compared_names
+        """
+    )
+
+
+def test_every_argument_is_searched_to_its_end_for_compared_variables(run):
     stderr = run(
         """
         NIL = []
         check = zmesh.remote(lambda items: items[0] is NIL)
-        zmesh.get([check.remote([item, {}]) for item in [[]] * 100 + [NIL] * 100])
+        zmesh.get([check.remote([[], {}]) for _ in range(100)])
+        zmesh.get(check.remote([*map(str, range(50_000)), NIL]))
         """
     )
     assert stderr.count("`is NIL`") == 1

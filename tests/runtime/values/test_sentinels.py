@@ -4,7 +4,6 @@ import sys
 from zmesh import stored
 from zmesh._api import internal
 from zmesh._runtime.values import sentinels, serialization
-from zmesh._runtime.values.shared_variables import ids_in
 from zmesh._runtime.values.state import PROCESS
 
 
@@ -58,10 +57,3 @@ def test_a_loop_variable_does_not_name_a_sentinel(monkeypatch):
     for name, value in {"item": unnamed, "_": unnamed, "mode": named, "FAST": named}.items():
         monkeypatch.setitem(vars(sys.modules["__main__"]), name, value)
     assert [sentinels.key_of(one)[2] for one in (named, unnamed)] == ["FAST", ""]
-
-
-def test_the_search_of_a_large_value_stops_early():
-    items = [[number] for number in range(100_000)]
-    found = ids_in(items, 100_000)
-    assert id(items[0]) in found
-    assert id(items[-1]) in ids_in(items) - found

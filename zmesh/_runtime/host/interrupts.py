@@ -1,4 +1,4 @@
-"""Keeps a signal from leaking one of zmesh's locks on Python 3.14.
+"""Defers a signal whose handler cannot safely raise: in a finalizer, or while zmesh takes a lock on Python 3.14.
 
 In that version, a signal handler can run after `with lock:` has acquired the lock, but before the body of the statement
 has begun. If the handler raises, the lock stays acquired, and the next call into zmesh hangs.
@@ -22,6 +22,27 @@ if sys.version_info >= (3, 14):
     import opcode
 
     _LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opcode.opmap else None
+
+
+def defer_signal(number: int, frame: FrameType | None) -> bool:
+    """Resend a signal that arrived during a zmesh finalizer, where Python would ignore the handler's exception.
+
+    Args:
+        frame: the frame of the main thread that the signal has interrupted.
+
+    Returns:
+        Whether the signal was deferred, in which case the caller must not handle it now.
+    """
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__", ""))
+        if module == "weakref" or (frame.f_code.co_name == "__del__" and module.startswith("zmesh.")):
+            main = threading.main_thread().ident or 0
+            # Send the signal again from another thread. Unlike a simulated signal, a real one also wakes the main
+            # thread if it has gone to sleep by then.
+            _thread.start_new_thread(signal.pthread_kill, (main, number))
+            return True
+        frame = frame.f_back
+    return False
 
 
 def defer_if_entering(number: int, frame: FrameType | None) -> bool:

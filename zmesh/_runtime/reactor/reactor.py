@@ -33,12 +33,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry
 from zmesh._core.roles.client import ClientCore
-from zmesh._runtime.host.interrupts import defer_if_entering
+from zmesh._runtime.host.interrupts import defer_if_entering, defer_signal
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.reactor.spinning import Spinning
 from zmesh._runtime.reactor.switch_interval import SLOW_POLL_S, SwitchInterval
 from zmesh._runtime.reactor.waiter import IDLE_S, SIGNAL_S, Waiter, poll_of
-from zmesh._runtime.values import arguments as calls
 from zmesh._system import allowed_cpus, clear_wakeup, close_wakeup, open_wakeup, send_wakeup
 from zmesh._wire.codec import decode, encode
 from zmesh._wire.ids import PeerID
@@ -397,7 +396,7 @@ class Reactor:
         assert previous is not None, "set before this handler was installed"
         if self.holder == self._main_ident:
             self.note_signal(number, frame, previous)
-        elif not (calls.defer_signal(number, frame) or defer_if_entering(number, frame)):
+        elif not (defer_signal(number, frame) or defer_if_entering(number, frame)):
             previous(number, frame)
 
     def note_signal(self, number: int, frame: Any, handler: Callable[[int, Any], None]) -> None:

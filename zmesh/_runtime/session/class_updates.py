@@ -2,15 +2,19 @@
 
 A stored instance includes its class, with the script's variables as they were when it was pickled. A ref therefore
 records digests of the classes that its object may contain. If one has changed when the ref is passed to a call, the
-call gets a `ClassUpdate` as an extra dependency. The worker applies it only if it unpickles that class, so a ref may
-record too many classes. A task's result records all that the task has received. The results of actors, and refs from
-other processes, record `ANY_CLASS`, which stands for all classes that this process has sent.
+call gets a `ClassUpdate` as an extra dependency. The worker takes from it only the variables that are newer than the
+stored ones, and only for the classes that it unpickles, so a ref may record too many classes. A task's result records
+all that the task has received. The results of actors, and refs from other processes, record `ANY_CLASS`, which stands
+for all classes that this process has sent.
 """
 
+import itertools
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.digest import blake2b
+from zmesh._core.objects.variables import Version
 from zmesh._core.records import Entry
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.session.sent_classes import Group, SentClasses, pickle_classes
@@ -20,7 +24,6 @@ from zmesh.exceptions import SerializationError, StoreFullError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
-    from zmesh._runtime.values.class_variables import History
     from zmesh._runtime.values.updates import ClassUpdate
 
 ANY_VERSION = b""  # recorded in place of a digest
@@ -79,9 +82,6 @@ class ClassUpdates:
         if nested and versions is not None and not all(isinstance(ref, ObjectRef) for ref in refs):
             versions |= ANY_CLASS  # the task may return what it gets from an actor
         recorded = recorded_by(refs)
-        if versions is None:
-            # An update replaces an actor's own copy of a class. The results of actors must not reset that state.
-            recorded = [of_ref for of_ref in recorded if of_ref is not ANY_CLASS]
         if not recorded:
             return []
         pool, THREAD.pool = THREAD.pool, None
@@ -95,6 +95,7 @@ class ClassUpdates:
         digests: ClassVersions = {}
         inherited: ClassVersions = {}
         outdated: dict[Group, None] = {}
+        large: list[frozenset[Any]] = []  # the large variables of each outdated value
         for of_ref in recorded:
             # A nested ref is not rewritten by the call, which may return it with its old classes.
             is_exact = not nested and (None not in of_ref or versions is None)
@@ -106,36 +107,56 @@ class ClassUpdates:
                     digests[group] = inherited[group] = known.get(group) or sent.digest(group)
                 if digest != digests[group] or not (is_exact and digest):
                     outdated[group] = None
+                    large.append(getattr(digest, "large", frozenset()) & getattr(digests[group], "large", frozenset()))
                 if nested or not digest or known.get(group) == ANY_VERSION:
                     inherited[group] = ANY_VERSION
         changed = {cls: digests[group] for group in outdated for cls in group.members() if sent.has_changed(cls)}
-        updates = [self._update(changed)] if changed else []
+        updates = [self._update(changed, omitted=frozenset.intersection(*large))] if changed else []
         if versions is not None:
             versions |= {group: digest for group, digest in inherited.items() if group is None or group.members()}
-            if None in inherited:
-                changed, large = sent.check_all({cls for group in digests for cls in group.members()})
-                if changed:
-                    updates.append(self._update(changed))
-                if large:
-                    updates.append(self._update(dict.fromkeys(large, b"large"), _TOO_LARGE))
+        if None in inherited:
+            changed, unchecked = sent.check_all({cls for group in digests for cls in group.members()})
+            if changed:
+                updates.append(self._update(changed, is_for_actor=versions is None))
+            if unchecked:
+                updates.append(self._update(dict.fromkeys(unchecked, b"large"), problem=_TOO_LARGE))
         return updates
 
     def _forward(self, update: "ClassUpdate") -> Any:
         update.forwarded = update.forwarded or self._session.values.put(update)
         return update.forwarded
 
-    def _update(self, digests: dict[type[Any], bytes], problem: str = "") -> Any:
-        """Return the ref of an update for these classes. If there is a problem, the update only reports that."""
-        members, history = list(digests), self.sent.history
-        key: list[object] = [*digests.values(), history.changes]
+    def _update(
+        self,
+        digests: dict[type[Any], bytes],
+        *,
+        omitted: frozenset[Any] = frozenset(),
+        problem: str = "",
+        is_for_actor: bool = False,
+    ) -> Any:
+        """Return the ref of an update for these classes.
+
+        Args:
+            omitted: Large variables that the stored values have, and that have not changed.
+            problem: If given, the update only reports this.
+            is_for_actor: Whether the update applies to objects of unknown origin, such as an actor's own results.
+        """
+        members = list(digests)
+        key: list[object] = [*digests.values(), omitted, is_for_actor]
         group, put = self.sent.group_of(members), self._session.values.put
         ref, stored_key = group.update
         if stored_key != key:
             from zmesh._runtime.values.updates import ClassUpdate  # few drivers need it
 
             identities = [PROCESS.by_value_classes[cls] for cls in members]
+            # A worker of zmesh 0.3.0 replaces whole classes. It needs all variables, and would reset an actor's state.
+            nodes = self._session.status(brief=True).get("members", ()) if omitted else ()
+            omitted = frozenset() if any(node.get("version") == "0.3.0" for node in nodes) else omitted
             try:
-                ref = put(ClassUpdate(identities, problem) if problem else _pickled(identities, members, history))
+                update = ClassUpdate(identities, problem) if problem else _pickled(identities, members, omitted)
+                if omitted or is_for_actor:
+                    update.earlier = identities, "this host runs zmesh 0.3.0. Upgrade it"
+                ref = put(update)
             except (SerializationError, StoreFullError) as error:  # the call may not even use the classes
                 ref = put(ClassUpdate(identities, f"its current version cannot be sent: {error}"))
             group.update = ref, key
@@ -154,15 +175,21 @@ def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list["
     return [update for update in received if own.isdisjoint(update.identities)]
 
 
-def _pickled(identities: list[str], members: list[type[Any]], history: "History") -> "ClassUpdate":
+def _pickled(identities: list[str], members: list[type[Any]], omitted: frozenset[Any]) -> "ClassUpdate":
     from zmesh._runtime.values.updates import ClassUpdate
 
     captured = CapturedGlobals()
-    parts = pickle_classes(members, captured)
+    with THREAD.using(omitted=omitted):
+        parts = pickle_classes(members, captured)
     is_reusable = (
         captured.is_constant() and not captured.refs and len(parts) == 1 and len(parts[0]) <= CAPSULE_BYTES_MAX
     )
-    return ClassUpdate(identities, "", parts, captured.refs, is_reusable, history.changed(members))
+    # A worker of 0.3.0 caches a reusable update, and warns if it replaces a variable that is not listed as changed.
+    scopes = ["__main__", *{cls.__module__ for cls in members}, *map(PROCESS.by_value_classes.get, captured.classes)]
+    names = [name for _, name, variable in captured.variables if type(name) is str and variable.version != Version()]
+    update = ClassUpdate(identities, "", parts, captured.refs, is_reusable, list(itertools.product(scopes, names)))
+    update.digest = blake2b(parts[0], digest_size=16).digest()  # the versions in the pickle cover its buffers
+    return update
 
 
 def recorded_by(refs: Iterable[object]) -> list[ClassVersions]:

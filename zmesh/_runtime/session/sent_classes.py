@@ -1,11 +1,10 @@
 """Detects that a class of the script has changed since a session sent it. class_updates.py acts on the changes."""
 
-import functools
 import gc
 import sys
 import weakref
 from collections import deque
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.digest import blake2b
@@ -16,7 +15,6 @@ from zmesh.exceptions import SerializationError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
-    from zmesh._runtime.values.class_variables import History
 
 # Watching a class keeps its variables alive, which may be large arrays or actor handles. It therefore stops after this
 # time without a check. The next check pickles the class again.
@@ -28,13 +26,23 @@ RECENT_MAX = 64  # the number of small groups that are kept alive, because their
 SMALL_BYTES_MAX, SMALL_REFS_MAX = 128 << 10, 32  # larger classes are checked only for the refs that record them
 
 
+class Digest(bytes):
+    """The digest of some classes.
+
+    Attributes:
+        large: Their large variables, as (name, Variable). An update leaves out those that the stored value has.
+    """
+
+    large: frozenset[tuple[str, Any]] = frozenset()
+
+
 class Group:
     """Classes that are pickled and checked together.
 
     Attributes:
         digest: The digest at the last check. It is b"" if the classes could not be pickled, and None before the check.
         captured: Detects changes since that check. None while the classes are not watched.
-        update: The ref of the latest ClassUpdate, with the digests of its classes and `History.changes`.
+        update: The ref of the latest ClassUpdate, with the arguments that it was made from.
     """
 
     def __init__(self, members: Sequence[weakref.ref[type[Any]]]) -> None:
@@ -63,13 +71,6 @@ class SentClasses:
         self._watched: dict[Group, None] = {}  # guarded by the reactor's lock
         self._recent: deque[list[type[Any]]] = deque(maxlen=RECENT_MAX)
         self._new_bytes = 0
-
-    @functools.cached_property
-    def history(self) -> "History":
-        """Which variables of the classes have changed."""
-        from zmesh._runtime.values.class_variables import History  # few processes need it
-
-        return vars(self).setdefault("history", History())  # type: ignore[no-any-return]  # threads may race
 
     def current(self, found: Iterable[type[Any]]) -> ClassVersions:
         """Record that classes were just pickled. Return the versions of those for which `_is_own` holds."""
@@ -170,17 +171,18 @@ class SentClasses:
             return b""
         captured = None
         if not (len(members) == 1 and (digest := _capsule_digest(*members))):
-            from zmesh._runtime.values.by_value import is_larger_than
+            from zmesh._runtime.values.by_value import failure_of
 
-            if if_small and is_larger_than(members, SMALL_BYTES_MAX):
+            if if_small and isinstance(failure_of(members, SMALL_BYTES_MAX), OverflowError):
                 group.is_large = True
                 return b""
             captured = CapturedGlobals(previous)
             try:
                 parts, hasher = pickle_classes(members, captured), blake2b(digest_size=16)
-                for part in parts:
+                for part in parts[:1] if captured.variables else parts:  # the versions in a pickle cover its buffers
                     hasher.update(part)
-                digest, nbytes = hasher.digest(), sum(map(len, parts))
+                digest, nbytes = Digest(hasher.digest()), sum(map(len, parts))
+                digest.large = frozenset(_large_variables(captured))
                 group.is_large = group.is_large or nbytes > SMALL_BYTES_MAX or len(captured.refs) > SMALL_REFS_MAX
                 if before is None:
                     self._new_bytes += nbytes
@@ -189,8 +191,6 @@ class SentClasses:
             except SerializationError:
                 captured.complete()
                 digest = b""
-        if digest != before:
-            self.history.record(members)
         if before not in (None, digest):
             group.has_changed = True
         group.digest, group.captured = digest, captured
@@ -226,6 +226,13 @@ class SentClasses:
 def _is_own(cls: type[Any]) -> bool:
     """Return whether this process has defined a class, or the running task has a private copy of it."""
     return cls not in PROCESS.received_classes or (PROCESS.running is not None and cls in PROCESS.running.classes)
+
+
+def _large_variables(captured: CapturedGlobals) -> Iterator[tuple[str, Any]]:
+    """Yield the large variables of some classes, except those whose functions have variables of their own."""
+    for _, name, variable in captured.variables:
+        if type(name) is str and variable.fingerprint.is_large and not variable.fingerprint.has_code:
+            yield name, variable
 
 
 def pickle_classes(members: list[type[Any]], captured: CapturedGlobals) -> list[Any]:

@@ -294,7 +294,7 @@ class Values:
 
     def read(self, entry: Entry) -> Any:
         """Return the value of a ready object, or raise its error. The caller may safely mutate the value."""
-        if self.classes.has_received and THREAD.is_superseded is None and (updates := self.classes.attached(entry)):
+        if self.classes.has_received and not THREAD.updates and (updates := self.classes.attached(entry)):
             return self.read_updated(updates, self.read, entry)
         status = entry.status
         if status == INLINE:
@@ -312,7 +312,7 @@ class Values:
 
     def read_only(self, entry: Entry) -> Any:
         """Like `read`, but the arrays in the value are read-only."""
-        if self.classes.has_received and THREAD.is_superseded is None and (updates := self.classes.attached(entry)):
+        if self.classes.has_received and not THREAD.updates and (updates := self.classes.attached(entry)):
             return self.read_updated(updates, self.read_only, entry)
         if entry.status not in (INLINE, STORED):
             return self.read(entry)

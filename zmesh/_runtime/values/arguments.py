@@ -1,10 +1,6 @@
 """Serializes a call's arguments as a pickled (args, kwargs), with a placeholder for each top-level ObjectRef."""
 
-import _thread
-import signal
 import sys
-import threading
-from types import FrameType
 from typing import Any
 
 from zmesh._base.tracebacks import call_site as call_site
@@ -59,27 +55,6 @@ def pack_plain_value(value: Any) -> bytes | None:
         return None
     data = _dumps(value)
     return data if len(data) <= INLINE_BYTES_MAX else None
-
-
-def defer_signal(number: int, frame: FrameType | None) -> bool:
-    """Resend a signal that arrived during a zmesh finalizer, where Python would ignore the handler's exception.
-
-    Args:
-        frame: the frame of the main thread that the signal has interrupted.
-
-    Returns:
-        Whether the signal was deferred, in which case the caller must not handle it now.
-    """
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__", ""))
-        if module == "weakref" or (frame.f_code.co_name == "__del__" and module.startswith("zmesh.")):
-            main = threading.main_thread().ident or 0
-            # Send the signal again from another thread. Unlike a simulated signal, a real one also wakes the main
-            # thread if it has gone to sleep by then.
-            _thread.start_new_thread(signal.pthread_kill, (main, number))
-            return True
-        frame = frame.f_back
-    return False
 
 
 def fill(values: tuple[Any, ...], dependencies: list[Any]) -> tuple[Any, ...]:

@@ -8,14 +8,16 @@ the current values of the script's variables.
 Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__
 """
 
-import contextlib
 import functools
+import importlib
 import io
+import math
 import operator
 import pickle
 import sys
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
@@ -26,10 +28,12 @@ from zmesh._runtime.values import (
     identity_checks,
     importability,
     main_module,
+    merging,
     modules,
     pool_globals,
     reducers,
     registrations,
+    versions,
 )
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
@@ -44,33 +48,26 @@ _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
 # These attributes are not pickled, because `lru_cache` sets them when the receiver wraps the function again.
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 _NOTHING_KNOWN: Mapping[str, Any] = {}
+# Earlier releases must load these pickles too. For them, this registration does nothing, and nor does `slice`.
+_HAS_VERSIONS: registrations.Registration = id, ()
+_RECEIVE = Call(getattr, Call(importlib.import_module, __name__), "_receive", slice)
+_receive = merging.receive
 
 # Keep these aliases: existing pickles on disk refer to the functions by these names.
 _make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
 
 
-@contextlib.contextmanager
-def for_pool(pool: Pool, *, is_initializer: bool = False) -> Iterator[None]:
+def for_pool(pool: Pool, *, is_initializer: bool = False) -> AbstractContextManager[None]:
     """Within this block, pickle for the workers of an Executor. Affects only the calling thread."""
-    before = THREAD.pool, THREAD.is_initializer
-    THREAD.pool, THREAD.is_initializer = pool, is_initializer
-    try:
-        yield
-    finally:
-        THREAD.pool, THREAD.is_initializer = before
+    return THREAD.using(pool=pool, is_initializer=is_initializer)
 
 
-@contextlib.contextmanager
-def sending_annotations(enabled: bool) -> Iterator[None]:
+def sending_annotations(enabled: bool) -> AbstractContextManager[None]:
     """Within this block, also pickle what string annotations refer to. Affects only the calling thread.
 
     This is off by default, so that workers do not import packages that are needed only for type checking.
     """
-    before, THREAD.sends_annotations = THREAD.sends_annotations, enabled
-    try:
-        yield
-    finally:
-        THREAD.sends_annotations = before
+    return THREAD.using(sends_annotations=enabled)
 
 
 def dumps(
@@ -89,8 +86,11 @@ def dumps(
         reducer: a `reducer_override` that is tried first. It must see every object, so no cached pickles are used.
         found: Collects the classes in the value, except those in `known`.
     """
-    arguments = buffer_callback is not None, known, captured, reducer
+    arguments: tuple[Any, ...] = buffer_callback is not None, known, captured, reducer
     data, buffers, pickler = _dump(_Pickler, value, *arguments)
+    if pickler.has_separate_globals and pickler.versioned:
+        arguments += (True,)
+        data, buffers, pickler = _dump(_Pickler, value, *arguments)
     if found is not None:
         found += dict.fromkeys(pickler.classes + pickler.in_capsules) if pickler.in_capsules else pickler.classes
     if pickler.lists_subclasses:
@@ -102,51 +102,49 @@ def dumps(
     return data
 
 
-def is_larger_than(value: Any, nbytes: int) -> bool:
-    """Return whether a value's pickle would exceed a size, without pickling the rest. Ignores pickling errors."""
-    file = LimitedFile(nbytes)
-    THREAD.ref_lists.append([])
+def failure_of(value: Any, bytes_max: float = math.inf) -> Exception | None:
+    """Return the error that pickling a value raises, if any. It is an OverflowError once `bytes_max` is exceeded."""
+    _register_by_value_modules()
     try:
-        with contextlib.suppress(Exception):
-            _with_cloudpickle(_Pickler)(file, None, None, CapturedGlobals()).dump(value)
-    finally:
-        THREAD.ref_lists.pop()
-    return file.bytes_left < 0
+        with THREAD.using(ref_lists=[[]], sends_annotations=False):
+            _with_cloudpickle(_Pickler)(LimitedFile(bytes_max), None, None, CapturedGlobals()).dump(value)
+    except Exception as error:
+        return error
+    return None
 
 
-def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
-    """Pickle a value without its by-value functions and classes, which are returned separately. See `join`."""
-    data, buffers, pickler = _dump(_Splitter, value, True)
+def split(value: Any, buffer_callback: Any, left_out: list[Any]) -> bytes:
+    """Pickle a value without its by-value functions and classes, which are appended to `left_out`. See `join`."""
+    data, buffers, _ = _dump(_Splitter, value, True, left_out)
     for buffer in buffers:
         buffer_callback(buffer)
-    return data, pickler.left_out
+    return data
 
 
-@contextlib.contextmanager
-def join(left_out: list[Any]) -> Iterator[None]:
+def join(left_out: list[Any]) -> AbstractContextManager[None]:
     """Let this thread load a pickle made by `split`. `left_out` lists the omitted functions and classes."""
-    before, THREAD.left_out = THREAD.left_out, left_out
-    try:
-        yield
-    finally:
-        THREAD.left_out = before
+    return THREAD.using(left_out=left_out)
 
 
 def _dump(mixin: type, value: Any, out_of_band: bool, *arguments: Any) -> tuple[bytes, list[Any], Any]:
-    if len(importability.unimportable()) > len(PROCESS.by_value_modules):
-        _register_by_value_modules()
+    _register_by_value_modules()
     buffers: list[Any] = []
     with io.BytesIO() as file:
         pickler = _with_cloudpickle(mixin)(file, buffers.append if out_of_band else None, *arguments)
         pickler.dump(value)
+        if pickler.versioned:
+            # The versions are known only now. A second dump continues the pickle, because it shares the memo.
+            file.seek(-1, io.SEEK_END)
+            file.write(pickle.POP)
+            pickler.dump(pickler.with_versions(value))
         return file.getvalue(), buffers, pickler
 
 
 def _register_by_value_modules() -> None:
     """Make cloudpickle pickle the contents of unimportable modules by value."""
-    import cloudpickle
-
     for name in importability.unimportable()[len(PROCESS.by_value_modules) :]:
+        import cloudpickle
+
         PROCESS.by_value_modules.append(name)
         cloudpickle.register_pickle_by_value(sys.modules[name.decode()])
 
@@ -172,20 +170,23 @@ class _Pickler:
         known: Mapping[str, Any] | None = None,
         captured: CapturedGlobals | None = None,
         reducer: Callable[[Any], Any] | None = None,
+        shares: bool = False,
     ) -> None:
         self.dispatch_table = reducers.table()
         self._known = known or _NOTHING_KNOWN
         self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None
-        # True once this pickle contains a function that cannot be looked up by name, such as a lambda. That function
-        # must share one globals dict with the functions that it calls. Functions share a dict only if they are loaded
-        # from the same pickle, so cached pickles are not used for the functions that follow.
-        self._shares = False
+        # True once this pickle contains a class, or a function that cannot be looked up by name, such as a lambda.
+        # These must share one globals dict with the functions that they call. Functions share a dict only if they are
+        # loaded from the same pickle, so no more cached pickles are used, except those of classes without globals.
+        self._shares = shares
+        self.has_separate_globals = False  # whether such a cached pickle was used before
+        self._functions: set[types.FunctionType] = set()
+        self.versioned: dict[type[Any], tuple[dict[str, Any], dict[str, Any]]] = {}  # attributes and enum members
         # Maps the id() of each globals dict to the object that replaces the dict in pickles for pool workers.
         self._namespaces: dict[int, Call] = {}
-        self._versions: dict[int, bytes] = {}  # the digest of each variable's value, by the id() of the value
-        self._versioned: list[Any] = []  # keeps the digested values alive, so that their id() is not reused
+        self._digests: dict[int, tuple[bytes, Any]] = {}  # by id(); holding each value keeps its id() from being reused
         self.classes: list[type[Any]] = []
         self.in_capsules: list[type[Any]] = []  # further classes, whose instances the receiver may create
         self.lists_subclasses = False
@@ -214,12 +215,19 @@ class _Pickler:
                 registrations.complete_model(value)
         return self._reduce_definition(value, name)
 
+    def with_versions(self, value: Any) -> Call:
+        """Wrap a value that was just pickled, so that the receiver learns the versions of its classes."""
+        attributes = {cls: classes.flatten(*parts) for cls, parts in self.versioned.items()}
+        manifest = versions.describe(attributes, self._functions, self._captured.variables if self._captured else [])
+        return _after(Call(operator.call, _RECEIVE, value, self.versioned, manifest), value)
+
     def _reduce_definition(self, value: Any, name: str) -> Any:
         shares = self._shares and type(value) is types.FunctionType
         is_cacheable = not (shares or THREAD.is_initializer or THREAD.sends_annotations)
         if self._captured is None and self._reducer is None and is_cacheable:
             capsule = _capsule_of(value, name)
-            if capsule is not None and capsule.content is not None:
+            if capsule is not None and capsule.content is not None and not (self.versioned and capsule.has_globals):
+                self.has_separate_globals |= capsule.has_globals
                 self.in_capsules += capsule.classes
                 return _open, capsule.content
         reduced = self._cloudpickle(value)
@@ -258,6 +266,10 @@ class _Pickler:
         create, arguments, (attributes, slots), _, _, setter = reduced
         if self._pool is not None:
             names = self._without_initialized(function, names, self._pool.initialized)
+        if THREAD.omitted:
+            table = versions.table_of(namespace)
+            names = tuple(name for name in names if (name, table.get(name)) not in THREAD.omitted)
+        self._functions.add(function)
         used = slots["__globals__"] = {name: namespace[name] for name in names if name in namespace}
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
         identity_checks.record(function)
@@ -297,45 +309,34 @@ class _Pickler:
             recipe.attributes.update(_evaluated_fields(cls))
         if self._captured is not None:
             self._captured.add_class(cls)
-        versions = self._versions_of(recipe.attributes) if self._pool is not None else None
-        state = recipe.attributes, recipe.members, versions, registrations.registrations_of(cls)
+        attributes, registered = recipe.attributes, registrations.registrations_of(cls)
+        table = PROCESS.class_tables.get(cls)
+        if table is not None and THREAD.omitted:
+            attributes = {k: v for k, v in attributes.items() if (k, table.get(k)) not in THREAD.omitted}
+        # A class that arrived without versions, as from an earlier release, is passed on without them.
+        if self._pool is None and self._reducer is None and (table is not None or not classes.is_received(cls)):
+            self.versioned[cls], self._shares = (attributes, recipe.members), True
+            registered.append(_HAS_VERSIONS)
+        digests = self._versions_of(attributes) if self._pool is not None else None
+        state = attributes, recipe.members, digests, registered
         return classes.make_class, (recipe.create, recipe.arguments), state, None, None, _set_class_state
 
     def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:
+        """Return a digest of each value, from which a pool worker learns that it has changed."""
+        hasher = versions.Hasher()
         for value in variables.values():
-            if id(value) not in self._versions:
-                data, buffers, _ = _dump(_Versioner, value, True)
-                digest = blake2b(data, digest_size=16)
-                for buffer in buffers:
-                    digest.update(buffer.raw())
-                self._versions[id(value)] = digest.digest()
-                self._versioned.append(value)
-        return {name: self._versions[id(value)] for name, value in variables.items()}
-
-
-class _Versioner(_Pickler):
-    """Pickles a variable's value only to compute its digest, from which a pool worker learns that it has changed.
-
-    The globals of functions and the attributes of classes are left out, because they have digests of their own.
-    """
-
-    def _reduce_definition(self, value: Any, name: str) -> Any:
-        reduced = self._cloudpickle(value)
-        if not _is_by_value(reduced) or type(value) is _Cached:
-            return reduced
-        if isinstance(value, type):
-            _, arguments, *_ = reduced
-            return str, (classes.identity_in(arguments),)
-        cells = [cell for cell in value.__closure__ or () if cell != types.CellType()]
-        return list, (), (value.__code__, value.__defaults__, value.__kwdefaults__, vars(value), cells)
+            if id(value) not in self._digests:
+                fingerprint = hasher.fingerprint(value, is_strict=True)
+                self._digests[id(value)] = b"%b%d" % (fingerprint.digest, fingerprint.checksum), value
+        return {name: self._digests[id(value)][0] for name, value in variables.items()}
 
 
 class _Splitter(_Pickler):
     """Replaces each by-value function and class with its index in `left_out`."""
 
-    def __init__(self, file: io.BytesIO, buffer_callback: Any) -> None:
+    def __init__(self, file: io.BytesIO, buffer_callback: Any, left_out: list[Any]) -> None:
         super().__init__(file, buffer_callback)
-        self.left_out: list[Any] = []
+        self.left_out = left_out
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         module = str(value.__module__)
@@ -381,7 +382,7 @@ def _annotation_globals(function: types.FunctionType) -> tuple[str, ...]:
     return tuple(
         name
         for name, value in used.items()
-        if isinstance(value, types.FunctionType) or get_origin(value) is Annotated or _is_picklable(value)
+        if isinstance(value, types.FunctionType) or get_origin(value) is Annotated or not failure_of(value)
     )
 
 
@@ -389,19 +390,7 @@ def _evaluated_fields(cls: type[Any]) -> dict[str, Any]:
     from zmesh._runtime.values import annotations
 
     attributes = annotations.evaluated_fields(cls)
-    return attributes if _is_picklable(attributes) else {}
-
-
-def _is_picklable(value: Any) -> bool:
-    THREAD.ref_lists.append([])
-    try:
-        with sending_annotations(False):
-            _dump(_Pickler, value, True)
-    except Exception:
-        return False
-    finally:
-        THREAD.ref_lists.pop()
-    return True
+    return {} if failure_of(attributes) else attributes
 
 
 # Classes.
@@ -430,15 +419,13 @@ def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> 
 
 def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
     """Set the attributes of an unpickled class, unless this process defined the class and may have newer values."""
-    attributes, members, versions, registered = state
+    attributes, members, digests, registered = state
     if classes.is_received(cls):
         classes.note_sent(cls, attributes)
-        if versions is None:
-            definitions.fill_class(cls, attributes)
+        if digests is None:
+            definitions.fill_class(cls, classes.flatten(attributes, members), _HAS_VERSIONS in registered)
         else:
-            pool_globals.fill_class(cls, attributes, versions)
-        if members:
-            definitions.step(classes.set_members, cls, members)
+            pool_globals.fill_class(cls, classes.flatten(attributes, members), digests)
         for register, arguments in registered:
             register(cls, *arguments)
 
@@ -462,9 +449,10 @@ def _new_capsule(definition: Any) -> Capsule:
         return Capsule(definition, None, lambda: False)
     captured.complete()
     content = blake2b(blob, digest_size=16).digest(), blob, definition.__qualname__
-    capsule = Capsule(definition, content, captured.outdated)
-    capsule.classes = [cls for cls in captured.classes if cls is not definition]
-    return capsule
+    others = [cls for cls in captured.classes if cls is not definition]
+    return Capsule(
+        definition, content, captured.outdated, others, bool(captured.used) or not isinstance(definition, type)
+    )
 
 
 def _capsule_of(definition: Any, name: str) -> Capsule | None:
@@ -492,14 +480,15 @@ def _open(digest: bytes, blob: bytes, name: str) -> Any:
     def read() -> Any:
         existing = vars(sys.modules["__main__"]).get(name)
         definition = pickle.loads(blob)
-        if type(definition) in (types.FunctionType, _Cached) and _are_equal(existing, definition, set()):
+        if not suffix and type(definition) in (types.FunctionType, _Cached) and _are_equal(existing, definition, set()):
             definitions.define(name, existing)
             return existing
         return definition
 
-    definition, opened = definitions.load_once(digest, read)
-    if THREAD.is_superseded is not None and THREAD.loading is not None:
-        THREAD.loading.capsules.append((opened, blob))
+    # What earlier calls have cached in a class must not outlive a change by the script, so each update gets a copy.
+    suffix = b"".join(update.digest for identity, update in THREAD.updates.items() if identity.encode() in blob)
+    definition, opened = definitions.load_once(digest + suffix, read)
+    merging.merge(opened)
     return definition
 
 

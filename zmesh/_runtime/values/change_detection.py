@@ -48,24 +48,9 @@ class CapturedGlobals:
         defined: The functions and classes that workers define in `__main__`, by name.
         used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
+        variables: The (table, name, entry) of each variable of those classes; see versions.py.
         since: A cheap test for changes: while `since.expired` is False, `outdated` need not be called.
     """
-
-    __slots__ = (
-        "_bindings",
-        "_cell",
-        "_changed",
-        "_functions",
-        "_readings",
-        "_snapshots",
-        "_values",
-        "class_versions",
-        "classes",
-        "defined",
-        "refs",
-        "since",
-        "used",
-    )
 
     def __init__(self, previous: "CapturedGlobals | None" = None) -> None:
         self.classes: list[type[Any]] = []
@@ -73,6 +58,8 @@ class CapturedGlobals:
         self.defined: dict[str, Any] = {}
         self.used: dict[str, Any] = {}
         self.refs: list[Any] = []
+        self.variables: list[tuple[Mapping[Any, Any], Any, Any]] = []
+        self._variable_changes = -1
         _detect_notebook()
         self._cell = changes()
         self.since = _ALWAYS
@@ -190,6 +177,11 @@ class CapturedGlobals:
         """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
         if self._cell.expired or sys.path != PROCESS.import_path:
             return True
+        if self.variables and self._variable_changes != (changes := PROCESS.variable_changes):
+            # Another pickle may have seen a change that has since been reverted.
+            if any(table.get(name) is not entry for table, name, entry in self.variables):
+                return True
+            self._variable_changes = changes
         for function, outline in self._functions if exactly else ():
             if _outline(function) != outline:
                 return True

@@ -95,8 +95,13 @@ def _recipe_of_enum(cls: Any, attributes: dict[str, Any], identity: str) -> Reci
         create_enum,
         arguments,
         {name: value for name, value in attributes.items() if name not in members and name not in _ENUM_TABLES},
-        {name: {k: v for k, v in vars(member).items() if k not in _ENUM_MEMBER} for name, member in members.items()},
+        _members_of(cls),
     )
+
+
+def _members_of(cls: Any) -> dict[str, dict[str, Any]]:
+    members = cls.__members__.items()
+    return {name: {k: v for k, v in vars(member).items() if k not in _ENUM_MEMBER} for name, member in members}
 
 
 def _data_of(member: Any) -> tuple[type[Any], tuple[Any, ...]]:
@@ -223,7 +228,13 @@ def is_received(cls: Any) -> bool:
 
 def attributes_of(cls: type[Any]) -> dict[str, Any]:
     """Return the attributes of a received class, in the form that `set_attributes` accepts."""
-    return {name: value for name, value in vars(cls).items() if name not in _OWN_STORAGE}
+    attributes = {name: value for name, value in vars(cls).items() if name not in _OWN_STORAGE}
+    return flatten(attributes, _members_of(cls)) if isinstance(cls, enum.EnumType) else attributes
+
+
+def flatten(attributes: dict[str, Any], members: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    """Add the attributes of an enum's members to those of the class, under dotted names."""
+    return attributes | {f"{member}.{name}": value for member, own in members.items() for name, value in own.items()}
 
 
 def note_sent(cls: type[Any], names: Iterable[str]) -> None:
@@ -246,14 +257,11 @@ def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[s
         if name == "_abc_impl":  # cloudpickle lists the virtual subclasses under this name
             for subclass in value:
                 cls.register(subclass)
+        elif "." in name and isinstance(cls, enum.EnumType):
+            member, _, attribute = name.partition(".")
+            vars(cls.__members__[member])[attribute] = value
         elif name not in keep and (name not in current or current[name] is not value):
             metaclass.__setattr__(cls, name, value)
             is_changed = True
     if is_changed:
         registrations.refresh_models(cls)
-
-
-def set_members(cls: Any, members: dict[str, dict[str, Any]]) -> None:
-    """Set the attributes of the members of a received enum."""
-    for name, attributes in members.items():
-        vars(cls.__members__[name]).update(attributes)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from zmesh._runtime.values import classes, main_module
-from zmesh._runtime.values.state import CAPSULES_MAX, PROCESS, THREAD
+from zmesh._runtime.values.state import CAPSULES_MAX, PROCESS, THREAD, Table
 from zmesh._runtime.values.state import Definitions as Definitions
 
 T = TypeVar("T")
@@ -19,7 +19,9 @@ T = TypeVar("T")
 def install(definitions: Definitions) -> None:
     """Restore the class attributes and `__main__` names that came with an earlier pickle."""
     for cls, attributes in definitions.classes.items():
-        if (definitions.is_private or not _is_in_use(cls)) and _owner_of(cls) is not definitions:
+        if (definitions.is_private or not _is_kept(cls, cls in definitions.tables)) and owner_of(
+            cls
+        ) is not definitions:
             _acquire(definitions, cls, attributes)
     for function, arguments in definitions.steps:
         function(*arguments)
@@ -29,23 +31,22 @@ def _acquire(definitions: Definitions, cls: type[Any], attributes: dict[str, Any
     release(cls)
     PROCESS.class_owners[cls] = weakref.ref(definitions)
     definitions.classes[cls] = attributes
+    if cls in definitions.tables:
+        PROCESS.class_tables[cls] = definitions.tables[cls]
     classes.set_attributes(cls, attributes, replace=definitions.is_private)
 
 
 def load(read: Callable[[], T], *, is_private: bool) -> tuple[T, Definitions]:
     """Call `read` to unpickle a value. Return the value and the definitions it loaded. Thread-safe; runs user code."""
-    outer = THREAD.loading
-    definitions = THREAD.loading = Definitions(is_private=is_private)
-    try:
+    definitions = Definitions(is_private=is_private)
+    with THREAD.using(loading=definitions):
         return read(), definitions
-    finally:
-        THREAD.loading = outer
 
 
 def load_once(digest: bytes, read: Callable[[], Any]) -> tuple[Any, Definitions]:
     """Like `load`, but reuse and install the result of an earlier call with the same digest."""
     opened = PROCESS.opened_capsules.get(digest)
-    if opened is not None:
+    if opened is not None and opened[1].is_intact:
         _, definitions = opened
         install(definitions)
         return opened
@@ -63,12 +64,20 @@ def is_loading_private() -> bool:
 def run_with(definitions: Definitions | None) -> None:
     """Activate the classes and functions that were pickled with the task or trial that is about to run.
 
-    While these definitions are active, unpickling an instance does not overwrite the attributes of its class. If
-    `definitions` is None, every unpickled instance updates its class. Actors need this because they are long-lived.
+    While these definitions are active, unpickling an instance does not overwrite its class, but is merged with it until
+    `undo` is called. If `definitions` is None, as in an actor, all classes are merged, and permanently.
     """
     PROCESS.running = definitions
+    PROCESS.undo.clear()
     if definitions is not None:
         install(definitions)
+
+
+def undo() -> None:
+    """Give the previous task's function the variables back that its arguments have replaced."""
+    while PROCESS.undo:
+        _, revert = PROCESS.undo.popitem()
+        revert()
 
 
 def step(function: Callable[..., object], *arguments: Any) -> None:
@@ -94,45 +103,62 @@ def _define_unless_in_use(name: str, definition: Any) -> None:
         main_module.define(name, definition)
 
 
-def fill_class(cls: type[Any], attributes: dict[str, Any]) -> None:
-    """Set the attributes of an unpickled class, unless the running function is using its own version of them."""
+def fill_class(cls: type[Any], attributes: dict[str, Any], is_versioned: bool = False) -> None:
+    """Set the attributes of an unpickled class, unless this process keeps its own copy."""
     definitions = THREAD.loading
-    if not is_loading_private() and _is_in_use(cls):
-        if definitions is not None:
+    if _is_kept(cls, is_versioned):
+        if definitions is not None and not definitions.is_private:
             definitions.classes[cls] = attributes
     elif definitions is not None:
+        definitions.tables.pop(cls, None)
         _acquire(definitions, cls, attributes)
     else:
         release(cls)
         classes.set_attributes(cls, attributes, replace=False)
 
 
-def remove_added(definitions: Definitions) -> None:
-    """Remove the attributes that earlier tasks have added to the classes that were just loaded."""
-    for cls, attributes in definitions.classes.items():
-        if _owner_of(cls) is definitions:
-            classes.set_attributes(cls, attributes, replace=True)
+def add_tables(tables: dict[type[Any], Table]) -> None:
+    """Add the versions of the classes that `fill_class` was just given."""
+    definitions = THREAD.loading
+    for cls, table in tables.items():
+        if cls not in PROCESS.class_tables and owner_of(cls) is definitions and cls not in PROCESS.pool_classes:
+            PROCESS.class_tables[cls] = table
+        if definitions is not None:
+            definitions.tables.setdefault(cls, table)
 
 
-def _owner_of(cls: type[Any]) -> Definitions | None:
+def owner_of(cls: type[Any]) -> Definitions | None:
+    """Return the definitions whose copy of a class is active."""
     owner = PROCESS.class_owners.get(cls)
     return None if owner is None else owner()
 
 
-def _is_in_use(cls: type[Any]) -> bool:
-    if cls in PROCESS.pool_classes or (PROCESS.running is not None and _owner_of(cls) is PROCESS.running):
-        return True
-    return THREAD.is_superseded is not None and THREAD.is_superseded(cls)
+def is_pinned(cls: type[Any]) -> bool:
+    """Return whether a class belongs to a pool or to the running function, which has the script's current version."""
+    if is_loading_private():
+        return False
+    return cls in PROCESS.pool_classes or (PROCESS.running is not None and owner_of(cls) is PROCESS.running)
+
+
+def _is_kept(cls: type[Any], is_versioned: bool) -> bool:
+    """Note that a pickle contains a class, and return whether the active copy stays. See merging.py."""
+    is_repeated, is_actor = cls in (THREAD.loaded or ()), PROCESS.running is None
+    if THREAD.is_updating:
+        is_known = cls in PROCESS.class_tables or cls in PROCESS.class_owners
+        return is_repeated or is_pinned(cls) or (is_actor and is_known)
+    if THREAD.loaded is not None:
+        THREAD.loaded[cls] = is_repeated
+    table = PROCESS.class_tables.get(cls) if is_versioned else None
+    if is_loading_private():
+        return table is not None and owner_of(cls) is THREAD.loading
+    return is_pinned(cls) or (table is not None and (is_actor or (is_repeated and table.has_assignments)))
 
 
 def release(cls: type[Any]) -> None:
-    """Deactivate the current version of a class, saving its attributes so that `install` can restore them."""
-    owner = _owner_of(cls)
+    """Deactivate the current copy of a class, saving its attributes so that `install` can restore them."""
+    PROCESS.class_tables.pop(cls, None)
+    PROCESS.variable_changes += 1
+    owner = owner_of(cls)
     if owner is not None:
         owner.classes[cls] = classes.attributes_of(cls)
         del PROCESS.class_owners[cls]
-
-
-def leave_to_pool(cls: type[Any]) -> None:
-    """Mark a class as managed by pool_globals.py, so that other pickles do not change its attributes."""
-    PROCESS.pool_classes.add(cls)

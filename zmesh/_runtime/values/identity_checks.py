@@ -3,21 +3,17 @@
 The value and the code are separate pickles, so a worker has two copies of the object, and the comparison is false.
 """
 
-import copyreg
 import functools
 import sys
 import types
 from typing import Any
 
 from zmesh._base.log import Log
-from zmesh._base.pickling import REDUCERS
+from zmesh._base.pickling import dispatch_table
 from zmesh._runtime.values.code_names import identity_operands
 from zmesh._runtime.values.reducers import is_singleton
 from zmesh._runtime.values.state import PROCESS
-
-# A search pickles the value again. After this many values, only one in this many is searched.
-SEARCH_INTERVAL = 17
-SEARCH_BYTES_MAX = 100_000  # the rest of a larger pickle is not searched
+from zmesh._runtime.values.versions import objects_in
 
 _log = Log("zmesh")
 
@@ -30,17 +26,11 @@ def record(function: types.FunctionType) -> None:
         name = ".".join([function.__qualname__.rpartition(".")[0] if first in ("self", "cls") else first, *rest])
         if name not in PROCESS.compared_names and name not in PROCESS.reported_names and _is_copied(_look_up(name)):
             PROCESS.compared_names[name] = function.__qualname__
-            PROCESS.values_since_compared = 0
 
 
 def check(value: Any) -> None:
     """Warn once about each recorded variable that a value contains. Thread-safe; runs user code."""
-    count = PROCESS.values_since_compared = PROCESS.values_since_compared + 1
-    if count > SEARCH_INTERVAL and count % SEARCH_INTERVAL:
-        return
-    from zmesh._runtime.values.shared_variables import ids_in  # few processes need it
-
-    contained = ids_in(value, SEARCH_BYTES_MAX)
+    contained = objects_in(value)
     for name in list(PROCESS.compared_names):
         variable = _look_up(name)
         if id(variable) in contained and _is_copied(variable) and (function := PROCESS.compared_names.pop(name, "")):
@@ -71,8 +61,8 @@ def _is_copied(value: Any) -> bool:
         return "<" in value.__qualname__
     if cls in (str, bytes):
         return len(value) > 1  # Python caches the shortest ones
-    if cls is object or is_singleton(value) or cls in copyreg.dispatch_table or cls in REDUCERS:
-        return False
+    if cls is object or hasattr(cls, "__get__") or is_singleton(value) or cls in dispatch_table():
+        return False  # a descriptor, such as that of `self.__class__`, is not the value itself
     has_hooks = any(
         getattr(cls, hook) is not getattr(object, hook) for hook in ("__new__", "__reduce__", "__reduce_ex__")
     )

@@ -19,7 +19,7 @@ _ABSENT = object()
 
 
 def _merge(scope: Scope, values: dict[str, Any], versions: dict[str, bytes]) -> None:
-    keep = scope.pinned | {name for name in values if scope.versions.get(name) == versions[name]}
+    keep = scope.pinned | {name for name in values if scope.versions.get(name) == versions.get(name, _ABSENT)}
     if isinstance(scope.target, dict):
         scope.versions |= versions
         for name, value in values.items():
@@ -86,7 +86,8 @@ def fill_class(cls: type[Any], attributes: dict[str, Any], versions: dict[str, b
         return
     if id(cls) not in PROCESS.pool_scopes:
         PROCESS.pool_scopes[id(cls)] = Scope(cls)
-        definitions.leave_to_pool(cls)
+        PROCESS.pool_classes.add(cls)  # other pickles no longer change its attributes
+        PROCESS.class_tables.pop(cls, None)
     definitions.step(_merge, PROCESS.pool_scopes[id(cls)], attributes, versions)
 
 

@@ -25,6 +25,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.values import change_detection, importability, reducers
 from zmesh._runtime.values.change_detection import CapturedGlobals
+from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
 from zmesh._runtime.values.state import PROCESS, THREAD
 from zmesh.exceptions import LocalProtocolError, SerializationError
@@ -135,34 +136,27 @@ def pack_with_reducer(value: Any, what: str, known: Mapping[str, Any], reducer: 
     """Like `pack`, but try `reducer` first on each object. See `by_value.dumps`."""
     from zmesh._runtime.values import by_value
 
-    pickle_buffers: list[pickle.PickleBuffer] = []
-    refs: list[Any] = []
-    THREAD.ref_lists.append(refs)
-    try:
-        data = by_value.dumps(value, pickle_buffers.append, known, reducer=reducer)
-        buffers = [buffer.raw() for buffer in pickle_buffers]
-    except Exception as error:
-        raise _unpicklable(value, what, error) from error
-    finally:
-        THREAD.ref_lists.pop()
-    return Packed([data], buffers, refs, len(data) + sum(view.nbytes for view in buffers))
+    return _pack_with(by_value.dumps, value, what, known=known, reducer=reducer)
 
 
 def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
     """Like `pack`, but return the by-value functions and classes separately. See `by_value.split`."""
     from zmesh._runtime.values import by_value
 
+    left_out: list[Any] = []
+    return _pack_with(by_value.split, value, what, left_out=left_out), left_out
+
+
+def _pack_with(dumps: Callable[..., bytes], value: Any, what: str, **options: Any) -> Packed:
     pickle_buffers: list[pickle.PickleBuffer] = []
     refs: list[Any] = []
-    THREAD.ref_lists.append(refs)
     try:
-        data, left_out = by_value.split(value, pickle_buffers.append)
+        with THREAD.using(ref_lists=[refs]):
+            data = dumps(value, pickle_buffers.append, **options)
         buffers = [buffer.raw() for buffer in pickle_buffers]
     except Exception as error:
         raise _unpicklable(value, what, error) from error
-    finally:
-        THREAD.ref_lists.pop()
-    return Packed([data], buffers, refs, len(data) + sum(view.nbytes for view in buffers)), left_out
+    return Packed([data], buffers, refs, len(data) + sum(view.nbytes for view in buffers))
 
 
 def _dump(
@@ -331,16 +325,13 @@ def dumps_function(
     while type(first) is tuple and first:
         first = first[0]
     edited = change_detection.edited_modules()
-    THREAD.ref_lists.append(refs)
+    value = change_detection.reload_first(edited, function) if edited else function
     try:
-        chunks = _dump(
-            change_detection.reload_first(edited, function) if edited else function, refs, buffers, captured=captured
-        )
+        with THREAD.using(ref_lists=[refs]):
+            chunks = _dump(value, refs, buffers, captured=captured)
     except Exception as error:
         name = what or getattr(first, "__qualname__", None) or type(first).__qualname__
         raise _unpicklable(first, name, error) from error
-    finally:
-        THREAD.ref_lists.pop()
     if captured is not None:
         captured.add_callable(first)
         captured.complete()
@@ -350,11 +341,8 @@ def dumps_function(
 def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
     """Return an exception's pickle and the refs inside it. Thread-safe; runs user code, whose exceptions propagate."""
     refs: list[Any] = []
-    THREAD.ref_lists.append(refs)
-    try:
+    with THREAD.using(ref_lists=[refs]):
         return b"".join(_dump(error, refs, None, is_error=True)), refs
-    finally:
-        THREAD.ref_lists.pop()
 
 
 # The segment format.
@@ -515,14 +503,8 @@ def find_unpicklable(value: Any, what: str) -> tuple[str, str]:
 def _why_unpicklable(value: Any) -> str | None:
     from zmesh._runtime.values import by_value
 
-    THREAD.ref_lists.append([])
-    try:
-        by_value.dumps(value, lambda _: None)
-    except Exception as error:
-        return clip(text_of(error), 1024) or type(error).__name__
-    finally:
-        THREAD.ref_lists.pop()
-    return None
+    error = by_value.failure_of(value)
+    return None if error is None else clip(text_of(error), 1024) or type(error).__name__
 
 
 def _parts(value: Any, path: str) -> Iterator[tuple[str, Any]]:
@@ -558,13 +540,8 @@ def _parts_of_function(function: types.FunctionType, path: str) -> Iterator[tupl
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with contextlib.suppress(ValueError):  # an empty cell
             yield f"{path}.<closure>.{name}", cell.cell_contents
-    todo = [function.__code__]
-    while todo:
-        code = todo.pop()
-        for name in code.co_names:
-            if name in function.__globals__:
-                yield f"{path}.<globals>.{name}", function.__globals__[name]
-        todo += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
+    for name in filter(function.__globals__.__contains__, global_names(function.__code__)):
+        yield f"{path}.<globals>.{name}", function.__globals__[name]
     yield from _parts(function.__defaults__ or (), f"{path}.__defaults__")
     yield from _parts(function.__kwdefaults__ or {}, f"{path}.__kwdefaults__")
 

@@ -5,12 +5,13 @@ context, and because values are also pickled while no session exists. This modul
 group of attributes names the module that modifies the group.
 """
 
+import contextlib
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import ReferenceType, WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from zmesh._base.pickling import DispatchTable
@@ -36,23 +37,29 @@ class Pool:
         self.initialized: set[tuple[int, str]] = set()
 
 
-class Capsule:
+class Capsule(NamedTuple):
     """The cached pickle of a script's function or class, reused until the function or class changes.
 
     Attributes:
+        definition: Kept alive, so that no other object gets its id().
         content: The digest, pickle and name. None means that the pickle cannot be reused, so the definition is pickled
             with each value.
         is_outdated: Returns whether the definition has changed since it was pickled.
         classes: The other classes that the pickle contains by value.
+        has_globals: Whether the definition is a function, or a class whose methods use globals.
     """
 
-    __slots__ = ("_definition", "classes", "content", "is_outdated")
+    definition: object
+    content: CapsuleContent | None
+    is_outdated: Callable[[], bool]
+    classes: Sequence[type[Any]] = ()
+    has_globals: bool = False
 
-    def __init__(self, definition: object, content: CapsuleContent | None, is_outdated: Callable[[], bool]) -> None:
-        self._definition = definition  # kept alive, so that no other object gets its id()
-        self.content = content
-        self.is_outdated = is_outdated
-        self.classes: list[type[Any]] = []
+
+class Table(dict[str, Any]):
+    """The `Variable` records of one copy of a class, or of some globals. They hold no values. See versions.py."""
+
+    has_assignments = False  # whether a task had changed a variable in the pickle of the class
 
 
 class Definitions:
@@ -65,19 +72,20 @@ class Definitions:
         names: The names that private definitions have in `__main__`.
         classes: The attributes of each class, saved so that `install` can restore them when it switches back to these
             definitions.
-        capsules: The definitions and pickle of each capsule in a value to which class updates apply.
-        pristine: For cached definitions, a second copy of `classes`, which no task has modified. Loaded on demand.
+        tables: The versions of those attributes.
+        merged_at: `PROCESS.variable_changes` after these classes were last merged into others.
+        is_intact: False once a merge has changed these definitions, which then no longer stand for their pickle.
     """
 
-    __slots__ = ("__weakref__", "capsules", "classes", "is_private", "names", "pristine", "steps")
+    __slots__ = ("__weakref__", "classes", "is_intact", "is_private", "merged_at", "names", "steps", "tables")
 
     def __init__(self, *, is_private: bool) -> None:
         self.is_private = is_private
         self.steps: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self.names: set[str] = set()
         self.classes: dict[type[Any], dict[str, Any]] = {}
-        self.capsules: list[tuple[Definitions, bytes]] = []
-        self.pristine: dict[type[Any], dict[str, Any]] | None = None
+        self.tables: dict[type[Any], Table] = {}
+        self.merged_at, self.is_intact = -1, True
 
 
 class Scope:
@@ -130,7 +138,6 @@ class ProcessState:
         # identity_checks.py
         self.compared_names: dict[str, str] = {}  # {variable: a function that compares it with `is`}
         self.reported_names: set[str] = set()
-        self.values_since_compared = 0  # how many values were pickled since `compared_names` last grew
 
         # by_value.py
         # Cached pickles, by the id() of the function or class and the destination pool.
@@ -164,10 +171,15 @@ class ProcessState:
         # foreign_classes.py
         self.foreign_classes: WeakSet[type[Any]] = WeakSet()  # classes that were created from pickles of cloudpickle
 
-        # updates.py
+        # versions.py, merging.py and updates.py
+        self.depth = 0  # the nesting level of the running task; 0 in a driver
+        self.class_tables: WeakKeyDictionary[type[Any], Table] = WeakKeyDictionary()  # of the active copies
+        self.module_tables: dict[str, Table] = {}  # of real modules
+        self.variable_changes = 0  # increases whenever a table of variables changes
+        self.undo: dict[tuple[int, str], Callable[[], None]] = {}  # reverts the merges of the running task
+        self.last_update: tuple[object, ...] = ()  # its digest and classes, and `variable_changes` afterwards
+        self.reported_variables: set[str] = set()
         self.reported_classes: WeakSet[type[Any]] = WeakSet()  # classes that could not be updated
-        # How often each class was updated in a stored value, or None after a warning about discarded assignments.
-        self.update_counts: WeakKeyDictionary[type[Any], int | None] = WeakKeyDictionary()
 
         # definitions.py
         self.running: Definitions | None = None  # the definitions of the running task or trial
@@ -205,10 +217,26 @@ class ThreadState(threading.local):
 
         # definitions.py
         self.loading: Definitions | None = None
-        self.is_superseded: Callable[[type[Any]], bool] | None = None  # see `with_updates`
+        # The classes in the arguments or the value being loaded, and whether each has occurred in several pickles.
+        self.loaded: dict[type[Any], bool] | None = None
+
+        # updates.py and versions.py
+        self.updates: Mapping[str, Any] = {}  # those for the value being loaded, by the identity of a class
+        self.is_updating = False  # whether an update itself is being loaded
+        self.omitted: Container[tuple[str, Any]] = ()  # the (name, Variable) pairs to leave out of an update
 
         # tensors.py
         self.uses_torch_format = False
+
+    @contextlib.contextmanager
+    def using(self, **values: Any) -> Iterator[None]:
+        """Set attributes for the duration of a block."""
+        before = {name: getattr(self, name) for name in values}
+        vars(self).update(values)
+        try:
+            yield
+        finally:
+            vars(self).update(before)
 
 
 PROCESS = ProcessState()

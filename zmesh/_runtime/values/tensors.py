@@ -8,10 +8,9 @@ By default, the reader copies the data into a new tensor, because torch cannot r
 allocate. Setting one of SHARE_VARIABLES to 1 makes large tensors use the shared memory directly.
 """
 
-import contextlib
 import functools
 import os
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from operator import methodcaller
 from typing import Any
 
@@ -22,17 +21,12 @@ SHARE_VARIABLES = ("ZMESH_SHARE_TENSORS", "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS")
 SHARED_BYTES_MIN = 64 * 1024
 
 
-@contextlib.contextmanager
-def native_format() -> Iterator[None]:
+def native_format() -> AbstractContextManager[None]:
     """Within this block, pickle tensors in torch's own format. Affects only the calling thread.
 
     Use this for pickles that are stored, because later torch versions promise to read that format.
     """
-    before, THREAD.uses_torch_format = THREAD.uses_torch_format, True
-    try:
-        yield
-    finally:
-        THREAD.uses_torch_format = before
+    return THREAD.using(uses_torch_format=True)
 
 
 def as_buffer(storage: Any) -> Any:

@@ -51,6 +51,7 @@ from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
 from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.values.spawn import install_main
+from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.worker import exit_handlers, host_errors
 from zmesh._runtime.worker.actor import ActorProcess, Outcome, stream_ended
 from zmesh._runtime.worker.environments import Environment
@@ -288,6 +289,8 @@ class Worker:
 
     def _call(self, running: Running, spec: WorkSpec) -> Outcome:
         try:
+            if PROCESS.undo:
+                definitions.undo()
             if spec is not self._entered_spec or self._changes.expired:
                 self._enter_environment(spec)  # do this first: unpickling the function may import runtime_env modules
             loaded = self._functions.of(spec)

@@ -26,6 +26,7 @@ from zmesh._runtime.store.wait_for_space import retry_while_full
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
+from zmesh._runtime.values.state import THREAD
 from zmesh._runtime.values.updates import ClassUpdate
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, INLINE, STORED
@@ -91,6 +92,13 @@ class TaskArguments:
         return self._deserialize(running, captured)
 
     def _deserialize(self, running: Running, captured: Sequence[Any]) -> Arguments:
+        outer, THREAD.loaded = THREAD.loaded, {}  # the copies of a class in different arguments are merged
+        try:
+            return self._deserialize_each(running, captured)
+        finally:
+            THREAD.loaded = outer
+
+    def _deserialize_each(self, running: Running, captured: Sequence[Any]) -> Arguments:
         values = []
         updates: dict[str, ClassUpdate] = {}
         for status, value, key in running.deps:

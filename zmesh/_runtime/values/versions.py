@@ -1,0 +1,213 @@
+"""Gives each variable of a by-value class a version, which is pickled with the class. Runs user code.
+
+The variables of a class are its attributes, and the globals of the functions that these reach. Before a process pickles
+a class, it advances the version of each variable that has changed since it last sent or received that variable.
+merging.py compares the versions when a process gets two copies of a class.
+"""
+
+import functools
+import os
+import pickle
+import sys
+import types
+import weakref
+import zlib
+from collections.abc import Container, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from zmesh._base.digest import blake2b
+from zmesh._core.objects.variables import Fingerprint, Variable, Version
+from zmesh._runtime.values import reducers
+from zmesh._runtime.values.code_names import global_names
+from zmesh._runtime.values.state import PROCESS, THREAD, Table, VariableKey
+
+LARGE_BYTES = 64 << 10
+UNDEFINED = object()  # the value of a variable that does not exist
+_TABLE = "__zmesh_variables__"  # the key of a table in the globals that a pickle has created
+_AUTHOR = os.urandom(8).hex()  # with a pid, it identifies a process
+_ABSENT = Fingerprint()
+_Cached = type(functools.cache(len))
+
+
+class Scope(NamedTuple):
+    """The attributes of one copy of a class, or one copy of a module's globals."""
+
+    name: str  # the identity of the class, or the name of the module
+    target: type[Any] | dict[str, Any]
+    values: Mapping[str, Any]
+    table: Table
+
+
+Manifest = dict[VariableKey, tuple[tuple[Any, ...], int]]  # the version and checksum, unless both are the defaults
+Attributes = Mapping[type[Any], Mapping[str, Any]]
+
+
+class Hasher(pickle.Pickler):
+    """Hashes a value, without the attributes of classes and the globals of functions, which have their own versions."""
+
+    def __init__(self) -> None:
+        self.dispatch_table = reducers.table()
+        own = weakref.proxy(self)  # a reference cycle would keep the last value alive
+        file = types.SimpleNamespace(write=lambda data: own._write(data))
+        super().__init__(file, 5, buffer_callback=lambda buffer: own._add_buffer(buffer))
+
+    def fingerprint(self, value: Any, checksum: int | None = None, *, is_strict: bool = False) -> Fingerprint:
+        """Return the fingerprint of a value. Given the sender's `checksum`, its large buffers are not read.
+
+        If the value cannot be pickled, only a part of it is hashed, unless `is_strict` asks for the error.
+        """
+        self.functions: list[types.FunctionType] = []  # those in the value
+        if value is UNDEFINED:
+            return _ABSENT
+        self._hash, self._nbytes, self._has_code = blake2b(digest_size=16), 0, False
+        if type(value) is types.FunctionType and len(outline := self.reducer_override(value)) == 2:
+            return Fingerprint(id(value), repr(outline[1]).encode(), 0, self._has_code)  # most variables are methods
+        self._checksum, self._reads_buffers = checksum or 0, checksum is None
+        self.clear_memo()
+        THREAD.ref_lists.append([])
+        try:
+            self.dump(value)
+        except Exception:
+            if is_strict:
+                raise
+        finally:
+            THREAD.ref_lists.pop()
+        return Fingerprint(id(value), self._hash.digest(), self._checksum, self._has_code, self._nbytes > LARGE_BYTES)
+
+    def _write(self, data: Any) -> None:
+        self._nbytes += len(view := pickle.PickleBuffer(data).raw())
+        self._hash.update(view)
+
+    def _add_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        if len(view := buffer.raw()) <= LARGE_BYTES:
+            return True  # the pickler writes it
+        self._nbytes += len(view)
+        self._checksum = zlib.crc32(view, self._checksum) if self._reads_buffers else self._checksum
+        return False
+
+    def reducer_override(self, value: Any) -> Any:
+        """Replace a class or function with an outline. It need not be a valid call, because it is never loaded."""
+        if type(value) is _Cached:
+            return tuple, (value.__wrapped__,)
+        if isinstance(value, type) and value is not tuple:
+            from cloudpickle.cloudpickle import _get_or_create_tracker_id
+
+            return tuple, (_get_or_create_tracker_id(value),)
+        if type(value) is not types.FunctionType:
+            return reducers.reduce_singleton(value, stored=False)
+        self.functions.append(value)
+        code = id(value.__code__), hash(value.__code__)
+        if not (_has_copied_globals(value) or "<" in value.__code__.co_qualname):
+            return tuple, code
+        self._has_code = True
+        cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
+        state = value.__defaults__, value.__kwdefaults__, vars(value), cells
+        return (tuple, code, state) if any(state) else (tuple, code)
+
+
+def objects_in(value: Any) -> dict[int, Any]:
+    """Return the objects in a value by id(), apart from numbers, the attributes of classes and globals."""
+    hasher = Hasher()
+    hasher.fingerprint(value, checksum=0)
+    return {identity: found for identity, (_, found) in hasher.memo.copy().items()}
+
+
+def _is_of_module(namespace: dict[str, Any]) -> bool:
+    return getattr(sys.modules.get(str(namespace.get("__name__"))), "__dict__", None) is namespace
+
+
+def _has_copied_globals(function: types.FunctionType) -> bool:
+    return function.__globals__.get("__name__") == "__main__" or not _is_of_module(function.__globals__)
+
+
+def table_of(namespace: dict[str, Any]) -> Table:
+    """Return the table of some globals. Those of a real module are kept outside it."""
+    is_real = _TABLE not in namespace and _is_of_module(namespace)
+    tables, key = (PROCESS.module_tables, namespace["__name__"]) if is_real else (namespace, _TABLE)
+    table: Table = tables.setdefault(key, Table())
+    return table
+
+
+def author() -> str:
+    """Return the name of this process in a `Version`. It changes when a worker becomes an actor."""
+    return f"{_AUTHOR} {os.getpid()} {PROCESS.running is None:d}"
+
+
+def refresh(table: Table, name: str, fingerprint: Fingerprint) -> Variable:
+    """Advance the version of a variable if its fingerprint has changed, and return the variable."""
+    variable: Variable = table.get(name) or Variable()
+    if fingerprint != variable.fingerprint:
+        PROCESS.variable_changes += 1
+        is_mutation = fingerprint.identity == variable.fingerprint.identity
+        version = variable.version.advanced(PROCESS.depth, author(), PROCESS.variable_changes, is_mutation)
+        variable = table[name] = Variable(version, variable.received, fingerprint)
+    return variable
+
+
+def _walk(
+    scopes: list[Scope],
+    checksums: Manifest | None,
+    pickled: Container[types.FunctionType] = (),
+    only_code: bool = False,
+) -> Iterator[tuple[Scope, str, Fingerprint]]:
+    """Yield the variables of some classes, and append the globals of each function that they reach to `scopes`."""
+    hasher, seen, omitted = Hasher(), set[Any](), THREAD.omitted
+    for scope in scopes:
+        for name, value in scope.values.items():
+            known = scope.table.get(name)
+            is_skipped = (name, known) in omitted or (only_code and not (known and known.fingerprint.has_code))
+            if is_skipped or name == "_abc_impl" or (id(scope.table), name) in seen:
+                continue
+            seen.add((id(scope.table), name))
+            checksum = None if checksums is None else checksums.get((scope.name, name), ((), 0))[1]
+            yield scope, name, hasher.fingerprint(value, checksum)
+            for function in hasher.functions:
+                if function not in seen and (function in pickled or _has_copied_globals(function)):
+                    seen.add(function)
+                    namespace = function.__globals__
+                    used = {name: namespace.get(name, UNDEFINED) for name in global_names(function.__code__)}
+                    scopes.append(Scope(str(namespace.get("__name__")), namespace, used, table_of(namespace)))
+
+
+def scopes_of(classes: Attributes, tables: Mapping[type[Any], Table]) -> list[Scope]:
+    """Return the scopes of received classes, followed by each dict of globals that they reach."""
+    scopes = [Scope(PROCESS.by_value_classes[cls], cls, values, tables[cls]) for cls, values in classes.items()]
+    for _ in _walk(scopes, {}, only_code=True):
+        pass
+    return list({id(s.table): s._replace(values=s.target) if type(s.target) is dict else s for s in scopes}.values())
+
+
+def describe(classes: Attributes, pickled: Container[types.FunctionType], sent: list[tuple[Any, Any, Any]]) -> Manifest:
+    """Return the current versions for classes and functions that were just pickled. Add their entries to `sent`."""
+    scopes, manifest = [], Manifest()
+    known = {cls for cls in classes if PROCESS.class_tables.get(cls)}  # any new attribute of these is a change
+    for cls, attributes in classes.items():
+        table = PROCESS.class_tables.setdefault(cls, Table())
+        deleted = {name: UNDEFINED for name in list(table) if name not in vars(cls)}
+        scopes.append(Scope(PROCESS.by_value_classes[cls], cls, deleted | dict(attributes), table))
+        sent.append((PROCESS.class_tables, cls, table))
+    for scope, name, fingerprint in _walk(scopes, None, pickled):
+        is_global = type(scope.target) is dict
+        if name not in scope.table and (is_global or scope.target not in known):
+            scope.table[name] = Variable(fingerprint=fingerprint)
+        is_deleted_global = is_global and fingerprint is _ABSENT  # stored values keep their copy
+        variable = scope.table[name] if is_deleted_global else refresh(scope.table, name, fingerprint)
+        sent.append((scope.table, name, variable))
+        if any(variable.version.counts) or fingerprint.checksum:
+            entry = tuple(variable.version), fingerprint.checksum
+            manifest[scope.name, name] = max(entry, manifest.get((scope.name, name), entry))
+    return manifest
+
+
+def track(classes: Attributes, manifest: Manifest, default: tuple[Any, ...] = ()) -> dict[type[Any], Table]:
+    """Return tables for classes that were just unpickled, so that later changes to their variables are noticed."""
+    scopes, tables = [], {cls: Table() for cls in classes}
+    for cls, attributes in classes.items():
+        identity = PROCESS.by_value_classes[cls]
+        deleted = {name: UNDEFINED for scope, name in manifest if scope == identity}
+        scopes.append(Scope(identity, cls, deleted | dict(attributes), tables[cls]))
+        tables[cls].has_assignments = any(Version(*version).author for version, _ in manifest.values())
+    for scope, name, fingerprint in _walk(scopes, manifest):
+        version = Version(*manifest.get((scope.name, name), (default, 0))[0])
+        scope.table.setdefault(name, Variable(version, version, fingerprint))  # the running function may own the table
+    return tables
