@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -192,3 +193,81 @@ print(zmesh.get(zmesh.{call}))
     finally:
         if not is_gone(child):
             psutil.Process(child).kill()
+
+
+DAEMON = """
+import os, sys, time, numpy, zmesh
+LENGTHS = 100, 20_000, 100_000, 1_000_000
+make = zmesh.remote(lambda length, value: numpy.full(length, value))
+
+def overwrite():
+    for _ in range(3):
+        zmesh.get([make.remote(length, 9) for length in LENGTHS] + [zmesh.put(numpy.zeros(n)) for n in LENGTHS])
+
+def daemonize():
+    arrays = zmesh.get([make.remote(n, 1) for n in LENGTHS] + [zmesh.put(numpy.ones(n)) for n in LENGTHS])
+    if child := os.fork():
+        os.waitpid(child, 0)
+        while not os.path.exists("closed"):
+            time.sleep(0.01)
+        return
+    os.setsid()
+    os.closerange(0, 4096)
+    if os.fork() == 0:
+        files = [open("closed", "a") for _ in range(64)]  # they reuse the numbers of the closed descriptors
+        deadline = time.monotonic() + 120
+        while not os.path.exists("read") and time.monotonic() < deadline:
+            time.sleep(0.01)
+        are_intact = [bool((array == 1).all()) for array in arrays]
+        del arrays
+        [os.fstat(file.fileno()) for file in files]
+        with open("result", "w") as file:
+            file.write(str(are_intact))
+    os._exit(0)
+
+zmesh.init(sys.argv[1])
+zmesh.get(zmesh.remote(daemonize).remote()) if sys.argv[2] == "worker" else daemonize()
+overwrite()
+if sys.argv[2] == "killed driver":
+    os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(
+    ("node", "parent"), [("local", "driver"), ("local", "worker"), ("up", "worker"), ("up", "killed driver")]
+)
+def test_a_daemon_keeps_its_arrays_and_its_files(tmp_path, node, parent):
+    result = tmp_path / "result"
+    with tempfile.TemporaryDirectory(prefix="zt-") as runtime:
+        settings = {"cwd": tmp_path, "env": os.environ | {"XDG_RUNTIME_DIR": runtime}, "timeout": HANGS_S}
+        try:
+            if node == "up":
+                subprocess.run([*ZMESH, "up", "--name", "up", "--num-cpus", "1"], check=True, **settings)
+            subprocess.run([sys.executable, "-c", DAEMON, node, parent], check=True, **settings)
+        finally:
+            subprocess.run([*ZMESH, "down", "--all", "--now"], check=True, **settings)
+            (tmp_path / "read").touch()
+    until(lambda: result.exists() and result.read_text())
+    assert result.read_text() == str([True] * 8)
+
+
+def test_a_lifeline_is_held_until_a_daemon_has_exited_or_run_another_program():
+    script = """
+import os, subprocess, sys, time
+from zmesh._runtime.store import lifelines
+(watched, holder), (from_child, to_parent), (from_parent, to_child) = lifelines.create(), os.pipe(), os.pipe()
+other = subprocess.Popen(["cat"], stdin=subprocess.PIPE, preexec_fn=int)
+if os.fork() == 0:
+    os.dup2(from_parent, 0)
+    os.closerange(3, 4096)
+    os.read(0, 1)
+    os._exit(0)
+del holder
+os.close(to_parent)
+os.read(from_child, 1)
+assert not lifelines.is_released(watched.fileno())
+os.close(to_child)
+while not lifelines.is_released(watched.fileno()):
+    time.sleep(0.01)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=HANGS_S)

@@ -232,6 +232,31 @@ def has_private_pages(page_table: int, memory: Any, size: int) -> bool:
     return False
 
 
+def open_lifeline() -> tuple[int, object]:
+    """Return a descriptor for `is_lifeline_held`, and a holder. May raise OSError.
+
+    Forked children inherit the holder, and keep it even if they close all their descriptors. Here it is a mapping of a
+    locked file: the lock of flock(2) belongs to the open file, which lasts as long as it is mapped.
+    """
+    fd = memory_file("lifeline")
+    try:
+        os.ftruncate(fd, mmap.PAGESIZE)
+        fcntl.flock(fd, fcntl.LOCK_SH)
+        holder = map_shared(fd, mmap.PAGESIZE)
+        return reopen_for_reading(fd), holder
+    finally:
+        os.close(fd)
+
+
+def is_lifeline_held(fd: int) -> bool:
+    """Return whether any process still has the holder from `open_lifeline`. May raise OSError."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
+
+
 def file_system_type(path: str) -> str:
     """Return the type of the file system that holds a path, such as "ext4"; "" if it is unknown."""
     with contextlib.suppress(OSError), open(_MOUNTS, errors="replace") as mounts:

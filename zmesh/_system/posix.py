@@ -49,6 +49,7 @@ _SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED = 0, 1, struct.Struct("IIh16I")  # struct x
 _COPY_BYTES_MAX = 1 << 20
 _DATAGRAM_QUEUE_BYTES = 2 << 20
 _EVENTS_MAX = 1024  # of one poll
+_PIDS_BYTES = 16 << 10  # of the table at the start of a lifeline's file; the path of the executable follows
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64]
@@ -58,6 +59,8 @@ _libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 _wakeup_writers: dict[int, int] = {}  # {read end of a wakeup's pipe: its write end}
 _watched: dict[int, int] = {}  # {handle: pid}
 _lifelines: list[int] = []  # write ends of the pipes of `watch_this_process`
+_holders: "weakref.WeakSet[_Holder]" = weakref.WeakSet()
+_inherited_holders: "list[_Holder]" = []  # never deleted, since their descriptors may have been closed and reused
 
 
 # Files and shared memory.
@@ -148,6 +151,73 @@ def open_page_table() -> int:
 def has_private_pages(page_table: int, memory: Any, size: int) -> bool:
     """The system does not say."""
     return True
+
+
+class _Holder:
+    """Holds a lifeline: a locked file, in which each forked child records its pid, since it may close the lock."""
+
+    def __init__(self, locked: int, watched: int) -> None:
+        weakref.finalize(self, os.close, locked).atexit = False
+        fcntl.flock(locked, fcntl.LOCK_SH)
+        os.ftruncate(locked, _PIDS_BYTES)
+        os.pwrite(locked, os.fsencode(executable_of(os.getpid())), _PIDS_BYTES)
+        self._pids = map_shared(watched, _PIDS_BYTES).cast("i")
+        _holders.add(self)
+
+    def record(self, pid: int) -> None:
+        """Write a pid over an empty entry or that of an exited process. Siblings begin at different entries."""
+        for step in range(len(self._pids)):
+            index = (pid + step) % len(self._pids)
+            if not _is_own_process(self._pids[index]):
+                self._pids[index] = pid
+                return
+
+
+def _is_own_process(pid: int) -> bool:
+    """Return whether a pid is that of a process of this user."""
+    try:
+        os.kill(pid, 0)
+    except OSError:
+        return False
+    return pid > 0
+
+
+def _inherit_holders() -> None:
+    _inherited_holders[:] = _holders
+    for holder in _inherited_holders:
+        holder.record(os.getpid())
+
+
+os.register_at_fork(after_in_child=_inherit_holders)
+
+
+def open_lifeline() -> tuple[int, object]:
+    """A mapping does not keep a lock, so children are also known by their pids. A child cannot delete its holder."""
+    import tempfile
+
+    locked, path = tempfile.mkstemp(prefix=".zmesh-")
+    with contextlib.ExitStack() as on_failure:
+        try:
+            on_failure.callback(os.close, locked)
+            watched = os.open(path, os.O_RDWR)
+        finally:
+            os.unlink(path)
+        on_failure.pop_all()  # the holder closes `locked`
+        on_failure.callback(os.close, watched)
+        holder = _Holder(locked, watched)
+        on_failure.pop_all()
+    return watched, holder
+
+
+def is_lifeline_held(fd: int) -> bool:
+    """A child that has run the same executable again still counts."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    data = os.pread(fd, 2 * _PIDS_BYTES, 0)
+    pids = filter(_is_own_process, set(memoryview(data)[:_PIDS_BYTES].cast("i")))
+    return os.fsdecode(data[_PIDS_BYTES:]) in map(executable_of, pids)
 
 
 def file_system_type(path: str) -> str:

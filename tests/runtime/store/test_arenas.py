@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import math
 import os
 import random
 import resource
@@ -10,13 +11,15 @@ import sys
 from typing import NamedTuple
 
 import numpy as np
+import psutil
 import pytest
 
 from tests.runtime.store.support import ALICE, BOB, Location, SpillingNode, get, put
 from tests.until import HANGS_S, until
 from zmesh import _system
 from zmesh._core.store import spilling
-from zmesh._runtime.store import arenas, extents, leases, mappings, slabs
+from zmesh._runtime.network.bulk_segments import Segments
+from zmesh._runtime.store import arenas, client, extents, leases, mappings, protocol, slabs
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.spill_files import SpillDisk
 from zmesh._runtime.values.serialization import unpack_segment
@@ -26,6 +29,7 @@ WEIGHTS = {"put": 30, "get": 30, "copy": 15, "write": 8, "release": 25, "recycle
 SMALL_LIMITS = [
     (arenas, "LEASES_MAX", 2),
     (arenas, "OPEN_MAX", 1),
+    (client, "SLOT_MAPPINGS_MAX", 2),
     (extents, "ARENA_BYTES_MIN", 1),
     (mappings, "OWN_MAPPINGS_MAX", 1),
     (slabs, "FREE_SLABS_MAX", 1),
@@ -97,8 +101,10 @@ def run_random_operations(node, rng):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "6"))))
-def test_random_store_operations_neither_corrupt_arrays_nor_leak_memory(tmp_path, monkeypatch, seed):
+@pytest.mark.parametrize("address_space", [math.inf, 1 << 20, 1 << 40])
+def test_random_store_operations_neither_corrupt_arrays_nor_leak_memory(tmp_path, monkeypatch, seed, address_space):
     rng = random.Random(seed)
+    monkeypatch.setattr(client, "address_space_limit", lambda: address_space)
     for limit in rng.sample(SMALL_LIMITS, 3):
         monkeypatch.setattr(*limit)
     with serving(tmp_path, monkeypatch, rng.choice(["none", "lz4"])) as node:
@@ -157,12 +163,21 @@ from zmesh._runtime.values.serialization import unpack_segment
 array = unpack_segment(Store(sys.argv[1], b"reader").view(*map(int, sys.argv[2:]), int))
 if os.fork():
     os.kill(os.getpid(), 9)
+if os.environ["CLOSES"]:
+    os.closerange(3, 4096)
 input()
 print(array.min(), array.max())
 """
 
 
-def test_the_child_of_a_killed_reader_can_still_read_an_inherited_array(tmp_path, monkeypatch):
+@pytest.mark.parametrize("node_accepts_locks", [True, False], ids=["daemon", "node of 0.3.0"])
+def test_the_child_of_a_killed_reader_can_still_read_an_inherited_array(tmp_path, monkeypatch, node_accepts_locks):
+    monkeypatch.setenv("CLOSES", "1" * node_accepts_locks)
+    if not node_accepts_locks:  # such a node never sees the release of anything but a pipe
+        monkeypatch.setattr(_system, "is_lifeline_held", lambda fd: True)
+        monkeypatch.setattr(
+            protocol.HelloReply, "accepts_locks", property(lambda self: False, lambda self, value: None)
+        )
     with serving(tmp_path, monkeypatch) as node:
         alice = connect(node, ALICE)
         location, unread = (put(alice, np.full(9000, 7)) for _ in range(2))
@@ -217,3 +232,58 @@ assert [array[-1] for array in zmesh.get([make.remote(n) for n in range(count)])
 @pytest.mark.parametrize("case", [(1500, 70_000, 2**30), (1500, 70_000, 90_000_000), (300, 1_100_000, 2**30)])
 def test_the_open_file_limit_does_not_cap_the_number_of_objects(case):
     subprocess.run([sys.executable, "-c", MANY, *map(str, case)], check=True, timeout=2 * HANGS_S)
+
+
+LIMITED = """
+import os, resource, sys
+os.environ["OPENBLAS_NUM_THREADS"] = "1"
+resource.setrlimit(resource.RLIMIT_AS, (2000 << 20, 2000 << 20))
+import numpy as np, zmesh
+
+def store_and_read():
+    refs = [zmesh.put(np.full(66_000, number)) for number in range(900)]
+    return [zmesh.get(ref)[0] for ref in refs] == list(range(900))
+
+zmesh.init("local", num_cpus=1, object_store_memory=2_000_000_000)
+assert store_and_read() if sys.argv[1] == "driver" else zmesh.get(zmesh.remote(store_and_read).remote())
+"""
+
+
+@pytest.mark.parametrize("process", ["driver", "worker"])
+def test_medium_arrays_fit_a_limited_address_space(process):
+    subprocess.run([sys.executable, "-c", LIMITED, process], check=True, timeout=2 * HANGS_S)
+
+
+@contextlib.contextmanager
+def limited(kind, spare_bytes):
+    before, memory = resource.getrlimit(kind), psutil.Process().memory_info()
+    resource.setrlimit(kind, ((memory.vms if kind == resource.RLIMIT_AS else memory.data) + spare_bytes, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(kind, before)
+
+
+@pytest.mark.parametrize("kind", [resource.RLIMIT_AS, resource.RLIMIT_DATA], ids=["ulimit -v", "ulimit -d"])
+def test_a_process_with_a_limit_maps_only_the_slots_that_it_uses(tmp_path, monkeypatch, kind):
+    with serving(tmp_path, monkeypatch) as node:
+        alice = connect(node, ALICE)
+        get(alice, put(alice, np.ones(9000)))  # the threads allocate their heaps
+        before = psutil.Process().memory_info().vms
+        with limited(kind, 1 << 30):
+            arrays = [get(alice, put(alice, np.ones(length))) for length in (20_000, 40_000, 80_000)]
+        assert psutil.Process().memory_info().vms - before < extents.ARENA_BYTES_MIN
+        assert all(array.all() for array in arrays)
+
+
+def test_errors_name_the_address_space_limit(tmp_path, monkeypatch):
+    large = extents.Extents(1 << 30, os.close).allocate(1 << 30)
+    with serving(tmp_path, monkeypatch) as node:
+        alice = connect(node, ALICE)
+        location = put(alice, np.ones(1_000_000))
+        with limited(resource.RLIMIT_AS, 100 << 20):
+            with pytest.raises(StoreFullError, match="ulimit -v"):
+                [get(alice, location) for _ in range(100)]
+            with pytest.raises(OSError, match=r"the node has reached .* \(ulimit -v\)"):
+                large.map(writable=True)
+            assert "ulimit -v" in Segments().read(1, large)

@@ -644,7 +644,7 @@ MALFORMED = {
 def test_a_malformed_request_ends_that_connection_only(node: Node, alice: Store, name: str) -> None:
     with raw_client(node) as client:
         client.send(msgpack.packb(HELLO))
-        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0]
+        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0, True]
         client.send(MALFORMED[name])
         assert client.recv(100) == b""
     alice.allocate(MIB)
@@ -676,7 +676,7 @@ def test_unexpected_descriptors_are_closed(node: Node) -> None:
     reader, writer = os.pipe()
     with raw_client(node) as client:
         socket.send_fds(client, [msgpack.packb(HELLO)], [writer])
-        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0]
+        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0, True]
         os.close(writer)
         assert os.read(reader, 1) == b""
     os.close(reader)

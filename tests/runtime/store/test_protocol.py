@@ -31,7 +31,7 @@ def test_request_encoding_is_stable(message, verb, subject):
 @pytest.mark.parametrize(
     ("reply", "fields", "decode"),
     [
-        (protocol.HelloReply(1000, 100), [1000, 100], protocol.decode_hello_reply),
+        (protocol.HelloReply(1000, 100, accepts_locks=True), [1000, 100, True], protocol.decode_hello_reply),
         (protocol.RegisteredReply(), [], protocol.decode_allocation_reply),
         (protocol.NoSpaceReply(900, 1000, 3, ""), [900, 1000, 3, ""], protocol.decode_allocation_reply),
         (protocol.SlotsReply(8, 1, 64, [(9, 0)]), [8, "packed", 1, 64, [[9, 0]]], protocol.decode_allocation_reply),
@@ -50,4 +50,5 @@ def test_reply_encoding_is_stable(reply, fields, decode):
 
 def test_handshake_reply_is_decoded_even_with_missing_or_extra_fields():
     assert protocol.decode_hello_reply([1000]) == protocol.HelloReply(1000, 0)
-    assert protocol.decode_hello_reply([1000, 100, "new"]) == protocol.HelloReply(1000, 100)
+    assert protocol.decode_hello_reply([1000, 100]) == protocol.HelloReply(1000, 100, accepts_locks=False)
+    assert protocol.decode_hello_reply([1000, 100, True, "new"]) == protocol.HelloReply(1000, 100, accepts_locks=True)

@@ -98,8 +98,8 @@ class Segments:
 
     # Serving.
 
-    def read(self, segment: int, extent: Extent) -> memoryview | None:
-        """Return the bytes of a segment, or None if they cannot be read."""
+    def read(self, segment: int, extent: Extent) -> memoryview | str:
+        """Return the bytes of a segment, or the reason why they cannot be read."""
         try:
             if extent.size <= CHUNK_BYTES:
                 return memoryview(os.pread(extent.fd, extent.size, extent.offset))
@@ -107,8 +107,8 @@ class Segments:
                 view, _ = self._sources[segment]
             else:
                 view = extent.map(writable=False)
-        except OSError:
-            return None
+        except OSError as error:
+            return f"its host cannot read it: {error.strerror}"
         self._sources[segment] = (view, monotonic())
         return view
 

@@ -179,13 +179,14 @@ class BulkServer:
         if self._opening.get(oid) is not waiting:
             return
         del self._opening[oid]
-        view = self._segments.read(segment, extent) if isinstance(extent, Extent) else None
-        if view is None:
+        gone = "its node released it, or never had it"
+        view = self._segments.read(segment, extent) if isinstance(extent, Extent) else gone
+        if isinstance(view, str):
             for request in waiting:
                 if extent is Unavailable.NO_SPACE:
                     self._send_status(request.client, wire.STORE_FULL, oid, STORE_FULL_MESSAGE.encode())
                 else:
-                    self._send_status(request.client, wire.ERROR, oid, b"its node released it, or never had it")
+                    self._send_status(request.client, wire.ERROR, oid, view.encode())
             return
         mapped = Mapped(view, len(view), None, monotonic(), segment, original=original)
         self._segments.objects.setdefault(oid, mapped)

@@ -1,13 +1,17 @@
 """A client's access to the node's arenas: files that hold many segments each. See extents.py and leases.py."""
 
+import contextlib
 import functools
-import io
+import math
+import os
+import resource
 import weakref
 from collections import OrderedDict
 from typing import Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
+from zmesh._runtime.store.lifelines import Descriptor
 from zmesh._runtime.store.protocol import SlotsReply
 
 LEASES_MAX = 4096  # the maximum number of segment locations that a reader caches
@@ -16,10 +20,19 @@ LEASES_MAX = 4096  # the maximum number of segment locations that a reader cache
 OPEN_MAX = 32
 
 
-class Descriptor(io.FileIO):
-    """A file that is closed when its last reference is deleted."""
+def address_space_limit() -> float:
+    """Return the lower of this process's limits on mapped bytes, `ulimit -v` and `ulimit -d`; inf if it has neither.
 
-    __del__ = io.FileIO.close  # close silently; FileIO's own finalizer would emit a ResourceWarning
+    An arena counts against them with its whole size, however few of its slots are used.
+    """
+    limits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
+    return min((limit for limit in limits if limit != resource.RLIM_INFINITY), default=math.inf)
+
+
+def describe_address_space_limit() -> str:
+    """Return the likely reason why mapping memory failed with ENOMEM, for an error message; "" without `ulimit -v`."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return "" if limit == resource.RLIM_INFINITY else f"has reached its {limit:,} bytes of address space (ulimit -v)"
 
 
 class MappedArena:
@@ -30,22 +43,23 @@ class MappedArena:
             may have written to the slot, so a second reader needs a mapping of its own.
     """
 
-    def __init__(self, file: Descriptor, size: int, lifeline: list[Descriptor]) -> None:
+    def __init__(self, file: Descriptor, size: int, lifeline: list[object]) -> None:
         self.file = file
-        self._size = size
+        self.size = size
         self._lifeline = lifeline
         self.lent: set[int] = set()
+        _arenas.add(self)
 
     @functools.cached_property
     def shared(self) -> Any:
         """The shared, writable mapping of the file, through which objects are written."""
-        return _system.map_shared(self.file.fileno(), self._size)
+        return _system.map_shared(self.file.fileno(), self.size)
 
     @functools.cached_property
     def private(self) -> Any:
         """The copy-on-write mapping for readers, or None if the system cannot reuse a mapping across readers."""
         try:
-            memory = _system.map_private(self.file.fileno(), self._size) if _system.CAN_RESET_MAPPINGS else None
+            memory = _system.map_private(self.file.fileno(), self.size) if _system.CAN_RESET_MAPPINGS else None
         except OSError:
             return None
         return None if memory is None or memoryview(memory).readonly else memory
@@ -70,14 +84,14 @@ class Arenas:
 
     Attributes:
         leases: The locations of the segments that the node allows this client to read, by segment ID, oldest first.
-        lifeline: Empty, or the write end of a pipe whose read end the node holds. While the pipe is open, the node
-            assumes that this process or a forked child still maps the segments; see leases.py.
+        lifeline: Empty, or the holder of a lifeline that the node watches. While it exists, the node assumes that this
+            process or a forked child still maps the segments; see leases.py.
     """
 
     def __init__(self) -> None:
         self._open: weakref.WeakValueDictionary[int, MappedArena] = weakref.WeakValueDictionary()
         self.leases: OrderedDict[int, Slot] = OrderedDict()
-        self.lifeline: list[Descriptor] = []
+        self.lifeline: list[object] = []
 
     def slots(self, reply: SlotsReply, file: Descriptor) -> dict[int, Slot]:
         """Return the location of each segment in the node's reply, by segment ID. `file` contains the segments."""
@@ -95,3 +109,16 @@ class Arenas:
         self.leases.update(slots)
         while len(self.leases) > LEASES_MAX:
             self.leases.popitem(last=False)
+
+
+def _close_files_in_child() -> None:
+    """Close the arenas' files now. When its arrays are deleted, a daemon may have reused their descriptor numbers."""
+    for arena in list(_arenas):
+        for file in (arena.file, vars(arena).pop("page_table", None)):
+            if file is not None:
+                with contextlib.suppress(OSError):
+                    file.close()
+
+
+_arenas: "weakref.WeakSet[MappedArena]" = weakref.WeakSet()
+os.register_at_fork(after_in_child=_close_files_in_child)

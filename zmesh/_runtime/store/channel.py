@@ -50,6 +50,7 @@ class Channel:
         # Segments up to this size are slots in shared files (arenas). It is 0 if the node runs zmesh 0.2.0, which has
         # no arenas.
         self.packed_bytes_max = 0
+        self.accepts_locks = False  # whether the node accepts a lifeline that is not a pipe
 
     def begin(self, peer: PeerID) -> None:
         """Set the PeerID under which this process connects."""
@@ -78,7 +79,7 @@ class Channel:
                 self.socket = channel
                 fields, _ = self._request(protocol.HelloRequest(self._peer))
                 hello = protocol.decode_hello_reply(fields)
-                self.packed_bytes_max = hello.packed_bytes_max
+                self.packed_bytes_max, self.accepts_locks = hello.packed_bytes_max, hello.accepts_locks
                 # Set last, because a nonzero value marks the channel as open.
                 self.capacity_bytes = hello.capacity_bytes
             except BaseException:  # including KeyboardInterrupt; the next call connects again
@@ -161,8 +162,7 @@ class Channel:
     def send_lifeline(self, fds: list[int]) -> None:
         """Ask the node to keep the segments that this client maps, even after the connection closes.
 
-        The node keeps them until the pipe whose read end is in `fds` is closed, or forever if `fds` is empty. See
-        leases.py.
+        The node keeps them until the lifeline in `fds` is released, or forever if `fds` is empty. See leases.py.
         """
         import socket
 

@@ -14,6 +14,7 @@ Sources: "Segments are reused" in docs/internals/segments.md; memfd_create(2), u
 import errno
 import heapq
 import itertools
+import math
 import os
 import resource
 import threading
@@ -21,12 +22,14 @@ import time
 import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable
+from typing import Any
 
 from zmesh import _system
 from zmesh._runtime.host import descriptors
-from zmesh._runtime.store import forks, protocol
-from zmesh._runtime.store.arenas import Arenas, Descriptor, Slot
+from zmesh._runtime.store import forks, lifelines, protocol
+from zmesh._runtime.store.arenas import Arenas, Slot, address_space_limit, describe_address_space_limit
 from zmesh._runtime.store.channel import Channel
+from zmesh._runtime.store.lifelines import Descriptor
 from zmesh._runtime.store.mappings import Mapping, OwnMappings
 from zmesh._runtime.store.slabs import FreeSlabs, Slab, allocate_pages, segment_size
 from zmesh._wire.ids import PeerID
@@ -49,6 +52,10 @@ BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20
 # A batch also holds at most 1/BATCH_SHARE as many segments as the process has so far requested of that size, so a
 # process that stores few objects reserves little spare memory.
 BATCH_SHARE = 4
+# If its address space is limited, a process maps single slots instead of arenas. A writer then keeps at most this many
+# mapped, a quarter of Linux's default limit on mappings. A reader that has too many maps a whole arena after all, if
+# that takes at most 1/ARENA_SHARE of the address space.
+SLOT_MAPPINGS_MAX, ARENA_SHARE = 16_384, 4
 
 
 class _Pin:
@@ -151,7 +158,7 @@ class Store:
                 self._check()
                 slab = self._free.take(size)
                 if slab is not None:
-                    return slab
+                    return slab if slab.view else self._map_again(slab, nbytes)
                 count = self._batch_size(size)
                 surplus = self._forget(self._free.surplus(count * size))
                 # A random ID of 62 bits, so that all IDs in the batch stay below 2**63.
@@ -174,6 +181,15 @@ class Store:
             raise
         return slabs[0]
 
+    def _map_again(self, slab: Slab, nbytes: int) -> Slab:
+        """Map a slot that `commit` has unmapped."""
+        assert slab.slot is not None
+        try:
+            slab.memory, slab.view = _map_for_writing(slab.slot)
+        except OSError as error:
+            raise self._exhausted_error(error, nbytes) from None
+        return slab
+
     def _batch_size(self, size: int) -> int:
         """Return how many segments of this size to request from the node at once. Requires the lock."""
         if size > min(self._channel.packed_bytes_max, BATCH_BYTES_MAX):
@@ -193,6 +209,8 @@ class Store:
 
     def commit(self, slab: Slab, nbytes: int) -> None:
         """Record that an object of `nbytes` has been written to a segment, which may now be spilled."""
+        if len(self._slabs) > SLOT_MAPPINGS_MAX and slab.slot is not None and len(slab.memory) == slab.size:
+            slab.memory, slab.view = None, memoryview(b"")
         slab.written = nbytes
 
     def recycle(self, segment: int) -> None:
@@ -295,14 +313,14 @@ class Store:
                 reply, fds = self._request_space(request, None, size, nbytes, wait_s)
                 assert isinstance(reply, protocol.SlotsReply)
                 slots = self._slots(reply, fds)
-                return [_packed_slab(segment, slot) for segment, slot in slots.items()]
+                return [Slab(segment, slot.size, *_map_for_writing(slot), slot) for segment, slot in slots.items()]
             with Descriptor(_system.memory_file("zmesh")) as file:
                 fd = file.fileno()
                 os.ftruncate(fd, size)
                 _system.seal(fd)
                 self._request_space(protocol.RegisterRequest(segments.start), fd, size, nbytes, wait_s)
                 memory = _system.map_shared(fd, size)
-                allocate_pages(fd, memory, 0, size)
+                allocate_pages(fd, memory, 0, size, 0)
             return [Slab(segments.start, size, memory, memoryview(memory))]
         except OSError as error:
             if error.errno in _EXHAUSTED:
@@ -358,6 +376,8 @@ class Store:
             detail = (
                 ", but the disk of $TMPDIR, which holds it on this system, is full. Free some space, or set TMPDIR."
             )
+        elif error.errno == errno.ENOMEM and (exceeded := describe_address_space_limit()):
+            detail = f", but this process {exceeded}. Delete refs and arrays that you do not need, or raise the limit."
         else:
             detail = (
                 f", but this host has no memory left ({error.strerror}). Delete refs and arrays that you do not need, "
@@ -463,10 +483,12 @@ class Store:
     def _map_slot(self, slot: Slot) -> Mapping:
         """Return a copy-on-write mapping of a segment that is part of an arena file. Requires the lock.
 
-        This reuses the mapping of the whole file, unless another reader is using the same range of it.
+        This reuses the mapping of the whole file, unless another reader is using the same range of it, or the address
+        space is limited.
         """
-        arena = slot.arena
-        if arena.private is None or slot.offset in arena.lent:
+        arena, limit = slot.arena, address_space_limit()
+        fits = limit == math.inf or (self._own_mappings.is_full and arena.size <= limit / ARENA_SHARE)
+        if not fits or arena.private is None or slot.offset in arena.lent:
             mapping = self._own_mappings.map(arena.file.fileno(), slot.size, slot.offset)
             mapping.arena, mapping.is_reused = arena, False
             return mapping
@@ -549,17 +571,17 @@ class Store:
     def _extend_leases(self) -> None:
         """Ask the node to keep the segments that this process or a forked child maps, even after disconnecting.
 
-        The node receives the read end of a pipe, and keeps the segments until the write end is closed. Takes no lock.
+        The node receives a lifeline, and keeps the segments until that is released. Takes no lock.
         """
         if self._channel.packed_bytes_max and self._channel.socket.fileno() >= 0 and not self._arenas.lifeline:
             try:
-                read_end, write_end = os.pipe()
+                watched, holder = lifelines.create(as_pipe=not self._channel.accepts_locks)
             except OSError:
                 self._channel.send_lifeline([])
                 return
-            self._arenas.lifeline.append(Descriptor(write_end, "w"))
-            self._channel.send_lifeline([read_end])
-            os.close(read_end)
+            self._arenas.lifeline.append(holder)
+            with watched:
+                self._channel.send_lifeline([watched.fileno()])
 
     def _unpin_inherited(self) -> None:
         """Unpin deleted views once the forked children that inherited them have exited. Requires the lock."""
@@ -594,10 +616,15 @@ def _received_file(fds: list[int]) -> Descriptor:
     return Descriptor(fds[0])
 
 
-def _packed_slab(segment: int, slot: Slot) -> Slab:
-    memory = slot.arena.shared
-    allocate_pages(slot.arena.file.fileno(), memory, slot.offset, slot.size)
-    return Slab(segment, slot.size, memory, memoryview(memory)[slot.offset : slot.offset + slot.size], slot)
+def _map_for_writing(slot: Slot) -> tuple[Any, memoryview]:
+    """Allocate the pages of a slot, and return a shared mapping that contains it, and a view of the slot."""
+    fd = slot.arena.file.fileno()
+    if address_space_limit() == math.inf:
+        memory, start = slot.arena.shared, slot.offset
+    else:
+        memory, start = _system.map_shared(fd, slot.size, slot.offset), 0
+    allocate_pages(fd, memory, start, slot.size, slot.offset)
+    return memory, memoryview(memory)[start : start + slot.size]
 
 
 def _check_size(segment: int, size: int, nbytes: int) -> None:

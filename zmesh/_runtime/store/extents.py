@@ -16,6 +16,7 @@ from collections.abc import Callable
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host import descriptors
+from zmesh._runtime.store.arenas import describe_address_space_limit
 
 ARENA_BYTES_MIN = 32 << 20
 # Segments up to this size always share a file (arena) with others, instead of having their own.
@@ -55,7 +56,12 @@ class Extent:
 
     def map(self, *, writable: bool) -> memoryview:
         """Return a shared mapping, which keeps this extent alive."""
-        view = memoryview(_system.map_shared(self.fd, self.size, self.offset))
+        try:
+            view = memoryview(_system.map_shared(self.fd, self.size, self.offset))
+        except OSError as error:
+            if error.errno == errno.ENOMEM and (exceeded := describe_address_space_limit()):
+                raise OSError(error.errno, f"the node {exceeded}") from None
+            raise
         if self.arena is not None:
             weakref.finalize(view.obj, _keep, self).atexit = False
         return view if writable else view.toreadonly()

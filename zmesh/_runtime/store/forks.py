@@ -1,17 +1,20 @@
 """Tracks which forked children of this process may still read its shared memory.
 
 A forked child inherits all mappings of its parent, and the child's use of them is not reference-counted. So each child
-holds the write end of a pipe, into which it never writes. The pipe is closed when the child and all its own children
-have exited or run another program.
+holds a lifeline (lifelines.py), which is released when the child and all its own children have exited or run another
+program.
 """
 
 import functools
 import os
-import select
 import threading
 
-_children: dict[int, int] = {}  # pipe read ends of the children that may be alive, by fork number
-_forking: dict[int, int] = {}  # pipe write ends, by the thread that is forking
+from zmesh._runtime.store import lifelines
+
+# The lifelines of the children that may be alive, by fork number. A child without one counts as alive forever.
+_children: dict[int, lifelines.Descriptor | None] = {}
+_forking: dict[int, object] = {}  # holders of lifelines, by the thread that is forking
+_held: list[object] = []  # the holders that this process has inherited
 _count = 0
 
 
@@ -28,38 +31,34 @@ def count() -> int:
 
 def newest() -> int:
     """Return the number of the latest fork whose child may be alive, or 0. Thread-safe, and takes no lock."""
-    if _children:
-        poll = select.poll()
-        ends = {end: number for number, end in list(_children.items())}
-        for end in ends:
-            poll.register(end, select.POLLHUP)  # macOS reports POLLHUP only if asked
-        for end, _ in poll.poll(0):
-            if _children.pop(ends[end], None) is not None:  # None if another thread has already closed this pipe
-                os.close(end)
-    return max(list(_children), default=0)
+    return next(filter(_may_be_alive, sorted(_children, reverse=True)), 0) if _children else 0
+
+
+def _may_be_alive(number: int) -> bool:
+    """Return whether the child of a fork may be alive, and forget it if not."""
+    watched = _children.get(number)  # this reference keeps the descriptor open if another thread forgets the child
+    if watched is not None and lifelines.is_released(watched.fileno()):
+        _children.pop(number, None)
+    return number in _children
 
 
 def _before() -> None:
     global _count
-    newest()  # closes the pipes of children that have exited
+    for number in list(_children):
+        _may_be_alive(number)
     try:
-        read_end, write_end = os.pipe()
-    except OSError:  # too many open files: this child is not tracked
-        return
+        watched, _forking[threading.get_ident()] = lifelines.create()
+    except OSError:  # too many open files
+        watched = None
     _count += 1
-    _children[_count] = read_end
-    _forking[threading.get_ident()] = write_end
+    _children[_count] = watched
 
 
 def _in_parent() -> None:
-    write_end = _forking.pop(threading.get_ident(), None)
-    if write_end is not None:
-        os.close(write_end)
+    _forking.pop(threading.get_ident(), None)
 
 
 def _in_child() -> None:
-    """In a forked child, close the inherited read ends of the tracking pipes, and keep the child's write end open."""
-    for end in _children.values():
-        os.close(end)
-    _children.clear()
+    _held.append(_forking.get(threading.get_ident()))
     _forking.clear()
+    _children.clear()

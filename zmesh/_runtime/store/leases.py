@@ -1,25 +1,25 @@
 """Tracks which clients may access which slots of shared memory. A slot is not freed while a client has a lease on it.
 
 A lease ends when the client sends a ClosedNotice or disconnects. However, arrays can outlive a connection, in a
-forked child or after `zmesh.shutdown()`. Before forking or shutting down, the client sends the read end of a pipe to
-the node. The write end stays open as long as the client's mappings exist. The client's leases then last until that pipe
-is closed as well.
+forked child or after `zmesh.shutdown()`. Before forking or shutting down, the client sends the node a lifeline
+(lifelines.py), which is held as long as the client's mappings exist. The client's leases then last until that lifeline
+is released as well.
 """
 
 import os
-import select
 from collections.abc import Callable, Iterable
 from math import inf
 
 from zmesh._base.dataclass import dataclass, field
+from zmesh._runtime.store import lifelines
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import PeerID
 
 RECALL_DELAY_S = 0.02  # requests to unmap wait this long, so that one message can carry many segments
-RETRY_S = 1.0  # time between unmap requests for a segment that is still in use, and between checks of a pipe
-# Stands in for the pipe of a client that may still map segments after it disconnects, but has sent no pipe. The node
+RETRY_S = 1.0  # time between unmap requests for a segment that is still in use, and between checks of a lifeline
+# Stands in for the lifeline of a client that may still map segments after it disconnects, but has sent none. The node
 # cannot learn when those mappings end, so the client's leases last forever.
-PIPE_MISSING = -1
+LIFELINE_MISSING = -1
 
 
 @dataclass(slots=True, eq=False)
@@ -33,7 +33,7 @@ class Lessee:
     # Freed segments that the client could not unmap because they were in use. The request is repeated after RETRY_S.
     refused: set[int] = field(default_factory=set)
     kept: set[int] = field(default_factory=set)  # segments that the client will still use after its LeaveNotice
-    pipe: int | None = None  # read end of the pipe that stays open while the client has mappings, or PIPE_MISSING
+    lifeline: int | None = None  # descriptor of the lifeline of the client's mappings, or LIFELINE_MISSING
 
 
 class Leases:
@@ -94,14 +94,14 @@ class Leases:
     def disconnect(self, lessee: Lessee, now: float) -> None:
         """End the leases of a closed connection, or check again later if the client may still have mappings."""
         lessee.peer = b""
-        if lessee.extents and lessee.pipe is not None and not _is_closed(lessee.pipe):
+        if lessee.extents and lessee.lifeline is not None and not _is_released(lessee.lifeline):
             self._disconnected.append(lessee)
             self._retry_later(now)
             return
         lessee.kept.clear()
         self.leave(lessee)
-        if lessee.pipe is not None and lessee.pipe != PIPE_MISSING:
-            os.close(lessee.pipe)
+        if lessee.lifeline is not None and lessee.lifeline != LIFELINE_MISSING:
+            os.close(lessee.lifeline)
 
     def _retry_later(self, now: float) -> None:
         self._retry_s = min(self._retry_s, now + RETRY_S)
@@ -127,9 +127,5 @@ class Leases:
         self._to_recall = {lessee for lessee in self._to_recall if lessee.refused}
 
 
-def _is_closed(pipe: int) -> bool:
-    if pipe == PIPE_MISSING:
-        return False
-    poll = select.poll()
-    poll.register(pipe, select.POLLHUP)
-    return bool(poll.poll(0))
+def _is_released(lifeline: int) -> bool:
+    return lifeline != LIFELINE_MISSING and lifelines.is_released(lifeline)

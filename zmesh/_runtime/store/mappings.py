@@ -17,7 +17,8 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
-from zmesh._runtime.store.arenas import Descriptor, MappedArena
+from zmesh._runtime.store.arenas import MappedArena
+from zmesh._runtime.store.lifelines import Descriptor
 
 # A reader that held a mapping for less than this many seconds per byte cannot have touched many pages, so they are all
 # dropped without checking which were written. The value is half of what the check costs.
@@ -85,9 +86,14 @@ class OwnMappings:
     def __init__(self) -> None:
         self._live: weakref.WeakSet[Mapping] = weakref.WeakSet()
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the next reader gets a copy."""
+        return len(self._live) >= OWN_MAPPINGS_MAX
+
     def map(self, fd: int, size: int, offset: int = 0) -> Mapping:
         """Map or copy a range of a file. If later readers can reuse the mapping, its `is_reused` attribute is True."""
-        if len(self._live) < OWN_MAPPINGS_MAX:
+        if not self.is_full:
             mapping = Mapping(size, _system.map_private(fd, size, offset), is_reused=_system.CAN_RESET_MAPPINGS)
             self._live.add(mapping)
             return mapping

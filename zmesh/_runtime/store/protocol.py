@@ -81,7 +81,7 @@ class LeaveNotice:
 
 
 class LifelineNotice:
-    """Keep the segments that the client maps until the attached pipe is closed, or forever if there is no pipe."""
+    """Keep the segments that the client maps until the attached lifeline is released, or forever if there is none."""
 
 
 Notice = UnregisterNotice | ClosedNotice | BusyNotice | KeepNotice | LeaveNotice | LifelineNotice
@@ -156,6 +156,8 @@ class HelloReply:
     capacity_bytes: int
     # Segments up to this size share files (arenas). A zmesh 0.2.0 node has no arenas, and omits this field.
     packed_bytes_max: int = 0
+    # Whether a lifeline may be a locked file. A zmesh 0.3.0 node accepts only a pipe, and omits this field.
+    accepts_locks: bool = False
 
 
 class RegisteredReply:
@@ -205,7 +207,7 @@ def encode_reply(number: int, reply: Reply) -> bytes:
     """Return the bytes of the reply to the request with this number."""
     match reply:
         case HelloReply():
-            return _pack(number, reply.capacity_bytes, reply.packed_bytes_max)
+            return _pack(number, reply.capacity_bytes, reply.packed_bytes_max, reply.accepts_locks)
         case RegisteredReply():
             return _pack(number)
         case SlotsReply():
@@ -220,7 +222,7 @@ def encode_reply(number: int, reply: Reply) -> bytes:
 
 def decode_hello_reply(fields: list[Any]) -> HelloReply:
     """Decode the reply to a HelloRequest, ignoring fields that a later release has added."""
-    return HelloReply(*fields[:2])
+    return HelloReply(*fields[:3])
 
 
 def decode_allocation_reply(fields: list[Any]) -> RegisteredReply | SlotsReply | NoSpaceReply:

@@ -31,7 +31,7 @@ from zmesh._runtime.host import descriptors
 from zmesh._runtime.store import protocol
 from zmesh._runtime.store.channel import receive
 from zmesh._runtime.store.extents import Extent, Extents
-from zmesh._runtime.store.leases import PIPE_MISSING, Leases, Lessee
+from zmesh._runtime.store.leases import LIFELINE_MISSING, Leases, Lessee
 from zmesh._runtime.store.spill_files import SpillDisk, Spilled, restore
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.store import FULL, GONE
@@ -393,10 +393,10 @@ class SegmentServer:
                 os.close(passed)
         self._connections.pop(fd).socket.close()
         closed_by_node = bool(data) or connection.is_cut_off
-        if closed_by_node and not connection.has_exited and connection.lessee.pipe is None:
+        if closed_by_node and not connection.has_exited and connection.lessee.lifeline is None:
             # The node closed the connection, so the client may be alive and still reading its segments. Never free
             # them.
-            connection.lessee.pipe = PIPE_MISSING
+            connection.lessee.lifeline = LIFELINE_MISSING
         self._leases.disconnect(connection.lessee, monotonic())
         if connection.peer:
             self._on_disconnect(connection.peer)
@@ -433,7 +433,8 @@ class SegmentServer:
         match request:
             case protocol.HelloRequest() if not peer:
                 connection.peer = lessee.peer = request.peer
-                hello = protocol.HelloReply(self.accounting.capacity_bytes, self._extents.packed_bytes_max)
+                capacity_bytes, packed_bytes_max = self.accounting.capacity_bytes, self._extents.packed_bytes_max
+                hello = protocol.HelloReply(capacity_bytes, packed_bytes_max, accepts_locks=True)
                 self._reply(connection, number, hello)
             case protocol.RegisterRequest() if peer and request.segment not in self._segments:
                 if fds and not _system.is_sealed(fds[0]):
@@ -455,8 +456,8 @@ class SegmentServer:
                         self._leases.refuse(lessee, segment, monotonic())
                 self.closed(peer, (), request.segments)
             case protocol.LifelineNotice():
-                if lessee.pipe is None:
-                    lessee.pipe = fds.pop() if fds else PIPE_MISSING
+                if lessee.lifeline is None:
+                    lessee.lifeline = fds.pop() if fds else LIFELINE_MISSING
             case protocol.KeepNotice():
                 lessee.kept.update(request.segments)
             case protocol.LeaveNotice():

@@ -15,12 +15,12 @@ FREE_SLABS_MAX = 1024  # the maximum number of unused segments that a process ca
 FREE_BYTES = 256 << 20
 
 
-def allocate_pages(fd: int, memory: Any, start: int, size: int) -> None:
-    """Allocate a range of a mapped file, so that a lack of memory raises OSError now instead of SIGBUS later."""
+def allocate_pages(fd: int, memory: Any, start: int, size: int, start_in_file: int) -> None:
+    """Allocate a range of a file's mapping, so that a lack of memory raises OSError now instead of SIGBUS later."""
 
     def allocate(offset: int, nbytes: int) -> None:
         if not _system.populate(memory, start + offset, nbytes):
-            _system.allocate(fd, start + offset, nbytes)
+            _system.allocate(fd, start_in_file + offset, nbytes)
 
     in_steps(allocate, size)
 
@@ -53,7 +53,8 @@ class Slab:
         segment: the segment ID, a random number below 2**63.
         size: the segment's size class, in bytes.
         memory: the mapping that contains the segment.
-        view: a writable, page-aligned view of the whole segment. The memory is shared with all readers.
+        view: a writable, page-aligned view of the whole segment. The memory is shared with all readers. It may be
+            empty from `Store.commit` until the segment is allocated again.
         slot: the segment's location in an arena file, or None if it has its own file.
         written: the size of the stored object in bytes, or 0 while the object is being written.
         free: whether the segment is available for a new object.
