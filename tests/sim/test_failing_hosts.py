@@ -6,6 +6,7 @@ from tests.sim.failing_hosts import Mesh
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, node_id
 from zmesh._core.records import Siblings
+from zmesh._core.shapes import BUNDLE
 from zmesh._core.tasks import host_failures
 from zmesh._wire import messages as m
 
@@ -86,6 +87,62 @@ def test_tasks_wait_for_the_only_suitable_host_to_restart():
     assert mesh.statuses(1, program("work"), 5, cpus=9) == [m.ERROR]
     assert mesh.statuses(3, program("work"), 35, cpus=8) == [m.INLINE] * 3
     assert ["pending until a suitable node joins" in text for text in mesh.warnings] == [True]
+
+
+def mesh_without_its_largest_host(seed, how):
+    """Return the mesh, a running actor and a placement group that needed that host, and when it went."""
+    mesh = Mesh(seed, {})
+    mesh._cpus = 8
+    mesh.join()
+    mesh.run(2.0)
+    mesh._cpus, driver = 2, mesh.program
+    creation = driver.core.new_spec(
+        driver.peer, "A", {"CPU": 4 * m.UNIT}, num_returns=-1, max_retries=3, options={"max_calls": 1, "places": 1}
+    )
+    actor = driver.core.submission.new_actor(creation, program("actor"), None, 0, name="A", ordered=True)
+    driver.core.submission.start_actor(actor, mesh.now)
+    group = NODE + mesh.rng.randbytes(8)
+    driver.core.groups.create(group, driver.peer, "", "PACK", [{"CPU": 4 * m.UNIT}])
+    first = mesh.call(driver, actor, program("work"))
+    mesh.run(5.0)
+    assert first.status == m.INLINE
+    getattr(mesh, how)(mesh.newcomer)
+    mesh.run(30.0)
+    return mesh, actor, group, 5.0
+
+
+@pytest.mark.parametrize("how", ["leave", "kill_host"])
+@pytest.mark.parametrize("seed", range(2))
+def test_work_waits_at_most_five_minutes_for_a_former_member(seed, how):
+    mesh, actor, group, gone_s = mesh_without_its_largest_host(seed, how)
+    driver, work = mesh.program, program("work")
+    bundle = {f"CPU@{group.hex()}": m.UNIT, f"{BUNDLE}@{group.hex()}": 1}
+    in_group = mesh.submit(driver, driver.core.new_spec(driver.peer, "f", bundle), work)
+    waiting = [mesh.call(driver, actor, work), mesh.submit(driver, mesh.spec(driver, cpus=8), work)]
+    mesh.at(100, mesh.join)  # an unsuitable host does not extend the wait
+    mesh.run(gone_s + 280)
+    waiting.append(mesh.submit(driver, mesh.spec(driver, cpus=7), work))
+    mesh.run(gone_s + 283)
+    assert [task.status for task in waiting] == [m.PENDING] * 3
+    mesh.run(gone_s + 300)
+    assert [task.status for task in (in_group, *waiting)] == [m.ERROR] * 4
+    assert all("UnschedulableError" in task.value[0] for task in waiting)
+    assert mesh.statuses(1, work, 2, cpus=8) == [m.ERROR]
+    mesh._cpus = 8
+    mesh.join()
+    mesh.run(mesh.now + 5)
+    mesh.leave(mesh.newcomer)
+    mesh.run(mesh.now + 5)
+    mesh.at(200, mesh.join)
+    assert mesh.statuses(1, work, 210, cpus=4) == [m.INLINE], "each departure begins a new wait"
+
+
+def test_with_rays_semantics_the_wait_for_a_former_member_has_no_limit():
+    mesh, *_ = mesh_without_its_largest_host(0, "leave")
+    mesh.program.core.unschedulable.stays_pending = lambda: True
+    mesh._cpus = 16
+    mesh.at(400, mesh.join)
+    assert mesh.statuses(1, program("work"), 410, cpus=5) == [m.INLINE]
 
 
 @pytest.mark.parametrize("blocked", [{(NODE, OTHER)}, {(OTHER, NODE)}, {(NODE, OTHER), (OTHER, NODE)}])

@@ -459,7 +459,9 @@ class Actor:
         self.retiring = False  # whether all handles to the actor have been released
         # An extra handle that keeps the actor alive after the user's handles have been dropped.
         self.kept: Handle | None = None
-        self.timer = 0  # the timer that kills the actor if the actor does not obey an exit request in time
+        # For an owned actor, the timer that kills it if it does not obey an exit request in time. For a borrowed one,
+        # the timer that limits how long calls wait for it.
+        self.timer = 0
 
 
 class Thief:

@@ -1,6 +1,7 @@
 """The client of the supervisors: adds records, and finds where a durable actor or placement group is now."""
 
 import contextlib
+import json
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -8,11 +9,12 @@ from typing import Any
 from zmesh._core.actors.caller import KILLED
 from zmesh._core.actors.directory import may_continue
 from zmesh._core.records import Actor
-from zmesh._core.shapes import host_of
+from zmesh._core.shapes import group_of, host_of
 from zmesh._jobs.record import COPIES, RUNNING, Record, merged, ranked
-from zmesh._runtime.session.detached import name_hash
+from zmesh._runtime.session.detached import name_hash, suitable_hosts
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import DURABLE_MARK, NODE_ID_BYTES, NodeID, detached_key, is_durable
+from zmesh._wire.messages import Shape
 from zmesh._wire.messages.actors import NAME_FIND, SUPERSEDED, SUPERVISORS
 from zmesh._wire.messages.groups import GroupState
 from zmesh.actor import ActorHandle
@@ -117,6 +119,23 @@ class Records:
                     continue
                 session.actors.detached.relocating.discard(actor)
                 return
+
+    def fail_if_stranded(self, actor: Actor) -> None:
+        """Fail this process's calls to an actor if no member can run it. The actor itself keeps waiting."""
+        session = self._session
+        with contextlib.suppress(MeshError):  # the session has ended, or the next check tries again
+            record = self.find(actor.oid)
+            if record is not None and not self._can_run(json.loads(record.order.metadata["shapes"])):
+                with session.reactor.turn() as now:
+                    session.core.actors.strand(actor, now)
+
+    def _can_run(self, shapes: list[Shape]) -> bool:
+        if not (group := group_of(shapes[0])):
+            hosts, _ = suitable_hosts(shapes, self._session.core.victim.totals)
+            return bool(hosts)
+        node = self.locate_group(group) if is_durable(group) else group[:NODE_ID_BYTES]
+        groups = self._session.status(CALL_TIMEOUT_S, node.hex())["placement_groups"] if node else {}
+        return bool(groups.get(group.hex(), {}).get("state") != "INFEASIBLE")
 
     def locate_group(self, group: bytes) -> NodeID:
         """Wait until a group has a coordinator, and return that; b"" if it has ended or does not get one."""

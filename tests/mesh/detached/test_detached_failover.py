@@ -11,6 +11,7 @@ import zmesh
 from tests.processes import gone
 from tests.until import until
 from zmesh import lifecycle
+from zmesh._core.tasks import unschedulable
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError
 from zmesh.util import get_placement_group, placement_group_table, remove_placement_group
 
@@ -241,3 +242,39 @@ zmesh.get(Counter.options(name="kept", lifetime="detached", max_restarts=1).remo
     lifecycle.stop(desk.name)
     zmesh.init(server.name)
     assert get(zmesh.get_actor("kept").add.remote()) == 7
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+def test_calls_wait_only_a_limited_time_for_the_only_suitable_host_but_the_actor_returns_with_it(
+    nodes, programs, monkeypatch, in_group
+):
+    monkeypatch.setattr(unschedulable, "RETURN_WAIT_S", 2.0)
+    client, server = nodes.start(num_cpus=0), nodes.start()
+    group = "zmesh.util.placement_group([{'CPU': 1}], name='group', lifetime='detached')"
+    options = f"name='kept', num_cpus=1, placement_group={group}" if in_group else "name='kept', num_cpus=1"
+    programs.run(server, f"{SAVED}zmesh.get(Saved.options({options}).remote().add.remote())")
+    zmesh.init(client.name)
+    kept = zmesh.get_actor("kept")
+    assert get(kept.add.remote()) == 2
+    lifecycle.stop(server.name)
+    with pytest.raises(ActorDiedError, match="only when a suitable node joins"):
+        get(kept.add.remote())
+    nodes.start()
+    until(lambda: zmesh.cluster_resources().get("CPU"))
+    assert get(kept.add.remote()) == 3
+
+
+def test_the_loss_of_the_hidden_owner_is_not_reported_to_the_program(nodes, programs):
+    client, server = nodes.start(num_cpus=0), nodes.start()
+    code = f"""
+import time
+from zmesh import lifecycle
+zmesh.get(Counter.options(name="kept", lifetime="detached", num_cpus=1).remote().add.remote())
+(owner,) = zmesh._runtime.session.active.require().actors.detached._owners.values()
+lifecycle.stop({server.name!r})
+while owner.actor.failure is None:
+    time.sleep(0.05)
+"""
+    program = programs.start(client, code)
+    _, errors = program.communicate(timeout=90)
+    assert (program.returncode, "never read" in errors) == (0, False), errors

@@ -32,6 +32,7 @@ from zmesh._core.records import (
     Task,
 )
 from zmesh._core.shapes import host_of
+from zmesh._core.tasks import unschedulable
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tickets import Tickets
@@ -115,6 +116,9 @@ class ActorCalls:
         self.known: dict[bytes, Actor] = {}
         # Starts looking up a detached actor's current ID; the lookup finishes by calling `relocated` or `give_up`.
         self.relocate: Callable[[Actor], None] | None = None
+        # Called when calls have waited for a durable actor for as long as tasks wait for a departed node. If no member
+        # can run the actor, it calls `strand`.
+        self.on_overdue: Callable[[Actor], None] | None = None
         # The set of actor workers that `drain` has asked to save their state, and that have not replied yet.
         self.draining: dict[PeerID, bool] = {}
         self._moved: dict[bytes, ObjectID] = {}  # the last known ID of each detached actor, by its key
@@ -177,6 +181,8 @@ class ActorCalls:
             if actor.homeless and self.relocate is not None:
                 self.relocate(actor)
         actor.open += 1
+        if not actor.peer:
+            self._limit_wait(actor)
         if actor.ordered:
             actor.queue.append(call)
 
@@ -488,6 +494,27 @@ class ActorCalls:
             failure, actor.homeless = _died(actor, why, {}), None
         self._die(actor, failure, now)
 
+    def _limit_wait(self, actor: Actor) -> None:
+        """Call `on_overdue` periodically while calls wait for a durable actor that is not running."""
+        on_overdue = self.on_overdue
+        if on_overdue is None or actor.timer or actor.creation is not None or not is_durable(actor.oid):
+            return
+
+        def check(now: float, *, is_overdue: bool = True) -> None:
+            actor.timer = 0
+            if actor.open and not actor.peer and actor.failure is None:
+                actor.timer = self._timers.set(now + unschedulable.RETURN_WAIT_S, check)
+                if is_overdue:
+                    on_overdue(actor)
+
+        actor.timer = self._timers.set(0.0, lambda now: check(now, is_overdue=False))  # the time is not known here
+
+    def strand(self, actor: Actor, now: float) -> None:
+        """Fail the calls of a durable actor that no member can run. It is looked up again after a membership change."""
+        if not actor.peer and actor.failure is None:
+            actor.homeless = _died(actor, "its host is gone, and it restarts only when a suitable node joins", {})
+            self.give_up(actor, "", now)
+
     def drain(self, actor: Actor, seconds: float) -> None:
         """Ask an actor on another host to finish its calls and save its state.
 
@@ -505,6 +532,7 @@ class ActorCalls:
 
     def _query_state(self, actor: Actor) -> None:
         self._effects.append(Send(home_of(actor.oid), ActorQuery(actor.oid, actor.version)))
+        self._limit_wait(actor)
 
     def _report_state(self, actor: Actor, *, first: bool = False) -> None:
         if actor.shared:
@@ -514,6 +542,9 @@ class ActorCalls:
     def _serve(self, actor: Actor, version: int, peer: PeerID) -> None:
         actor.version = version
         actor.peer = peer
+        if actor.creation is None:
+            self._timers.cancel(actor.timer)
+            actor.timer = 0
         actor.specs, actor.last = {}, 0
         self.serving[peer] = actor
         self._report_state(actor)

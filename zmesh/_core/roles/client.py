@@ -313,7 +313,7 @@ class ClientCore:
         del peer
         before, self.others_lack_files = self.victim.totals, message.others_lack_files
         self.victim.set_totals(message.totals)
-        self.unschedulable.members_changed(before)
+        self.unschedulable.members_changed(before, now)
         self.spreading.members_changed(now)
         self.actors.members_changed(message.totals)
         self.victim.resend_demands(now)

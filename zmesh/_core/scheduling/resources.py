@@ -371,7 +371,10 @@ def _advice_for_more(name: str, amount: int) -> str:
     """Return advice on how to start a node with this amount of a resource."""
     number = -(-amount // UNIT)
     if name == "memory":
-        return f"request less, or declare more: zmesh.init(memory={number})"
+        return (
+            "request less. A node of `zmesh up` has its host's memory, or its --memory-limit if that is lower; a "
+            f"program's own node can declare more with zmesh.init(memory={number})"
+        )
     if name == "CPU":
         return f"start it with more: zmesh.init(num_cpus={number}), or zmesh up --num-cpus {number}"
     if name == "GPU":

@@ -26,12 +26,17 @@ EXPECTED = (
 
 
 class UnhandledErrors:
-    """The failed tasks of one client whose errors user code may still retrieve."""
+    """The failed tasks of one client whose errors user code may still retrieve.
+
+    Attributes:
+        hidden: The names of zmesh's own actors, whose errors user code cannot retrieve. They are never reported.
+    """
 
     def __init__(self, effects: list[Effect], timers: Timers) -> None:
         self._effects = effects
         self._timers = timers
         self._reports_immediately = False
+        self.hidden: dict[str, bool] = {}
         # Failed tasks by seq, or by actor ID if the actor's `__init__` failed.
         self._tasks: dict[int | str, Task] = {}
 
@@ -95,7 +100,7 @@ class UnhandledErrors:
 
     def _report(self, key: int | str) -> None:
         task = self._tasks.pop(key, None)
-        if task is not None:
+        if task is not None and task.spec.name not in self.hidden:
             self._effects.append(UnhandledError(task.spec.name, task.status, task.value))
 
 

@@ -1,11 +1,13 @@
 """Fails tasks that cannot run anywhere, because no node has their resources or their placement group is gone.
 
 Tasks that no node can run fail after a short grace period, in which a suitable node may still join. Tasks of a removed
-or infeasible placement group fail immediately. Tasks that a former member could run stay queued with a warning, since
-that member may be restarting. In Ray-compatible mode, all tasks that only lack a suitable node stay queued.
+or infeasible placement group fail immediately. Tasks that a former member could run stay queued with a warning for
+a limited time, since that member may be restarting. In Ray-compatible mode, all tasks that only lack a suitable node
+stay queued without limit.
 """
 
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import ClassVar
 
 from zmesh._core.effects import Effect, Warn
@@ -22,6 +24,8 @@ from zmesh._wire.messages.waiting import Infeasible
 
 # Tasks that no node can run fail after this delay. The delay gives a suitable node time to join.
 INFEASIBLE_GRACE_S = 1.0
+# Tasks wait for a departed node for this long. With the time to notice a departure, that is at most five minutes.
+RETURN_WAIT_S = 285.0
 DEPARTED_MAX = 1024  # the maximum number of departed nodes whose resources are remembered
 
 
@@ -51,10 +55,11 @@ class Unschedulable:
         self._push = push
         self.shapes: dict[ShapeKey, tuple[str, str]] = {}
         self.stays_pending: Callable[[], bool] = lambda: False
-        # The total resources of each node that has left the mesh. Tasks that such a node could run wait for it to
-        # return. A node is omitted if a current member can run all the same tasks.
-        self._departed: list[Shape] = []
-        self._explained: dict[ShapeKey, bool] = {}  # infeasible resource shapes that the user was warned about
+        # The total resources of each node that has left the mesh, and the time until which tasks that it could run wait
+        # for it to return. A node is omitted if a current member can run all the same tasks.
+        self._departed: list[tuple[Shape, float]] = []
+        # The infeasible resource shapes that the user was warned about, with the timer that ends their wait, or 0.
+        self._explained: dict[ShapeKey, int] = {}
 
     def add(self, key: ShapeKey, failure: tuple[str, str]) -> None:
         """Record the error with which tasks of this resource shape will fail."""
@@ -66,7 +71,7 @@ class Unschedulable:
         if key in self._explained:
             if not (task.spec.host or task.spec.fallbacks):
                 return  # the task stays pending, like earlier tasks of this resource shape
-            del self._explained[key]
+            self._timers.cancel(self._explained.pop(key))
         if key in self.shapes:
             grace_s = 0.0 if group_of(task.spec.shape) else INFEASIBLE_GRACE_S
             self._timers.set(now + grace_s, lambda then: self._fail(key, then))
@@ -83,7 +88,7 @@ class Unschedulable:
         self.shapes[key] = ("TaskUnschedulableError", message.text)
         self._timers.set(now + INFEASIBLE_GRACE_S, lambda then: self._fail(key, then))
 
-    def members_changed(self, before: list[Shape]) -> None:
+    def members_changed(self, before: list[Shape], now: float) -> None:
         """After a membership change, reconsider the infeasible resource shapes that are not in a placement group.
 
         Args:
@@ -91,13 +96,19 @@ class Unschedulable:
         """
         old, new = ({host_of(total): total for total in totals} for totals in (before, self._victim.totals))
         joined = [total for host, total in new.items() if host not in old]
-        self._departed = [total for total in self._departed[-DEPARTED_MAX:] if not _is_replaced(total, joined)]
+        self._departed = [
+            (total, until_s)
+            for total, until_s in self._departed[-DEPARTED_MAX:]
+            if until_s > now and not _is_replaced(total, joined)
+        ]
         self._departed += [
-            total for host, total in old.items() if not (host in new or _is_replaced(total, new.values()))
+            (total, now + RETURN_WAIT_S)
+            for host, total in old.items()
+            if not (host in new or _is_replaced(total, new.values()))
         ]
         for key in [key for key in self.shapes if not any(in_group(name) for name, _ in key)]:
             del self.shapes[key]
-            self._explained.pop(key, None)
+            self._timers.cancel(self._explained.pop(key, 0))
 
     def group_changed(self, key: ShapeKey, failure: tuple[str, str] | None, now: float) -> None:
         """Fail the tasks in one of a placement group's queues, or request workers for them if `failure` is None."""
@@ -120,25 +131,36 @@ class Unschedulable:
         name, text = failure
         # As in Ray, a task that is pinned to one node, or whose placement group was removed, fails instead of waiting.
         needs = without_environment(queue.shape)
-        may_return = any(provides(total, needs) for total in self._departed)
-        waits = (may_return or self.stays_pending()) and not (group_of(queue.shape) or host_of(queue.shape))
+        until_s = max((until_s for total, until_s in self._departed if provides(total, needs)), default=now)
+        if self.stays_pending():
+            until_s = inf
+        waits = until_s > now and not (group_of(queue.shape) or host_of(queue.shape))
         for task in self._victim.take_all(queue):
             if task.spec.host or _has_fallback(task.spec, key):
                 self._push(task, now, False)
                 continue
             if waits:
-                self._keep_pending(task, text, now)
+                self._keep_pending(task, text, now, until_s)
                 continue
             self._tasks.resolve(task, ERROR, (name, f"{task.spec.name}: {text}", {}))
             self._tasks.announce(task, now)
         self._victim.serve(now, queue)
 
-    def _keep_pending(self, task: Task, reason: str, now: float) -> None:
-        """Requeue a task without scheduling its failure. Warn about pending tasks once per resource shape."""
+    def _keep_pending(self, task: Task, reason: str, now: float, until_s: float) -> None:
+        """Requeue a task, and let it wait until `until_s`. Warn about pending tasks once per resource shape."""
         self._victim.push(task, now)
-        if task.spec.shape_key not in self._explained:
-            self._explained[task.spec.shape_key] = True
-            self._effects.append(Warn(f"{task.spec.name} is pending until a suitable node joins: {reason}"))
+        key = task.spec.shape_key
+        if key not in self._explained:
+            is_limited = until_s < inf
+            self._explained[key] = (
+                self._timers.set(until_s, lambda then: self._end_wait(key, then)) if is_limited else 0
+            )
+            limit = f", for up to {until_s - now:.0f} s" if is_limited else ""
+            self._effects.append(Warn(f"{task.spec.name} is pending until a suitable node joins{limit}: {reason}"))
+
+    def _end_wait(self, key: ShapeKey, now: float) -> None:
+        del self._explained[key]
+        self._fail(key, now)
 
     handles: ClassVar[Handles] = {Infeasible: infeasible}
 

@@ -213,6 +213,10 @@ class Detached:
             self.relocating.add(lost)
             threading.Thread(target=lambda: records_of(self._session).relocate(lost), daemon=True).start()
 
+    def check_overdue(self, actor: Actor) -> None:
+        """Start finding out whether any member can run an actor whose calls have waited for a long time."""
+        threading.Thread(target=lambda: records_of(self._session).fail_if_stranded(actor), daemon=True).start()
+
     @property
     def is_in_mesh(self) -> bool:
         """Whether the cluster can have other hosts, as opposed to being a single node private to this driver."""
@@ -348,6 +352,7 @@ class Detached:
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
         options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
         spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))
+        self._session.core.tasks.unhandled.hidden[NAME] = True  # its restart fails if its node has left
         return self._session.actors.create(spec, (), {}, name=NAME, ordered=True)
 
     def _put_large_arguments(

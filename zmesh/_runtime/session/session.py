@@ -102,6 +102,7 @@ class Session:
         self.streams: Streams = Streams(self)
         self.output = TaskOutput(self, wanted=log_to_driver)
         core.actors.relocate = core.groups.relocate = self._relocate
+        core.actors.on_overdue = self._check_overdue
 
     # Components that many programs never use, and whose imports would delay the first task.
 
@@ -134,6 +135,10 @@ class Session:
 
     def _relocate(self, lost: Actor | bytes) -> None:
         self.actors.detached.relocate(lost)
+
+    def _check_overdue(self, actor: Actor) -> None:
+        if not self.has_ray_semantics():
+            self.actors.detached.check_overdue(actor)
 
     def end_calls(self) -> None:
         """Run the hooks that stop never-ending remote calls, which would otherwise keep this process from exiting."""
