@@ -32,4 +32,4 @@ class RuntimeEnv(dict[str, Any]):
 
     def env_vars(self) -> dict[str, str]:
         """Return the environment variables."""
-        return dict(self.get("env_vars", {}))
+        return dict(self.get("env_vars") or {})

@@ -179,3 +179,17 @@ def test_requirements_that_are_files_are_known_by_their_contents(tree: pathlib.P
     (tree / "a.py").write_text("other")
     assert envs.requirements(lines).lines == before.lines
     assert envs.requirements(lines) != before
+
+
+RAY_KEYS = """
+py_modules py_executable java_jars working_dir conda pip uv container excludes env_vars _ray_release _ray_commit
+_inject_current_ray config worker_process_setup_hook nsight _nsight _rocprof_sys image_uri preload_modules
+"""
+
+
+@pytest.mark.parametrize("key", RAY_KEYS.split())
+def test_a_key_of_rays_whose_value_is_none_counts_as_absent(key):
+    assert envs.check({key: None}) == {}
+    assert envs.check({"pip": {"packages": [], "pip_install_options": None}}) == {"pip": []}
+    with pytest.raises(ConfigError, match="unknown key"):
+        envs.check({f"{key}x": None})

@@ -1,15 +1,17 @@
 """Packs files into the zip archives that runtime environments are distributed in. Equal files give equal archives."""
 
 import contextlib
+import functools
 import io
 import itertools
+import math
 import os
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from zmesh._base.digest import blake2b
-from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
+from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE, Exclusions
 from zmesh.exceptions import ConfigError
 
 PACKAGE_BYTES_MAX = 512 << 20  # sum of the files in one package. Source: Ray's limit
@@ -22,6 +24,8 @@ _NAMED_FILES = 5  # number of files listed in the error for an oversized package
 _DIGEST_BYTES = 16
 _EXECUTABLE = 0o111  # the execute bits of a file's mode
 
+_reported: set[str] = set()  # the `.rayignore` files that the user was warned about
+
 
 class File(NamedTuple):
     """A file to be packed."""
@@ -33,20 +37,25 @@ class File(NamedTuple):
     mode: int
 
 
-def files_of(path: str, *, module: bool, excludes: Sequence[str] = ()) -> list[File]:
+def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: bool = True) -> list[File]:
     """List the files to pack for a directory or file, sorted by name, without ignored files.
 
     Args:
         path: The directory or file.
         module: Whether tasks will import it, in which case names in the archive start with its base name.
         excludes: Patterns of further files to leave out of a directory.
+        as_ray: Whether `.rayignore` files always apply. Otherwise they apply only if the package needs them to fit.
 
     Raises:
         ConfigError: `path` cannot be read or is too large.
     """
     prefix = os.path.basename(path) if module else ""
+    walk = functools.partial(_walk, path, prefix, _ALWAYS_IGNORED, excludes)
     try:
-        files = sorted(_walk(path, prefix, _ALWAYS_IGNORED, excludes)) if os.path.isdir(path) else [_file(prefix, path)]
+        if os.path.isdir(path):
+            files = sorted((not as_ray and _despite_rayignore(walk, PACKAGE_BYTES_MAX, math.inf)) or walk(None))
+        else:
+            files = [_file(prefix, path)]
     except OSError as error:
         raise ConfigError(f"runtime_env: cannot read {path}: {error}") from None
     total = sum(file.nbytes for file in files)
@@ -61,26 +70,60 @@ def files_of(path: str, *, module: bool, excludes: Sequence[str] = ()) -> list[F
     return files
 
 
-def files_beside(root: str, loaded: Iterable[str]) -> list[File]:
+def files_beside(root: str, loaded: Iterable[str], *, as_ray: bool = True) -> list[File]:
     """List the files in a script's directory that are sent to other hosts automatically: all, if they are small.
 
     Args:
         root: The directory.
         loaded: Paths of the modules that the program has imported. Only these are sent if the directory is large, is
             "/" or a home directory, or is world-writable.
+        as_ray: As for `files_of`.
     """
+
+    def walk(rayignores: list[str] | None) -> Iterator[File]:
+        return filter(_is_readable, _walk(root, "", (*_ALWAYS_IGNORED, *_IGNORED_BESIDE), (), rayignores))
+
     found: list[File] = []
     try:
         if root not in (os.sep, os.path.expanduser("~")) and not os.stat(root).st_mode & stat.S_IWOTH:
-            walk = _walk(root, "", (*_ALWAYS_IGNORED, *_IGNORED_BESIDE))
-            found = list(itertools.islice(filter(_is_readable, walk), BESIDE_FILES_MAX + 1))
+            found = [] if as_ray else _despite_rayignore(walk, BESIDE_BYTES_MAX, BESIDE_FILES_MAX)
+            found = found or list(itertools.islice(walk(None), BESIDE_FILES_MAX + 1))
         if not found or len(found) > BESIDE_FILES_MAX or sum(file.nbytes for file in found) > BESIDE_BYTES_MAX:
             inside = {os.path.relpath(path, root): path for path in loaded if path.startswith(os.path.join(root, ""))}
-            excluded = Exclusions(root).excludes
+            excluded = Exclusions(root, rayignore=as_ray).excludes
             found = [_file(name, path) for name, path in inside.items() if not (name.startswith(".") or excluded(name))]
     except (OSError, ConfigError):
         return []
     return sorted(found)
+
+
+def _despite_rayignore(
+    walk: Callable[[list[str] | None], Iterator[File]], bytes_max: int, files_max: float
+) -> list[File]:
+    """List files without applying `.rayignore`, and warn if that adds any. Return [] if they cannot all be sent."""
+    files: list[File] = []
+    rayignores: list[str] = []
+    nbytes = 0
+    try:
+        for file in walk(rayignores):
+            files.append(file)
+            nbytes += file.nbytes
+            if nbytes > bytes_max or len(files) > files_max or (rayignores and not _is_readable(file)):
+                return []
+    except (OSError, ConfigError):
+        return []
+    if rayignores and rayignores[0] not in _reported:
+        with contextlib.suppress(OSError, ConfigError):
+            if added := {file.name for file in files} - {file.name for file in walk(None)}:
+                import logging
+
+                _reported.add(rayignores[0])
+                logging.getLogger("zmesh").warning(
+                    "%s applies only with Ray's semantics, so files that it lists, such as %r, are sent to workers. "
+                    "To exclude them, list them in %s",
+                    *(rayignores[0], min(added), IGNORE_FILES[0]),
+                )
+    return files
 
 
 def _is_readable(file: File) -> bool:
@@ -93,9 +136,15 @@ def _file(name: str, path: str) -> File:
     return File(name, path, found.st_size, found.st_mtime_ns, found.st_mode)
 
 
-def _walk(root: str, prefix: str, ignored: Iterable[str], excludes: Sequence[str] = ()) -> Iterator[File]:
-    """Yield the files that neither an ignore file nor a pattern in `ignored` or `excludes` excludes."""
-    rules, own_rules = Exclusions(root, ignored, excludes), Exclusions(root, forced=excludes)
+def _walk(
+    root: str, prefix: str, ignored: Iterable[str], excludes: Sequence[str], rayignores: list[str] | None
+) -> Iterator[File]:
+    """Yield the files that neither an ignore file nor a pattern in `ignored` or `excludes` excludes.
+
+    If `rayignores` is a list, `.rayignore` files do not apply, and their paths are appended to it.
+    """
+    rules = Exclusions(root, ignored, excludes, rayignore=rayignores is None)
+    own_rules = Exclusions(root, forced=excludes, rayignore=rayignores is None)
     real_root = os.path.realpath(root)
 
     def is_kept(name: str, *, is_directory: bool, is_linked: bool) -> bool:
@@ -117,6 +166,8 @@ def _walk(root: str, prefix: str, ignored: Iterable[str], excludes: Sequence[str
             directories.clear()
             continue
         seen[real] = True
+        if rayignores is not None and RAYIGNORE in names:
+            rayignores.append(os.path.join(here, RAYIGNORE))
         is_linked = real != os.path.normpath(os.path.join(real_root, inside))
         directories[:] = [one for one in directories if is_kept(inside + one, is_directory=True, is_linked=is_linked)]
         for name in names:

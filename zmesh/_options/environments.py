@@ -26,6 +26,10 @@ _ALTERNATIVES = {  # {key of Ray that zmesh does not have: what to do instead}
         "start the nodes in that environment, or use pip= or py_executable=",
     ),
 }
+_OTHER_RAY_KEYS = (  # of current and earlier versions of Ray
+    *("config", "excludes", "java_jars", "mpi", "nsight", "preload_modules", "rocprof_sys", "uv"),
+    *("_inject_current_ray", "_nsight", "_ray_commit", "_ray_release", "_rocprof_sys"),
+)
 _PACKAGE_KEYS = ("packages", "pip_check", "pip_version", "uv_check", "uv_version")  # only the first has an effect
 _PICKLED = "pickle:"  # precedes a setup hook that is a function, in hexadecimal
 START_VARIABLES_BYTES_MAX = 32 << 10  # they must fit into one message to the forkserver
@@ -67,6 +71,12 @@ class Requirements(NamedTuple):
     contents: str  # digest of the requirements that are files of this machine
 
 
+def without_none(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a `runtime_env` without the keys of zmesh or Ray whose value is None, which count as absent."""
+    known = (*KEYS, *_ALTERNATIVES, *_OTHER_RAY_KEYS)
+    return {key: value for key, value in given.items() if value is not None or key not in known}
+
+
 @redacted_errors()
 def check(given: Any) -> dict[str, Any]:
     """Validate a `runtime_env` and normalize it: absolute paths, modules as paths, and requirements as lines.
@@ -80,20 +90,19 @@ def check(given: Any) -> dict[str, Any]:
         raise ConfigError(f"runtime_env must be a dict with keys among {', '.join(KEYS)}; got {type(given).__name__}")
     checks = {"env_vars": _variables, "working_dir": _directory, "py_modules": _modules, "pip": _requirements}
     checks |= {"worker_process_setup_hook": _hook, "excludes": _patterns, "py_executable": _command}
-    given = dict(given)
+    given = without_none(given)
     if given.pop("config", None):
         _warn_ignored("config", "an environment is set up when it is first needed")
-    if (uv := given.pop("uv", None)) is not None:  # the same packages, installed by pip
-        if given.get("pip") is not None:
+    if "uv" in given:  # the same packages, installed by pip
+        if "pip" in given:
             raise ConfigError("runtime_env must not have both pip and uv")
-        given["pip"] = uv
+        given["pip"] = given.pop("uv")
     checked = {}
     for key, value in given.items():
-        if key not in checks and not (value is None and key in _ALTERNATIVES):
+        if key not in checks:
             instead = f": {_ALTERNATIVES[key]}" if key in _ALTERNATIVES else f"; valid keys are: {', '.join(checks)}"
             raise ConfigError(f"unknown key {key!r} in runtime_env{instead}")
-        if value is not None:
-            checked[key] = checks[key](value)
+        checked[key] = checks[key](value)
     return checked
 
 
@@ -189,7 +198,7 @@ def _requirements(value: Any) -> Any:
     if isinstance(value, Requirements):
         return value
     if isinstance(value, Mapping) and "packages" in value:
-        if others := [key for key in value if key not in _PACKAGE_KEYS]:
+        if others := [key for key in value if key not in _PACKAGE_KEYS and value[key] is not None]:
             raise ConfigError(f"runtime_env: pip: {others[0]!r} is not supported; list options among the packages")
         for key in _PACKAGE_KEYS[1:]:
             if value.get(key):

@@ -9,6 +9,7 @@ from zmesh._base.text import decode_settings, detect_encoding
 from zmesh.exceptions import ConfigError
 
 IGNORE_FILES = (".zmeshignore", ".gitignore")  # in and below a directory that has the first, the second does not count
+RAYIGNORE = ".rayignore"
 _TOKEN = r"\\.|\*+|\[[!^]?+\]?+(?:\\.|\[:\w*:\]|[^\]\\])*+\]|."
 _CLASSES = {
     "alnum": "a-zA-Z0-9",
@@ -41,13 +42,17 @@ class Exclusions:
         root: The root of the tree. Ignore files above it have no effect.
         defaults: Patterns that apply before those of any file.
         forced: Patterns whose exclusions no file can undo.
+        rayignore: Whether `.rayignore` files apply.
 
     Raises:
         ConfigError: A pattern is invalid.
     """
 
-    def __init__(self, root: str, defaults: Iterable[str] = (), forced: Iterable[str] = ()) -> None:
+    def __init__(
+        self, root: str, defaults: Iterable[str] = (), forced: Iterable[str] = (), *, rayignore: bool = True
+    ) -> None:
         self._root = root
+        self._rayignore = rayignore
         try:
             self._forced = [_rule(line, "") for line in forced if line]
         except (ValueError, re.error) as error:
@@ -87,8 +92,8 @@ class Exclusions:
                 if os.path.isfile(path):
                     rules, names = [*rules, *_read(path, directory)], names[:count]
                     break
-            path = os.path.join(self._root, directory, ".rayignore")  # as in Ray, it adds to the other files
-            if os.path.isfile(path):
+            path = os.path.join(self._root, directory, RAYIGNORE)  # as in Ray, it adds to the other files
+            if self._rayignore and os.path.isfile(path):
                 rules = [*rules, *_read(path, directory)]
             self._known[directory] = rules, names
         return self._known[directory]

@@ -9,7 +9,7 @@ from zmesh.exceptions import ConfigError
 AMOUNT_MAX = 10**14  # of a resource: 100 TB; times 10,000 it still fits into 63 bits
 STREAMING = -1  # the value of `num_returns` for a generator
 MEMO_VARIABLE = "ZMESH_MEMO"  # holds the folder for memo=True; tasks inherit it from their program
-JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # in a job: {"runtime_env": ...}, which frameworks also read
+JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # in a job: JSON with "runtime_env" and "metadata"
 DEFAULT_NAMESPACE = "default"  # one for the whole mesh: programs without `namespace=` find each other's actors
 HEAD_RESOURCE = "node:__internal_head__"
 HEAD_LABEL = "ray-head"  # of the node that `ray start --head` has started

@@ -118,8 +118,9 @@ def _findings(tree: ast.AST) -> Iterator[tuple[int, Finding | None]]:
                 for function in ["ray.remote"] if is_options else names_of(node.func):
                     yield keyword.lineno, _keyword(function, keyword.arg) if keyword.arg else None
                 if keyword.arg == "runtime_env" and isinstance(keyword.value, ast.Dict):
-                    for key in keyword.value.keys:
-                        if isinstance(key, ast.Constant):
+                    for key, item in zip(keyword.value.keys, keyword.value.values, strict=True):
+                        is_absent = isinstance(item, ast.Constant) and item.value is None
+                        if isinstance(key, ast.Constant) and not is_absent:
                             yield key.lineno, _table().get(("Runtime environments", str(key.value)))
 
 

@@ -1,10 +1,14 @@
 """Runtime environments with real processes: one private node, two nodes with caches of their own, faults."""
 
 import contextlib
+import functools
+import http.server
 import os
 import pathlib
 import signal
+import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -187,6 +191,27 @@ def test_pip_installs_once_for_concurrent_tasks(
     (tmp_path / "wanted.txt").write_text(f"{built}\n")
     changed = imports.options(runtime_env={"pip": str(tmp_path / "wanted.txt")})
     assert zmesh.get(changed.remote("tiny_of_env"))[0] == 8
+
+
+@pytest.mark.slow
+def test_pip_tolerates_a_proxy_for_tasks_and_inherited_scripts_stay_beside_the_interpreter(
+    start: Callable[..., None], tmp_path: pathlib.Path
+) -> None:
+    def look() -> tuple[int, bool]:
+        import tiny_of_env
+
+        return tiny_of_env.VALUE, os.access(os.path.join(os.path.dirname(sys.executable), "zmesh"), os.X_OK)
+
+    name = os.path.basename(wheel(tmp_path, "tiny_of_env"))
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=str(tmp_path))
+    with http.server.HTTPServer(("127.0.0.1", 0), handler) as server, socket.socket() as refusing:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        refusing.bind(("127.0.0.1", 0))
+        proxy = {"http_proxy": f"http://127.0.0.1:{refusing.getsockname()[1]}", "no_proxy": "", "NO_PROXY": ""}
+        packages = ["--no-index", f"http://127.0.0.1:{server.server_port}/{name}"]
+        start(runtime_env={"pip": packages, "env_vars": proxy | {"PIP_RETRIES": "0"}})
+        assert zmesh.get(zmesh.remote(look).remote()) == (7, True)
+        server.shutdown()
 
 
 @pytest.mark.slow

@@ -123,7 +123,8 @@ class Environments:
         if isinstance(path, envs.Package):
             return path
         with _packing:
-            return self._packed((path, module), archives.files_of(path, module=module, excludes=excludes))
+            files = archives.files_of(path, module=module, excludes=excludes, as_ray=ray_mode.has_semantics())
+            return self._packed((path, module), files)
 
     def task_context(self) -> Any:
         """Return the driver's current working directory, `sys.argv` and environment variables, for new tasks.
@@ -167,7 +168,7 @@ class Environments:
         paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         with _packing:
             root = program_root()
-            files = archives.files_beside(root, filter(None, paths)) if root else []
+            files = archives.files_beside(root, filter(None, paths), as_ray=ray_mode.has_semantics()) if root else []
             others = {"modules": outdated_modules.summary(root)}
             if not files:
                 return others

@@ -51,6 +51,7 @@ WORKING_COPIES_MAX = 32  # if there are more copies of working directories, the 
 
 _LOCK, _MAKING, _WORK = ".lock", ".making", "work-"
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP)
+_FOR_CONNECTIONS = r"(HTTPS?|ALL|NO)_PROXY|(REQUESTS|CURL)_CA_BUNDLE|SSL_CERT_(FILE|DIR)"
 # Environment variables that select pip's sources or configuration, or change how build tools compile a package.
 _AFFECTS_PIP = (
     r"(PIP|CMAKE|SKBUILD|MESON|SETUPTOOLS|CARGO|XDG_CONFIG)_\w+|(C|CPP|CXX|F|LD|RUST)FLAGS|CC|CXX|FC"
@@ -404,6 +405,7 @@ class Environment:
             variables.setdefault("PATH", os.path.join(venv, "bin") + os.pathsep + os.environ.get("PATH", os.defpath))
             effective["pip"] = lines
             # So that subprocesses which tasks start with `sys.executable` see the installed packages.
+            _link_scripts(os.path.dirname(sys.executable), os.path.join(venv, "bin"))
             sys.executable = os.path.join(venv, "bin", "python")
         if "working_dir" in description:
             os.chdir(packages[0])
@@ -554,6 +556,22 @@ def virtual_environment(
     return f"venv-{digest}", lambda path: install(lines, path, variables)
 
 
+def _link_scripts(source: str, target: str) -> None:
+    """Link the scripts of the inherited packages into an environment: tasks look for them beside `sys.executable`.
+
+    The environment comes first on PATH, so a command is left out if PATH has another one of that name.
+    """
+    import shutil
+
+    with contextlib.suppress(OSError):
+        for name in set(os.listdir(source)) - set(os.listdir(target)):
+            path = os.path.join(source, name)
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                is_script = re.match(rb"#!.*python", file.read(1024))
+                if is_script and os.path.samefile(shutil.which(name) or path, path):
+                    os.symlink(path, os.path.join(target, name))
+
+
 def site_packages(venv: str) -> str:
     """Return the site-packages directory of a virtual environment that uses this Python version."""
     import sysconfig  # imported lazily to keep startup fast
@@ -599,11 +617,19 @@ def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> N
     pip = [sys.executable, "-P", "-m", "pip", "--python", python] if has_pip else [python, "-P", "-m", "pip"]
     # Override any installation directory that pip's configuration sets.
     destination = ["--no-user", "--target=", "--root=/", f"--prefix={venv}"]
-    _run(
-        [*pip, "install", "--disable-pip-version-check", "--no-input", *destination, "-r", requirements_path],
-        redact(f"install {', '.join(lines)}"),
-        {**variables, "PIP_DRY_RUN": "0"},
-    )
+    command = [*pip, "install", "--disable-pip-version-check", "--no-input", *destination, "-r", requirements_path]
+    action = redact(f"install {', '.join(lines)}")
+    try:
+        _run(command, action, {**variables, "PIP_DRY_RUN": "0"})
+    except RuntimeEnvError as error:
+        # A proxy or certificate may be meant only for the tasks. Variables that select what is installed always apply.
+        kept = {name: value for name, value in variables.items() if not re.fullmatch(_FOR_CONNECTIONS, name.upper())}
+        if len(kept) == len(variables):
+            raise
+        try:
+            _run(command, action, {**kept, "PIP_DRY_RUN": "0"})
+        except RuntimeEnvError:
+            raise error from None
 
 
 def _run(command: list[str], action: str, variables: Mapping[str, str]) -> None:
