@@ -147,9 +147,12 @@ def _resume_jobs(record: dict[str, Any]) -> str:
     try:
         # In a directory without files, because a program's files are sent to other hosts.
         with tempfile.TemporaryDirectory(dir=record["path"]) as empty:
-            subprocess.run(command, cwd=empty, capture_output=True, timeout=60, check=True)
+            done = subprocess.run(command, cwd=empty, capture_output=True, timeout=60, check=True)
     except (OSError, subprocess.SubprocessError):
         return "its saved jobs were not resumed: run `zmesh job list` to try again and see why"
+    if jobs := done.stdout.decode(errors="replace").splitlines():
+        others = f" and {len(jobs) - 1} more" if len(jobs) > 1 else ""
+        return f"it resumes the unfinished job {jobs[0]}{others}: check `zmesh job list` before you submit a job again"
     return ""
 
 

@@ -64,7 +64,7 @@ def submit(address: str | None, no_wait: bool, entrypoint: tuple[str, ...], **op
     except ValueError as error:
         raise MeshError(str(error)) from None
     click.echo(f"Job '{job_id}' submitted successfully")
-    click.echo("".join(f"  ray job {verb} {job_id}\n" for verb in ("logs", "status", "stop")))
+    click.echo("".join(f"  ray job {verb} {shlex.quote(job_id)}\n" for verb in ("logs", "status", "stop")))
     if not no_wait and _follow(client, job_id) == JobStatus.FAILED:
         sys.exit(1)
 

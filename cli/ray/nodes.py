@@ -14,14 +14,16 @@ import click
 from zmesh import lifecycle
 from zmesh._api import cluster
 from zmesh._options.init import check_resources_and_labels
-from zmesh._options.limits import HEAD_LABEL
+from zmesh._options.limits import HEAD_LABEL, is_amount
 from zmesh.as_ray import _nodes
 from zmesh.exceptions import AlreadyRunningError, ConfigError, MeshError, NotRunningError
 
+from . import address_file
 from .options import ignored, json_object, output_options, warn, yaml_file
 
 HEAD_TIMEOUT_S = 60.0  # scripts often start the head and the workers at the same time
 GRACE_S = 16
+_RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory", "object_store_memory": "store_bytes"}
 _NO_DASHBOARD = "run `zmesh dashboard` for a dashboard"
 
 
@@ -45,6 +47,7 @@ def _labels(text: str) -> dict[str, str]:
 @click.option("--labels-file", type=yaml_file, help="File with further labels.")
 @click.option("--object-store-memory", "store_bytes", type=int, help="Size of the object store in bytes.")
 @click.option("--object-spilling-directory", "spill_directory", help="Directory to spill objects to.")
+@click.option("--temp-dir", help="Directory for ray_current_cluster, the file with the head's address.")
 @click.option("--block", is_flag=True, help="Run until the node stops, and stop it on SIGTERM or Ctrl-C.")
 @click.option("--dashboard-port", type=int, hidden=True)
 @click.option("--ray-client-server-port", type=int, hidden=True)
@@ -53,7 +56,6 @@ def _labels(text: str) -> dict[str, str]:
 @ignored(_NO_DASHBOARD, "--include-dashboard", type=bool)
 @ignored(_NO_DASHBOARD, "--dashboard-host --metrics-export-port --proxy-server-url")
 @ignored("nodes authenticate each other with the key of `zmesh key path`", "--redis-username --redis-password")
-@ignored("XDG_RUNTIME_DIR sets where a node keeps its sockets and log", "--temp-dir")
 @ignored(
     "see docs/operations/clusters.md for the ports that a node uses",
     "--redis-shard-ports --object-manager-port --node-manager-port --gcs-server-port --min-worker-port "
@@ -87,20 +89,40 @@ def _settings(timeout_s: float, *, head: bool, address: str | None, port: int | 
         warn(f"--dashboard-port opens no port, but job commands accept its URL: {_NO_DASHBOARD}")
     if client_port:
         warn("--ray-client-server-port opens no port: from hosts without a node, connect to the head's --port")
-    labels = (options.pop("labels_file") or {}) | (options["labels"] or {}) | ({HEAD_LABEL: "true"} if head else {})
+    labels = (options.pop("labels_file") or {}) | (options["labels"] or {}) | _overrides("RAY_OVERRIDE_LABELS")
+    labels |= {HEAD_LABEL: "true"} if head else {}
+    for name, amount in _overrides("RAY_OVERRIDE_RESOURCES").items():
+        if not is_amount(amount):
+            raise ConfigError(f"RAY_OVERRIDE_RESOURCES: {name} must be a non-negative number; got {amount!r}")
+        if name in _RESOURCE_OPTIONS:
+            options[_RESOURCE_OPTIONS[name]] = amount if name in ("CPU", "GPU") else int(amount)
+        else:
+            options["resources"] = (options["resources"] or {}) | {name: amount}
+    temp_dir = options.pop("temp_dir")
     host = _nodes.listen_host(options.pop("node_ip_address"), is_head=head)
     settings = options | check_resources_and_labels(options["resources"], labels) | {"host": host}
     # With the token, `lifecycle.start` never takes a running node for this one.
-    settings["ray"] = {"head": head, "ports": [dashboard_port or 8265, client_port], "token": secrets.token_hex(4)}
+    ports = [dashboard_port or 8265, client_port]
+    settings["ray"] = {"head": head, "ports": ports, "token": secrets.token_hex(4), "temp_dir": temp_dir}
     if address:
         return settings | {"join": [_nodes.wait_for_head(address, timeout_s)]}
     return settings | {"port": _nodes.HEAD_PORT if port is None else port or None}
+
+
+def _overrides(variable: str) -> dict[str, Any]:
+    """Return the JSON object in an environment variable that takes precedence over the options."""
+    try:
+        return json_object(os.environ.get(variable) or "{}")
+    except ValueError as error:
+        raise ConfigError(f"{variable} is invalid: {error}") from None
 
 
 def _start(settings: dict[str, Any], *, block: bool) -> str:
     """Start a node, and return its name. The first on a host is "default", so that zmesh's own commands find it."""
 
     def announce(node: lifecycle.RunningNode) -> None:
+        head = node.address if settings["ray"]["head"] else _nodes.format_address(*settings["join"][0])
+        address_file.write(head, settings["ray"]["temp_dir"])
         click.echo(f"Local node IP: {cluster.host_of(node.address)}")
         click.echo(f"Ray runtime started. zmesh is standing in for it, with the node {node.name!r}.")
         if settings["ray"]["head"]:
@@ -113,6 +135,7 @@ def _start(settings: dict[str, Any], *, block: bool) -> str:
     def start_as(name: str) -> str:
         if block:
             lifecycle.run(name, settings, announce)
+            address_file.remove_if_unused()
         else:
             announce(lifecycle.start(name, settings))
         return name
@@ -136,6 +159,7 @@ def stop(force: bool, grace_period: int) -> None:
             pass
         except (MeshError, OSError) as error:
             errors.append(f"could not stop the node {name!r}: {error}")
+    address_file.remove_if_unused()
     if errors:
         raise MeshError("\n".join(errors))
     click.echo(f"Stopped all {len(names)} Ray processes." if names else "Did not find any active Ray processes.")
@@ -188,4 +212,5 @@ def symmetric_run(
     finally:
         with contextlib.suppress(NotRunningError):
             lifecycle.stop(name, within_s=GRACE_S)
+        address_file.remove_if_unused()
     sys.exit(code if code >= 0 else 128 - code)

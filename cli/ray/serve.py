@@ -78,13 +78,14 @@ def _deploy(**options: Any) -> None:
 @_ADDRESS
 @click.option("--http-host", "host", default="127.0.0.1", help="Address to listen on.")
 @click.option("--http-port", "port", default=8000, help="Port to listen on.")
-@ignored("zmesh has no such setting", "--proxy-location --grpc-port --grpc-servicer-functions")
-def start(**http: Any) -> None:
+@click.option("--proxy-location", help="Hosts that open the port: EveryNode, the default, or HeadOnly.")
+@ignored("zmesh has no such setting", "--grpc-port --grpc-servicer-functions")
+def start(proxy_location: str | None, **http: Any) -> None:
     """Open the HTTP port."""
     import zmesh.serve
 
     api.init("auto")
-    zmesh.serve.start(http)
+    zmesh.serve.start(http, proxy_location=proxy_location)
 
 
 @serve.command()
@@ -101,6 +102,22 @@ def status(name: str | None) -> None:
     click.echo(import_yaml().safe_dump(report["applications"][name] if name else report, sort_keys=False))
 
 
-for _command, _option in ((build, _APP_DIR), (config, _ADDRESS), (shutdown, _ADDRESS)):
+@serve.command("config", params=list(config.params), help=config.help)
+@_ADDRESS
+@click.option("-n", "--name", help="Print only this application.")
+def _config(name: str | None, **options: Any) -> None:
+    if name is None:
+        click.get_current_context().invoke(config, **options)
+        return
+    from zmesh.serve.run import config as running
+
+    api.init("auto")
+    if found := [application for application in running()["applications"] if application["name"] == name]:
+        click.echo(import_yaml().safe_dump(found[0], sort_keys=False), nl=False)
+    else:
+        click.echo(f'No config has been deployed for application "{name}".')  # scripts look for Ray's wording
+
+
+for _command, _option in ((build, _APP_DIR), (shutdown, _ADDRESS)):
     _copy = click.Command(_command.name, callback=_command.callback, params=list(_command.params), help=_command.help)
     serve.add_command(_option(_copy))

@@ -3,6 +3,7 @@
 import datetime
 import json
 import re
+import sys
 from collections import Counter
 
 import click
@@ -10,6 +11,7 @@ import click
 from zmesh import lifecycle
 from zmesh._api import cluster, internal
 from zmesh.as_ray import _state
+from zmesh.exceptions import MeshError
 
 from ..formatting import table
 from ..serve_config import import_yaml
@@ -17,7 +19,7 @@ from .options import ADDRESS, ignored
 
 _COLUMNS = {
     "actors": ("actor_id", "class_name", "state", "job_id", "name", "node_id", "pid"),
-    "jobs": ("job_id", "entrypoint", "status"),
+    "jobs": ("job_id", "submission_id", "entrypoint", "type", "status", "message"),
     "nodes": ("node_id", "node_ip", "is_head_node", "state", "node_name", "resources_total"),
     "objects": ("object_id", "object_size", "state", "node_id"),
     "placement-groups": ("placement_group_id", "name", "state"),
@@ -61,9 +63,12 @@ def _amount(name: str, amount: float) -> str:
 @click.command("health-check")
 @ADDRESS
 @click.option("--skip-version-check", is_flag=True, hidden=True, expose_value=False)
-def health_check(address: str | None) -> None:
+@click.option("--component", help="The component to check: ray_client_server, for which the node itself stands.")
+def health_check(address: str | None, component: str | None) -> None:
     """Exit with 0 if the node responds."""
     lifecycle.status(internal.find_ray_node(address))
+    if component and component != "ray_client_server":
+        raise MeshError(f"there is no component {component!r}; the only one is ray_client_server")
 
 
 @click.command("list")
@@ -87,4 +92,5 @@ def list_command(
     else:
         columns = tuple(rows[0]) if detail and rows else _COLUMNS[kind]
         click.echo(f"Total: {len(rows)}\n")
-        click.echo(table(tuple(map(str.upper, columns)), [tuple(str(row[key]) for key in columns) for row in rows]))
+        cells = [(number, *(row[key] for key in columns)) for number, row in enumerate(rows)]
+        click.echo(table(("", *map(str.upper, columns)), cells, 0 if sys.stdout.isatty() else sys.maxsize))

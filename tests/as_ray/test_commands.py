@@ -28,6 +28,7 @@ def sh(tmp_path):
     """Return a function that runs a script. With its own runtime directory, `ray stop` sees only the test's nodes."""
     with tempfile.TemporaryDirectory(prefix="zt-") as runtime:
         env = os.environ | {"XDG_RUNTIME_DIR": runtime, "PORT": str(free_ports()), "WEB": str(free_ports())}
+        env["RAY_TMPDIR"] = str(tmp_path)
         env["PATH"] = f"{os.path.dirname(sys.executable)}:{env['PATH']}"
 
         def run_script(script, code=0):
@@ -41,8 +42,8 @@ def sh(tmp_path):
 
 def test_nodes_on_one_host_form_a_cluster_and_stop_with_the_head(sh, tmp_path):
     sh("ray status", 1)
-    started = sh(f"{HEAD} --temp-dir /nowhere --include-dashboard=false --redis-password hunter2")
-    assert re.findall(r"(\S+) has no effect", started) == ["--temp-dir", "--redis-password"]
+    started = sh(f"{HEAD} --node-name head --include-dashboard=false --redis-password hunter2")
+    assert re.findall(r"(\S+) has no effect", started) == ["--node-name", "--redis-password"]
     assert "hunter2" not in started
     sh(HEAD, 1)
     sh(f"""{WORKER} --labels zone=a & {WORKER} --labels zone=b --resources '{{"units": 8}}'; wait $!""")
@@ -81,6 +82,62 @@ def test_jobs_have_rays_exit_codes_and_end_with_the_cluster(sh):
     assert "submission_id='first'" in sh("ray job list")
     sh(f"ray stop; {HEAD}")
     assert sh("ray job list") == "[]\n"
+
+
+def test_start_obeys_rays_variables_and_writes_the_address_of_the_head(sh, tmp_path):
+    overrides = """RAY_OVERRIDE_RESOURCES='{"CPU": 3, "a": 5}' RAY_OVERRIDE_LABELS='{"zone": "b"}'"""
+    sh(f"""{overrides} {HEAD} --resources '{{"a": 1, "b": 2}}' --labels zone=a""")
+    (head,) = json.loads(sh("ray list nodes --format json"))
+    assert [*map(head["resources_total"].get, ("CPU", "a", "b")), head["labels"]["zone"]] == [3, 5, 2, "b"]
+    assert sh("ray list nodes | awk '/ALIVE/ {print $1, $2, $3}'") == f"0 {head['node_id']} 127.0.0.1\n"
+    sh("ray health-check --component ray_client_server")
+    sh("ray health-check --component other", 1)
+    sh(f"{WORKER} --temp-dir $PWD/own")
+    assert "cannot write /dev/null/ray_current_cluster" in sh(f"{WORKER} --temp-dir /dev/null")
+    assert [(tmp_path / name / "ray_current_cluster").read_text() for name in ("ray", "own")] == [head["address"]] * 2
+    sh("ray stop --force")
+    assert os.listdir(tmp_path / "ray") == []
+
+
+def test_any_printable_text_is_a_job_id(sh, tmp_path):
+    (tmp_path / "app").mkdir()
+    (tmp_path / "program.py").write_text("""
+import ray, time
+client = ray.job_submission.JobSubmissionClient()
+names = ["llama-3.1-8b", "org/model:v1", "../up", "..", "a", "a.0@1", "a%2E0", "a.0", "é ?#*[x]", "x" * 200]
+for name in names:
+    client.submit_job(entrypoint='echo "$ZMESH_JOB"', submission_id=name, runtime_env={"working_dir": "app"})
+while not all(client.get_job_status(name).is_terminal() for name in names):
+    time.sleep(0.1)
+assert [client.get_job_logs(name) for name in names] == [f"{name}\\n" for name in names]
+assert [job.status for job in client.list_jobs()] == ["SUCCEEDED"] * len(names)
+""")
+    sh(f"{HEAD}; python program.py")
+    assert sh("ray job logs org/model:v1") == "org/model:v1\n"
+
+
+def test_a_job_knows_its_head_and_metadata_and_is_listed_with_rays_keys(sh, tmp_path):
+    (tmp_path / "show.py").write_text("""
+import json, os, ray
+metadata = json.loads(os.environ["RAY_JOB_CONFIG_JSON_ENV_VAR"])["metadata"]
+assert metadata == {"job_submission_id": "v1.0", "job_name": "v1.0", "team": "a"}, metadata
+assert os.environ["RAY_ADDRESS"] == "127.0.0.1:" + os.environ["PORT"]
+ray.init(os.environ["RAY_ADDRESS"])
+assert {job.type: job.submission_id for job in ray.util.state.list_jobs()} == {"SUBMISSION": "v1.0", "DRIVER": None}
+""")
+    absent = json.dumps(dict.fromkeys(["pip", "conda", "nsight", "working_dir", "env_vars"]))
+    sh(f"""{HEAD}; {WORKER} --resources '{{"other": 1}}'""")
+    options = """--metadata-json '{"team": "a"}' --entrypoint-resources '{"other": 1}'"""
+    sh(f"ray job submit --submission-id v1.0 {options} --runtime-env-json '{absent}' python show.py")
+    listed = "ray list jobs --format json -f submission_id=v1.0 -f type=SUBMISSION -f status=SUCCEEDED"
+    until(lambda: json.loads(sh(listed)))
+    assert {"message": None, "driver_exit_code": 0}.items() <= json.loads(sh(listed))[0].items()
+    (tmp_path / "large.py").write_text("""
+import ray
+client = ray.job_submission.JobSubmissionClient()
+client.submit_job(entrypoint="true", submission_id="large", metadata={"notes": "x" * 200_000})
+""")
+    assert "Job 'large' succeeded" in sh("python large.py; ray job logs -f large")
 
 
 def test_the_environment_of_a_job_reaches_its_command_and_its_tasks(sh, tmp_path):
@@ -256,10 +313,14 @@ def test_serve_takes_rays_options(sh, tmp_path):
     (tmp_path / "src/hello.py").write_text(
         "from ray import serve\napp = serve.deployment(name='f')(lambda: 'hi').bind()"
     )
-    sh(f"{HEAD}; serve start --http-port {free_ports()}; serve run --app-dir src --non-blocking hello:app")
+    sh(f"{HEAD}; serve start --http-port {free_ports()} --proxy-location HeadOnly")
+    sh("serve run --app-dir src --non-blocking hello:app")
     sh("serve deploy --working-dir src --name second --route-prefix /2 hello:app -a http://localhost:$WEB")
     assert "status: RUNNING" in sh("serve status -n default")
     assert "status: RUNNING" in sh("serve status -n second")
+    assert sh("serve config --name second").startswith("name: second\nroute_prefix: /2\n")
+    assert "No config has been deployed" in sh("serve config -n third")
+    assert "location: HeadOnly" in sh("serve config")
     assert "RUNNING" not in sh("serve shutdown -y; serve status")
 
 
@@ -272,6 +333,8 @@ def test_serve_takes_rays_options(sh, tmp_path):
         ("ray symmetric-run --address 127.0.0.1:$PORT true", 1, "after `--`"),
         ("ray job list --address http://127.0.0.1:$WEB", 1, "no node of yours"),
         ("ray job list --address http://:x", 1, "not a valid URL"),
+        (f"RAY_OVERRIDE_RESOURCES=4 {HEAD}", 1, "RAY_OVERRIDE_RESOURCES is invalid"),
+        (f"""RAY_OVERRIDE_RESOURCES='{{"CPU": "x"}}' {HEAD}""", 1, "RAY_OVERRIDE_RESOURCES: CPU must"),
         ("ray memory", 2, "zmesh objects"),
     ],
 )
@@ -311,3 +374,21 @@ ray.kill(ray.get_actor("reader"))
     submit += " --working-dir app --"
     sh(f"{HEAD}; {submit} python main.py {tmp_path}; {submit} sh write.sh {tmp_path}; python later.py")
     until(lambda: not (tmp_path / "used").exists())
+
+
+def test_states_and_errors_equal_the_terms_of_both_ray_and_zmesh(sh, tmp_path):
+    (tmp_path / "program.py").write_text("""
+import json, pickle, ray, yaml
+from ray.util import state
+failed = ray.remote(lambda: int("x")).remote()
+ray.wait([failed])
+while not (tasks := state.list_tasks(filters=[("state", "=", "FAILED")])):
+    pass
+(node,) = state.list_nodes()
+assert node.state == "ALIVE" and node["state"] == "alive" and not node.state != "alive" and node.state != "dead"
+assert tasks[0].error_type == "TASK_EXECUTION_EXCEPTION" and tasks[0].error_type == "ValueError"
+copies = json.loads(json.dumps(node.state)), yaml.safe_load(yaml.dump(node.state)), node.asdict()["state"]
+copies += yaml.safe_load(yaml.safe_dump(node.state)), pickle.loads(pickle.dumps(node.state))
+assert {(type(copy), copy) for copy in copies} == {(str, "ALIVE")}
+""")
+    sh(f"{HEAD}; python program.py")

@@ -1,10 +1,12 @@
 """What the client makes of records and members, without a mesh."""
 
+import os
 import platform
 
 import pytest
 
 from zmesh._api import cluster
+from zmesh._jobs import client, log_directory
 from zmesh._jobs.client import Jobs
 from zmesh._jobs.record import FAILED, TAIL_BYTES, Attempt, Order, Record, monitoring_row
 from zmesh.exceptions import ArgumentError
@@ -32,10 +34,34 @@ def test_members_with_another_minor_version_of_python_are_not_used(monkeypatch):
     assert cluster.compatible_node_ids() == ["same", "patch"]
 
 
-@pytest.mark.parametrize("job_id", ["../x", "/x", "..", "a\nb", "x" * 101])
-def test_an_id_that_is_not_a_file_name_is_rejected_before_anything_is_sent(job_id):
+@pytest.mark.parametrize("job_id", ["a\0b", "a\nb", "\udc80", "x" * 201, "." * 67])
+def test_an_id_that_cannot_become_a_file_name_is_rejected_before_anything_is_sent(job_id):
     with pytest.raises(ArgumentError, match="a job ID must"):
         Jobs().submit("true", job_id=job_id)
+
+
+@pytest.mark.parametrize("job_id", ["../x", "/x", "..", "a.0@1", "%2F", "é ?"])
+def test_the_files_of_a_job_stay_in_the_log_directory_and_name_their_job(job_id):
+    name = log_directory.log_name(job_id, 3)
+    assert not name.startswith(".")
+    assert not {"/", "@"} & set(name)
+    assert {log_directory.job_of_file(name + end) for end in ("@0", "@0-streams", "-x_1-files")} == {job_id}
+
+
+def test_an_id_that_an_older_node_would_take_for_a_path_is_refused(monkeypatch):
+    members = [{"state": "alive", "version": "0.3.0", "address": "old:1"}]
+    monkeypatch.setattr(client.internal, "node_status", lambda: {"members": members})
+    client._check_id_is_supported("llama-3.1")
+    with pytest.raises(ValueError, match="old:1 has zmesh"):
+        client._check_id_is_supported("../x")
+
+
+def test_a_rayignore_applies_if_the_job_is_too_large_without_it(tmp_path, monkeypatch):
+    (tmp_path / ".rayignore").write_text("data")
+    (tmp_path / "data").write_bytes(os.urandom(5000))
+    assert len(client._pack(str(tmp_path), (), {}, as_ray=False)) > 5000
+    monkeypatch.setattr(client, "PACKAGE_BYTES_MAX", 1000)
+    assert len(client._pack(str(tmp_path), (), {}, as_ray=False)) < 1000
 
 
 def test_monitoring_shows_no_password_wherever_the_output_is_cut():

@@ -161,12 +161,12 @@ def test_a_job_resumes_by_itself_after_a_reboot_and_its_old_files_are_removed(no
     os.kill(node.pid, signal.SIGKILL)
     until(lambda: all(map(gone, processes)))
     shutil.rmtree(pathlib.Path(os.environ["XDG_RUNTIME_DIR"], "zmesh"))
-    lifecycle.start("n0", {"num_cpus": 1})
+    assert "resumes the unfinished job job-" in lifecycle.start("n0", {"num_cpus": 1}).warning
     until(lambda: len(starts.read_text().split()) == 2)
     assert [os.path.exists(path) for path in starts.read_text().split()] == [False, True]
 
 
-def test_logs_are_rotated_and_their_directory_is_recreated(nodes, tmp_path, monkeypatch):  # noqa: F811
+def test_large_logs_are_kept_whole_and_their_directory_is_recreated(nodes, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     nodes.start()
     size, command = 70 << 20, f"head -c {70 << 20} /dev/zero"
@@ -175,6 +175,8 @@ def test_logs_are_rotated_and_their_directory_is_recreated(nodes, tmp_path, monk
     shutil.rmtree(logs)
     job = told("job", "submit", "--node", "n0", "--", command).split()[-1]
     told("job", "wait", job, "--node", "n0")
+    assert len(told("job", "logs", job, "--node", "n0")) == size
+    (logs / f"{job}.0@0").unlink()  # as rotation does
     notice, _, rest = told("job", "logs", job, "--node", "n0").partition("\n")
     assert notice[:100] == f"[zmesh: {size - len(rest):,} bytes of output are lost]"
     assert 32 << 20 <= len(rest) == sum(file.stat().st_size for file in logs.iterdir())

@@ -104,6 +104,7 @@ def test_a_log_keeps_its_end_through_rotation_and_deletion(tmp_path, monkeypatch
             assert streams.tail(log, 40) == (bytes(byte for _, byte in kept[-40:]), len(written))
 
     monkeypatch.setattr(streams, "SEGMENT_BYTES", 100)
+    monkeypatch.setattr(streams, "LOG_BYTES_MAX" if seed % 2 else "LOG_FREE_FRACTION_MAX", 0)
     monkeypatch.setattr(streams, "_chunks", chunks)
     streams.copy_to_log([], log, -1, rotates=True)
     assert written

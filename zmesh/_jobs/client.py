@@ -10,6 +10,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
+from urllib.parse import quote
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
@@ -26,6 +27,7 @@ from zmesh._options.limits import JOB_CONFIG_VARIABLE, is_amount, is_text
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 
 PACKAGE_BYTES_MAX = 64 << 20  # three hosts hold it in memory until the job has finished
+ID_BYTES_MAX = 200  # of an escaped job ID, which is a part of file names
 POLL_INTERVAL_S = 0.2
 PENDING_NOTICE_S = 2.0  # the reason is reported for a job that is pending for longer
 CALL_TIMEOUT_S = 10.0  # a host that died silently has been declared dead by then
@@ -86,19 +88,7 @@ class Jobs:
                 raise ConfigError(f"{key} of a job must be a non-negative number; got {amount!r}")
         check_integer("restarts", restarts, 0, INT32_MAX)
         check_variables(environment)
-        package, files = b"", job_environment.module_files(runtime_env or {})
-        if working_dir is not None:
-            if not os.path.isdir(working_dir):
-                raise ConfigError(f"the working_dir of a job must be a directory; got {working_dir}")
-            files += archives.files_of(os.path.abspath(working_dir), module=False, excludes=excludes)
-        if files or working_dir is not None:
-            _, package = archives.pack(files)
-            if len(package) > PACKAGE_BYTES_MAX:
-                what = "py_modules" if working_dir is None else f"working_dir {working_dir}"
-                raise ConfigError(
-                    f"{what} is too large for a job: {len(package):,} bytes when packed, and the "
-                    f"limit is {PACKAGE_BYTES_MAX:,}"
-                )
+        package = _pack(working_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
         if working_dir is None:
             environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
         job_id = check_id(job_id) if job_id else new_id()
@@ -106,6 +96,7 @@ class Jobs:
         versions = cluster.python_versions()
         python = next(iter(versions.values()), "")  # this program's, if any member has it
         living = [node for node, version in versions.items() if version == python]
+        _check_id_is_supported(job_id)
         job_environment.check_supported(runtime_env or {})
         variables = {name: value for name, value in os.environ.items() if name != JOB_CONFIG_VARIABLE}
         if runtime_env is not None:
@@ -295,6 +286,26 @@ class Jobs:
         return list(cluster.python_versions())
 
 
+def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any], *, as_ray: bool) -> bytes:
+    """Return the package of a job, or b"" if it has no files. See `archives.files_of` for `as_ray`."""
+    files = job_environment.module_files(runtime_env, as_ray=as_ray)
+    if working_dir is not None:
+        if not os.path.isdir(working_dir):
+            raise ConfigError(f"the working_dir of a job must be a directory; got {working_dir}")
+        files += archives.files_of(os.path.abspath(working_dir), module=False, excludes=excludes, as_ray=as_ray)
+    elif not files:
+        return b""
+    _, package = archives.pack(files)
+    if len(package) <= PACKAGE_BYTES_MAX:
+        return package
+    if not as_ray:  # it may fit without the files that a `.rayignore` lists
+        return _pack(working_dir, excludes, runtime_env, as_ray=True)
+    what = "py_modules" if working_dir is None else f"working_dir {working_dir}"
+    raise ConfigError(
+        f"{what} is too large for a job: {len(package):,} bytes when packed, and the limit is {PACKAGE_BYTES_MAX:,}"
+    )
+
+
 def _rest(tail: bytes, written: int, offset: int) -> bytes:
     """Return the output after `offset`, given its total size `written` and its surviving tail."""
     lost = written - len(tail) - offset
@@ -317,8 +328,24 @@ def check_id(job_id: str) -> str:
     """Validate and return a job ID that a user has chosen.
 
     Raises:
-        ArgumentError: The ID is not safe to use as a file name.
+        ArgumentError: The ID has a control character, or is too long for a file name.
     """
-    if not job_id or len(job_id) > 100 or not all(sign.isalnum() or sign in "-_" for sign in job_id):
-        raise ArgumentError(f"a job ID must consist of 1 to 100 letters, digits, '-' and '_'; got {job_id!r}")
+    if not (is_text(job_id) and job_id.isprintable() and job_id):
+        raise ArgumentError(f"a job ID must be a non-empty string of printable characters; got {job_id!r}")
+    is_short_word = len(job_id) <= 100 and all(sign.isalnum() or sign in "-_" for sign in job_id)
+    if not is_short_word and len(quote(job_id, safe="").replace(".", "%2E")) > ID_BYTES_MAX:
+        raise ArgumentError(
+            f"a job ID must have at most {ID_BYTES_MAX} bytes, of which all but ASCII letters, digits, '-' and '_' "
+            f"count three times; got {job_id!r}"
+        )
     return job_id
+
+
+def _check_id_is_supported(job_id: str) -> None:
+    """Raise ConfigError if the job could run on a host that would use its ID as a path without escaping it."""
+    for member in internal.node_status().get("members", ()) if "/" in job_id or "@" in job_id else ():
+        if member["state"] in ("alive", "suspect") and member["version"].startswith(("0.2.", "0.3.")):
+            raise ConfigError(
+                f"the node at {member['address']} has zmesh {member['version']}, which does not support '/' and '@' "
+                "in a job ID: upgrade it"
+            )

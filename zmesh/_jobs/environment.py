@@ -6,12 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._jobs.record import Order
 from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
 from zmesh.exceptions import ConfigError, RuntimeEnvError
 
 VARIABLE = "ZMESH_JOB_RUNTIME_ENV"
 MODULES = ".zmesh-modules"  # the directory of `py_modules` in the package
+CONFIG_BYTES_MAX = 100_000  # above this, the user's metadata is omitted: Linux limits a variable to 128 KiB
 _OF_THE_COMMAND = ("env_vars", "excludes", "working_dir")
 
 
@@ -44,23 +46,23 @@ def has_ray_semantics(variables: Mapping[str, str]) -> bool:
     return bool(json.loads(variables.get(VARIABLE, "{}")).get("ray"))
 
 
-def module_files(runtime_env: Mapping[str, Any]) -> list[archives.File]:
+def module_files(runtime_env: Mapping[str, Any], *, as_ray: bool) -> list[archives.File]:
     """Return the files of `py_modules`, named as in the package."""
     return [
         file._replace(name=f"{MODULES}/{file.name}")
         for path in runtime_env.get("py_modules", ())
-        for file in archives.files_of(path, module=True, excludes=runtime_env.get("excludes", ()))
+        for file in archives.files_of(path, module=True, excludes=runtime_env.get("excludes", ()), as_ray=as_ray)
     ]
 
 
-def enter(variables: dict[str, str], unpacked: str, submitted_in: str) -> str:
+def enter(variables: dict[str, str], unpacked: str, order: Order) -> str:
     """Install a job's packages on this host, update its variables, and return the directory in which it runs.
 
     Args:
         variables: The environment variables of its command.
         unpacked: The directory of its package, or "".
-        submitted_in: The current directory of the program that submitted it.
     """
+    submitted_in = order.directory
     runtime_env, for_tasks = decode(variables)
     variables.pop(VARIABLE, None)
     if not for_tasks:
@@ -81,7 +83,9 @@ def enter(variables: dict[str, str], unpacked: str, submitted_in: str) -> str:
     if "working_dir" in runtime_env:
         runtime_env |= {"working_dir": unpacked, "excludes": [f"/{MODULES}/"]}
         prepend("PYTHONPATH", unpacked)
-    variables[JOB_CONFIG_VARIABLE] = json.dumps({"runtime_env": runtime_env})
+    config = {"runtime_env": runtime_env, "metadata": {"job_submission_id": order.job_id, "job_name": order.job_id}}
+    complete = json.dumps(config | {"metadata": config["metadata"] | order.metadata})
+    variables[JOB_CONFIG_VARIABLE] = complete if len(complete) <= CONFIG_BYTES_MAX else json.dumps(config)
     if "working_dir" in runtime_env:
         return unpacked
     return submitted_in if os.path.isdir(submitted_in) else os.path.expanduser("~")

@@ -9,12 +9,24 @@ import socket
 import stat
 import tempfile
 import time
+from urllib.parse import unquote
 
 from zmesh._options.job_directories import FILES_SUFFIX, LOGS_PREFIX, remove_unless_held
 
 NEW_S = 60.0  # a younger log directory that is empty may not be locked yet
 KEPT_BYTES_MAX = 10 << 30  # of the files of finished runs
 KEPT_DISK_FRACTION_MAX = 0.1
+_ESCAPES = {ord(sign): f"%{ord(sign):02X}" for sign in "%./@"}  # the signs with a meaning in the names of these files
+
+
+def log_name(job_id: str, attempt: int) -> str:
+    """Return the name with which the files of an attempt begin."""
+    return f"{job_id.translate(_ESCAPES)}.{attempt}"
+
+
+def job_of_file(name: str) -> str:
+    """Return the ID of the job that a file in the log directory belongs to."""
+    return unquote(name.partition(".")[0])
 
 
 def create_log_directory() -> tuple[str, int]:

@@ -19,7 +19,7 @@ from zmesh._api.observer import Observer, publish
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import streams
 from zmesh._jobs.job_table import JobTable, Run, SyncReply
-from zmesh._jobs.log_directory import create_log_directory, evict_files, restore_log_directory
+from zmesh._jobs.log_directory import create_log_directory, evict_files, job_of_file, log_name, restore_log_directory
 from zmesh._jobs.peers import NOT_READY, Peers, poll
 from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
@@ -143,7 +143,7 @@ class JobManager:
         """Do nothing, because the constructor loads the records from their files."""
 
     def _log(self, run: Run) -> str:
-        return os.path.join(self._logs, f"{run[0]}.{run[1]}")
+        return os.path.join(self._logs, log_name(*run))
 
     def _wake(self) -> None:
         self._news = True
@@ -216,7 +216,7 @@ class JobManager:
         running = tuple(f"{run.log}-" for run in self._runs.values())
         finished: set[str] = set()
         for name in os.listdir(self._logs):
-            path, record = os.path.join(self._logs, name), self._table.records.get(name.rpartition(".")[0])
+            path, record = os.path.join(self._logs, name), self._table.records.get(job_of_file(name))
             is_deleted = record is None or record.deleted
             if not name.endswith(FILES_SUFFIX):
                 if is_deleted:

@@ -10,6 +10,7 @@ import tempfile
 import zipfile
 
 from zmesh import _system
+from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._api.internal import node_variables, with_local_stand_in
 from zmesh._jobs import environment as job_environment
@@ -72,7 +73,8 @@ class JobRunner:
             )
         if job_environment.has_ray_semantics(environment):  # launch scripts set variables and GPUs for `ray start`
             submitted = {key: value for key, value in environment.items() if key not in _GPUS or key in explicit}
-            environment = node_variables() | submitted | {"RAY_ADDRESS": explicit.get("RAY_ADDRESS", name)}
+            address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
+            environment = node_variables() | submitted | {"RAY_ADDRESS": address}
         environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
         if order.resources.get("GPU"):  # expose only the reserved GPUs
             environment = {key: value for key, value in environment.items() if key not in _GPUS}
@@ -86,7 +88,7 @@ class JobRunner:
             with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
                 for file in archive.infolist():
                     os.chmod(archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
-        directory = job_environment.enter(environment, directory, order.directory)
+        directory = job_environment.enter(environment, directory, order)
         os.chdir(directory)
         environment["PWD"] = directory
         pipes = [os.pipe() for _ in range(2 if SEPARATE_STDERR in order.metadata else 1)]
@@ -152,3 +154,9 @@ class JobRunner:
             _system.signal_group(self._pid, signal.SIGTERM)
             select.select([self._ended], [], [], TERM_S)
             _system.signal_group(self._pid, signal.SIGKILL)
+
+
+def _head_address(node: str) -> str:
+    """Return HOST:PORT of the node of `ray start --head`, or else of the given node; "" if that does not listen."""
+    member = cluster.started_head() or next(member for member in cluster._members() if member["node"] == node)
+    return "" if member["address"].endswith(":0") else str(member["address"])

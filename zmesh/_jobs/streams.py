@@ -16,7 +16,9 @@ from itertools import pairwise
 from zmesh._jobs.log_directory import recreate
 
 STDOUT, STDERR = 0, 1
-SEGMENT_BYTES = 32 << 20  # a rotated log has one full segment, and the current one
+SEGMENT_BYTES = 32 << 20  # a rotated log has at least one full segment, and the current one
+# A log is rotated only beyond this size, or beyond this fraction of the free space on its disk.
+LOG_BYTES_MAX, LOG_FREE_FRACTION_MAX = 1 << 30, 0.1
 _PIPE_BYTES_MAX = 1 << 20  # Source: pipe(7), the default of pipe-max-size
 
 
@@ -45,7 +47,9 @@ def copy_to_log(pipes: list[int], log: str, ended: int, *, rotates: bool) -> Non
         recreate(os.path.dirname(log))
         with open(f"{log}@{offset}-streams", "ab") as index, open(f"{log}@{offset}", "ab") as file:
             if rotates:
-                rotate(log, offset)
+                disk = os.fstatvfs(file.fileno())
+                free_bytes = disk.f_bavail * disk.f_frsize
+                rotate(log, offset - int(min(LOG_BYTES_MAX, free_bytes * LOG_FREE_FRACTION_MAX)))
             current = STDOUT
             while chunk is not None and file.tell() < SEGMENT_BYTES and os.path.exists(file.name):
                 stream, data = chunk

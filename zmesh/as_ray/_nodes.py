@@ -14,6 +14,7 @@ from zmesh._runtime.connect.ray_addresses import HEAD_PORT as HEAD_PORT
 from zmesh._runtime.connect.ray_addresses import own_address as own_address
 from zmesh._runtime.connect.ray_addresses import resolve
 from zmesh._runtime.host import addresses, machine, rundir
+from zmesh._runtime.host.machine import format_address as format_address
 from zmesh._runtime.host.machine import is_loopback as is_loopback
 from zmesh.exceptions import ConfigError, GetTimeoutError, MeshError, NotRunningError
 

@@ -59,7 +59,35 @@ class Row(dict[str, Any]):
 
     def asdict(self) -> dict[str, Any]:
         """Return the row as a plain dict."""
-        return dict(self)
+        return {key: str(value) if isinstance(value, _Term) else value for key, value in self.items()}
+
+
+class _Term(str):
+    """Ray's term for a state or error. It also equals zmesh's term, which release 0.2.0 returned in its place."""
+
+    own: str
+
+    def __eq__(self, other: object) -> bool:
+        return str.__eq__(self, other) is True or self.own == other
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = str.__hash__
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (str(self),)
+
+
+def _term(of_ray: str | None, own: str) -> str | None:
+    if of_ray is None or of_ray == own:
+        return of_ray
+    if yaml := sys.modules.get("yaml"):  # unlike json and pickle, it does not treat a subclass as a string
+        for representer in (yaml.representer.SafeRepresenter, yaml.representer.Representer):
+            representer.add_representer(_Term, lambda dumper, term: dumper.represent_str(str(term)))
+    term = _Term(of_ray)
+    term.own = own
+    return term
 
 
 def _row(fields: Any, **more: Any) -> Row:
@@ -81,7 +109,7 @@ def _nodes(watch: Watch) -> list[Row]:
     return [
         _row(
             member,
-            state="ALIVE" if member["node"] in totals else "DEAD",
+            state=_term("ALIVE" if member["node"] in totals else "DEAD", member["state"]),
             node_ip=cluster.host_of(member["address"]),
             node_name=member["name"],
             is_head_node=HEAD_RESOURCE in totals.get(member["node"], ()),
@@ -99,8 +127,26 @@ def _task(task: Any) -> Row:
     cause = _ERROR_TYPES.get(exception, "TASK_EXECUTION_EXCEPTION")
     if task["actor_id"] and cause == "WORKER_DIED":
         cause = "ACTOR_DIED"
-    state = _TASK_STATES.get(task["state"], task["state"])
+    cause = _term(cause, task["error_type"] or exception)
+    state = _term(_TASK_STATES.get(task["state"], task["state"]), task["state"])
     return _row(task, state=state, error_type=cause, exception=exception, type=kind, worker_pid=task["pid"], **in_ms)
+
+
+def _job(job: Any) -> Row:
+    is_driver = job["started_s"] == job["submitted_s"]  # a submitted job starts later
+    times = {"start_time": job["submitted_s"], "end_time": job["ended_s"]}
+    return _row(
+        job,
+        job_id=job["id"],
+        submission_id=None if is_driver else job["id"],
+        type="DRIVER" if is_driver else "SUBMISSION",
+        status=job["state"],
+        entrypoint=job["command"],
+        message=job["why"] or None,
+        driver_exit_code=job["exit_code"],
+        driver_node_id=job["node"] or None,
+        **{key: seconds and int(seconds * 1000) for key, seconds in times.items()},
+    )
 
 
 def _is_job_manager(actor: Any) -> bool:
@@ -115,9 +161,7 @@ def _tasks(watch: Watch) -> list[Row]:
 
 _ROWS: dict[str, Callable[[Watch], list[Row]]] = {
     "actors": lambda watch: [_row(row) for row in watch.actors(limit=ROWS_MAX)["rows"] if not _is_job_manager(row)],
-    "jobs": lambda watch: [
-        _row(job, job_id=job["id"], status=job["state"], entrypoint=job["command"]) for job in watch.jobs()["rows"]
-    ],
+    "jobs": lambda watch: [*map(_job, watch.jobs()["rows"])],
     "nodes": _nodes,
     "objects": lambda watch: [*map(_row, watch._observer.objects())],
     "placement_groups": lambda watch: [*map(_row, watch.groups())],
