@@ -6,6 +6,7 @@ import os
 import pytest
 
 import zmesh
+from tests.until import HANGS_S
 from zmesh._runtime.session.environments import Environments
 from zmesh._runtime.session.function_cache import VARIANTS_MAX
 from zmesh._runtime.values import change_detection
@@ -36,6 +37,17 @@ def test_max_calls_counts_the_calls_of_a_function_whatever_their_options_and_var
         for step[0] in range(6):
             calls[zmesh.get(function.options(**options(step[0])).remote())] += 1
     assert max(calls.values()) == 2
+
+
+def test_a_worker_that_outlives_max_calls_for_its_child_tasks_does_not_keep_their_cpu():
+    @zmesh.remote(max_calls=2)
+    def parent(number):
+        return [zmesh.remote(lambda: number).remote()]
+
+    with zmesh.init("local", num_cpus=1):
+        for _ in range(10):
+            children = [zmesh.get(parent.options(name=f"n{i}").remote(i), timeout=HANGS_S)[0] for i in range(4)]
+            assert zmesh.get(children, timeout=HANGS_S) == [0, 1, 2, 3]
 
 
 def test_options_hold_when_there_are_more_variants_than_are_cached():

@@ -677,7 +677,7 @@ class Matchmaking:
                     worker.state is ATTACHED
                     and _is_compatible(worker, demand)
                     and needless
-                    and not self.executes(worker)
+                    and not (worker.is_waiting or self.executes(worker))
                 ):
                     return worker
         return None

@@ -126,6 +126,8 @@ class Attachment:
         credit_s = REMOTE_CREDIT_S if is_remote else CREDIT_S
         steal = Steal(message.epoch, message.shape, credit_s, accepts_renamed=True, returnable=not is_remote)
         self._effects.append(Send(message.victim, steal))
+        if self.blocked:  # it has reached `max_calls`, and stays only for its own tasks and objects
+            self._effects.append(Send(self._node, Blocked()))
 
     def _link(self, victim: PeerID) -> None:
         """Connect to a task owner.
