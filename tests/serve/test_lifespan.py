@@ -53,3 +53,25 @@ def test_an_app_that_does_not_start_says_why() -> None:
     for app in (says, raises, is_cancelled):
         with pytest.raises(RayServeException, match=r"startup of the ASGI app failed: .*no database"):
             live(app)
+
+
+def test_each_forwarded_request_gets_a_copy_of_the_state(tmp_path):
+    from tests.serve.in_process_server import App, serving
+
+    states = []
+
+    async def app(scope, receive, send):
+        if scope["type"] == "lifespan":
+            scope["state"]["model"] = "loaded"
+        else:
+            states.append(dict(scope["state"]))
+            scope["state"]["user"] = "first"
+
+    async def main():
+        async with serving(tmp_path, App, app) as connect:
+            for _ in range(2):
+                scope = {"type": "http", "method": "GET", "path": "/", "headers": [], "zmesh.hop": True}
+                await connect.server.handle_asgi(scope, None, None)
+
+    asyncio.run(main())
+    assert states == [{"model": "loaded"}] * 2

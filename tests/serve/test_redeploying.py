@@ -257,3 +257,33 @@ def test_requests_continue_while_an_async_reconfigure_loads(tmp_path):
         finally:
             marker.unlink()
     assert update.result().remote().result() == ["new"]
+
+
+def test_serving_leaves_the_generator_of_the_program_alone():
+    before = random.getstate()
+    serve.run(Process.bind()).remote().result()
+    assert random.getstate() == before
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_lifespan_runs_in_a_replica_without_a_route(fails, tmp_path):
+    from starlette.applications import Starlette
+
+    log = tmp_path / "log"
+
+    @contextlib.asynccontextmanager
+    async def lifespan(app):
+        log.write_text("started")
+        assert not fails
+        yield
+        log.write_text("stopped")
+
+    @serve.deployment(graceful_shutdown_wait_loop_s=0.1)
+    @serve.ingress(Starlette(lifespan=lifespan))
+    class Reader:
+        def read(self):
+            return log.read_text()
+
+    assert serve.run(Reader.bind(), name="unrouted", route_prefix=None).read.remote().result() == "started"
+    serve.delete("unrouted")
+    until(lambda: log.read_text() == ("started" if fails else "stopped"))

@@ -1,7 +1,7 @@
 """Deployment handles, which send requests to a deployment from any process of the mesh, and their responses."""
 
 import asyncio
-import random
+import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from dataclasses import dataclass, fields, replace
 from types import GenericAlias
@@ -141,7 +141,7 @@ class DeploymentHandle:
         options = self._options
         request_context = context.request.get()
         if not request_context.request_id or request_context.model_id != options.multiplexed_model_id:
-            request_id = request_context.request_id or f"{random.getrandbits(128):032x}"
+            request_id = request_context.request_id or os.urandom(16).hex()
             request_context = RequestContext(request_id, options.multiplexed_model_id, request_context.repeatable)
         inline_replica = inline.find(self.app_name, self.deployment_name)
         if options.stream:

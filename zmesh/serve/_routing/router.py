@@ -5,7 +5,7 @@ Each event loop has its own router, which feeds one ReplicaPool per deployment.
 
 import asyncio
 import contextlib
-import random
+import os
 from collections import defaultdict
 from typing import Any
 
@@ -47,7 +47,7 @@ class Router:
         self._listener = listener
         self._host = host
         self._is_remote = host != this_host()
-        self._id = f"{random.getrandbits(64):x}"
+        self._id = os.urandom(8).hex()
         self._known: dict[tuple[str, str], ReplicaPool] = {}  # {(application, deployment): its replicas}
         self._why = "is not running or was deleted"  # the reason for a missing deployment
         self._own: AppTable = {}  # {application: latest entry of the version that this replica belongs to}

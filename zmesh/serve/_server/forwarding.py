@@ -7,7 +7,7 @@ a stream, and messages from a WebSocket client are sent as further calls.
 """
 
 import asyncio
-import random
+import os
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -70,7 +70,7 @@ class Relay:
         forwarded_scope["headers"] = [*scope["headers"], (_ID, context.request.get().request_id.encode("latin-1"))]
         is_socket = scope["type"] == "websocket"
         first = await receive() if is_socket else {"type": "http.request", "body": await _body(receive)}
-        forward_id = random.getrandbits(64)
+        forward_id = int.from_bytes(os.urandom(8))
         actor: Any = None  # the replica that was called last
 
         def ask(replica: RunningReplica) -> Any:

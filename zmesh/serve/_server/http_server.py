@@ -308,6 +308,7 @@ class HTTPServer:
 
     async def handle_asgi(self, scope: Any, receive: Any, send: Any) -> None:
         """Handle a WebSocket or a forwarded request. This is an ASGI app."""
+        scope["state"] = self.app_state.copy()
         await self.entry_point(None, scope, receive, AsgiResponder(send))
 
     async def handle(
@@ -466,7 +467,7 @@ class HTTPServer:
         remote = self.routes.remote_replicas(self._deployment)
         if remote:
             with contextlib.suppress(MeshError):
-                self._limiter.evict(await random.choice(remote).free_slots.remote())
+                self._limiter.evict(await self._rng.choice(remote).free_slots.remote())
 
     def _builtin_response(self, path: str, headers: dict[bytes, bytes], route: Route | None) -> TextResponse | None:
         """Return the response if the server responds itself, without calling user code."""

@@ -17,6 +17,7 @@ from zmesh.serve._routing.app_table import DeploymentSettings
 from zmesh.serve._routing.load_reports import LoadReporter, RequestMetrics
 from zmesh.serve._server import forwarding
 from zmesh.serve._server.admission import ConcurrencyLimiter
+from zmesh.serve._server.asgi_app import Lifespan
 from zmesh.serve._server.input_files import InputFiles
 from zmesh.serve._server.listener import is_draining
 from zmesh.serve._server.reconfiguring import Reconfigurer
@@ -25,7 +26,7 @@ from zmesh.serve._server.user_callable import UserCallable, wait_forever
 from zmesh.serve._system_actors import PRELOAD_MODULES, this_host
 from zmesh.serve.config import LoggingConfig
 from zmesh.serve.context import ReplicaContext, ReplicaRank, RequestContext
-from zmesh.serve.exceptions import RetiredError
+from zmesh.serve.exceptions import RayServeException, RetiredError
 
 THREADS_MAX = 64  # synchronous methods that run at once in a replica
 _log = logging.getLogger("zmesh.serve")
@@ -61,6 +62,7 @@ class Replica:
         self._metrics = RequestMetrics(app, settings["name"], log=self._logging.enable_access_log)
         self._servable: UserCallable | None = None
         self._http_server: Any = None
+        self._lifespan: Lifespan | None = None  # only without an HTTP server, which has its own
         # {ID of a forwarded request: (the request, a timer that drops it if nobody fetches the rest)}
         self._unfinished: dict[int, tuple[forwarding.ForwardedRequest, asyncio.TimerHandle]] = {}
         self._retiring = False
@@ -117,8 +119,21 @@ class Replica:
             )
             with self._inputs.recording([]):  # an ASGI app loads its model in its lifespan
                 await self._http_server.start()
+        elif servable.asgi is not None:
+            self._lifespan = Lifespan(servable.asgi)
+            with self._inputs.recording([]):
+                await self._send_lifespan_event("startup")
         await asyncio.sleep(0)  # so that start-up does not count as blocking the loop
         _on_blocked_loop(self._warn_blocked)
+
+    async def _send_lifespan_event(self, event: str) -> None:
+        """Start or stop an ASGI app that gets only handle calls. These may not need it, so a failure is only logged."""
+        if self._lifespan is not None:
+            try:
+                await self._lifespan.send_event(event)
+            except RayServeException as error:
+                self._lifespan = None
+                _log.error("%s", error)
 
     def _warn_blocked(self, seconds: float) -> None:
         """Warn, only once, that user code blocked the event loop."""
@@ -282,6 +297,7 @@ class Replica:
             async with asyncio.timeout_at(began + timeout_s):
                 while self._limiter.ongoing or asyncio.get_running_loop().time() < began + stay_s:
                     await asyncio.sleep(0.01)
+        await self._send_lifespan_event("shutdown")
         if self._servable is not None and hasattr(type(self._servable.object), "__del__"):
             try:
                 await self._servable.call("__del__", (), {})  # it would not run otherwise, and may be async
