@@ -168,6 +168,32 @@ def test_a_new_search_ignores_a_copy_of_one_that_has_ended(
             assert record.metadata().get("mark") == found
 
 
+@pytest.mark.parametrize(
+    ("change", "found"),
+    [("nothing", None), ("node restarted", None), ("another machine", 1), ("node lost", 1), ("directory kept", 1)],
+)
+def test_a_deleted_directory_is_restored_only_if_its_host_was_lost(mesh, tmp_path, change, found):
+    folder = tmp_path / "study"
+    with zmesh.init(mesh.all[0].name):
+        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as record:
+            record.increment_version()
+            files, node, name = record.metadata()["driver"]
+            changes = {
+                "node restarted": (files, "gone", name),
+                "another machine": ("other", node, name),
+                "node lost": (files, "gone", "other"),
+            }
+            record.set_metadata(mark=1, driver=changes.get(change, (files, node, name)))
+            content = backups.snapshot(record._connection)
+        if change != "directory kept":
+            shutil.rmtree(folder)
+        stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{folder}:0", num_cpus=0).remote()
+        zmesh.get(stale.initialize.remote(content, {}))
+        assert zmesh.tune.Tuner.can_restore(folder) == bool(found)
+        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as record:
+            assert record.metadata().get("mark") == found
+
+
 def test_a_copy_of_an_earlier_search_does_not_replace_the_one_that_is_there(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

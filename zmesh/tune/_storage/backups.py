@@ -5,11 +5,14 @@ driver and holds references that keep the checkpoints in the object store alive.
 """
 
 import contextlib
+import hashlib
+import socket
 import sqlite3
 import time
 from copy import copy
 from typing import Any
 
+from zmesh import _system, stored
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._runs.checkpoints import Checkpoint
@@ -24,6 +27,8 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 MAX_BACKUPS = 2
 DISCOVERY_INTERVAL_S = 2.0  # how often to check for hosts; shorter experiments get no backups
 REPLY_TIMEOUT_S = 10.0  # a backup that takes longer to reply is treated as dead
+
+DRIVER = "driver"  # the metadata key of `describe_driver`
 
 Statement = tuple[str, list[tuple[Any, ...]]]  # (SQL, rows)
 Checkpoints = dict[int, dict[int, Checkpoint]]  # {trial: {report: checkpoint}}
@@ -87,10 +92,34 @@ def _kill_stale(name: str) -> None:
         kill(get_actor(name))
 
 
+def describe_driver() -> tuple[str, str, str]:
+    """Return a digest that identifies the files that this process sees, and the ID and name of its node."""
+    node = cluster.nodes()[0]
+    files = hashlib.sha256(f"{socket.gethostname()} {_system.file_view_id()}".encode()).hexdigest()
+    return files, node["NodeID"], node["NodeName"]
+
+
+def was_written_here(content: bytes) -> bool:
+    """Return whether a backup's driver ran on this host, which has not been lost since.
+
+    A missing directory has then been deleted on purpose. After a reboot, the host may be a replacement with an empty
+    disk. Nodes that share a machine, as in a simulated cluster, count as lost hosts once they are gone.
+    """
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+        connection.deserialize(content)
+        row = connection.execute("select value from study where key = ?", (DRIVER,)).fetchone()
+    if row is None:  # written by an earlier release
+        return False
+    (files, node_id, node_name), (own_files, _, own_name) = stored.loads(row[0]), describe_driver()
+    is_alive = any(node["NodeID"] == node_id and node["Alive"] for node in cluster.nodes())
+    return bool(files == own_files and (is_alive or node_name == own_name))
+
+
 def has_backups(folder: str) -> bool:
-    """Return whether another host holds a backup of the experiment in `folder`."""
+    """Return whether another host holds a backup of the experiment in `folder`, whose directory was not deleted."""
     with contextlib.suppress(MeshError):
-        return get_actor(f"tune:{folder}:0") is not None
+        content, _ = api.get(get_actor(f"tune:{folder}:0").read.remote(), timeout=REPLY_TIMEOUT_S)
+        return not (content and was_written_here(content))
     return False
 
 
@@ -195,11 +224,12 @@ class BackupManager:
         except NodeDiedError:  # this host may be failing, so the backups must stay
             return
         if forget:
-            self._kill_all()
+            self.discard()
         if self._lease is not None:
             remove_placement_group(self._lease)
 
-    def _kill_all(self) -> None:
+    def discard(self) -> None:
+        """Kill all backups, including those of an earlier driver."""
         for ref in self._starting.values():
             with contextlib.suppress(MeshError):
                 kill(api.get(ref, timeout=REPLY_TIMEOUT_S))

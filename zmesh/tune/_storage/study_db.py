@@ -38,7 +38,7 @@ from zmesh._runs.checkpoints import (
 from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
 from zmesh.tune._storage import exact_metrics, optuna_views
-from zmesh.tune._storage.backups import BackupManager, Statement, snapshot
+from zmesh.tune._storage.backups import DRIVER, BackupManager, Statement, describe_driver, snapshot, was_written_here
 from zmesh.tune._storage.optuna_views import config_text
 from zmesh.tune._storage.reader import load_goals, load_settings, load_trials
 from zmesh.tune._storage.schema import (
@@ -195,6 +195,17 @@ class StudyDB:
                 connection.execute(f"pragma {name}").fetchone()[0] for name in ("application_id", "user_version")
             )
             copies = [] if self._backups is None else self._backups.read()
+            if self._backups is not None and copies and not (has_history or is_new):
+                if any(was_written_here(content) for content, _ in copies):
+                    _log.warning("%s was deleted, so the run starts afresh and its backups are discarded", self.folder)
+                    self._backups.discard()
+                    copies = []
+                else:
+                    _log.warning(
+                        "%s does not exist on this host, so the run continues from a backup on another. To start "
+                        "afresh, choose a different name",
+                        self.folder,
+                    )
             if copy:
                 copies.append((copy, {}))
             for content, checkpoints in [] if is_new else copies:
@@ -233,6 +244,8 @@ class StudyDB:
         (version,) = self._connection.execute("pragma user_version").fetchone()
         self._connection.execute(f"pragma user_version={version + 1}")
         self._has_started = True
+        if self._backups is not None:
+            self.set_metadata(**{DRIVER: describe_driver()})
 
     @staticmethod
     def exists_in(folder: str) -> bool:
