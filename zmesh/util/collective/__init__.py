@@ -6,6 +6,8 @@ destroyed the group, all operations of the others raise RuntimeError. Destroy th
 """
 
 import contextlib
+import importlib
+import os
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -14,6 +16,7 @@ from zmesh._base.extras import require
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh.exceptions import ArgumentError, ConfigError, LocalProtocolError
 from zmesh.util.collective._group import Group
+from zmesh.util.collective._rendezvous import LISTED
 from zmesh.util.collective.types import Backend, ReduceOp
 
 __all__ = [
@@ -65,13 +68,18 @@ def init_collective_group(
         world_size: The number of members.
         rank: This member's number, starting at 0.
         backend: "nccl" or "gloo".
-        group_name: A name that is unique in the namespace. A process can be in several groups.
+        group_name: A name that is unique in the program, or in its namespace if it has set one.
+            A process can be in several groups.
         gloo_timeout: Milliseconds to wait for the other members, with either backend.
 
     Raises:
         ValueError: An argument is invalid or contradicts those of another member, or the backend is not installed.
         RuntimeError: This process is already a member, or another has died or is late.
     """
+    _init(b"", world_size, rank, backend, group_name, gloo_timeout)
+
+
+def _init(scope: bytes, world_size: int, rank: int, backend: str, group_name: str, gloo_timeout: int) -> None:
     world_size = as_integer("world_size", world_size, 1, INT32_MAX)
     rank = as_integer("rank", rank, 0, world_size - 1)
     timeout_s = as_integer("gloo_timeout", gloo_timeout, 1, INT32_MAX) / 1000
@@ -80,7 +88,7 @@ def init_collective_group(
         raise ConfigError(f'this build of torch lacks {Backend(backend)}. For CPU tensors, pass backend="gloo"')
     if group_name in _groups:
         raise LocalProtocolError(f"this process is already in the group {group_name!r}; destroy it first")
-    _groups[group_name] = Group(group_name, world_size, rank, Backend(backend), timeout_s)
+    _groups[group_name] = Group(group_name, world_size, rank, Backend(backend), timeout_s, scope)
 
 
 def create_collective_group(
@@ -99,14 +107,23 @@ def create_collective_group(
         )
     # The timeout should include neither the start of an actor nor its import of torch.
     api.get([actor.__zmesh_call__.remote(lambda _: gloo_available()) for actor in actors])
+    scope = LISTED + os.urandom(8)
+
+    def init(_: object, *arguments: Any) -> None:  # sent by value, because the actor's release may lack `_init`
+        module = importlib.import_module("zmesh.util.collective")
+        if hasattr(module, "_init"):
+            module._init(scope, *arguments)
+        else:
+            module.init_collective_group(*arguments)
+
     calls = [
-        actor.__zmesh_call__.remote(_init_in_actor, world_size, rank, backend, group_name, gloo_timeout)
+        actor.__zmesh_call__.remote(init, world_size, rank, backend, group_name, gloo_timeout)
         for actor, rank in zip(actors, ranks, strict=True)
     ]
     api.get(calls)
 
 
-def _init_in_actor(_: object, *arguments: Any) -> None:
+def _init_in_actor(_: object, *arguments: Any) -> None:  # drivers of zmesh 0.3 send it by name
     init_collective_group(*arguments)
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._options.limits import DEFAULT_NAMESPACE
 from zmesh._runs import scratch
 from zmesh.exceptions import ActorError, LocalProtocolError
 from zmesh.remote_function import remote
@@ -19,7 +20,7 @@ from zmesh.runtime_context import get_runtime_context
 from zmesh.train._execution import network
 from zmesh.train.torch import TorchConfig, _gloo_on, _start_store_server
 from zmesh.util._liveness import _OPTIONS
-from zmesh.util.collective._rendezvous import Rendezvous
+from zmesh.util.collective._rendezvous import TOKEN_BYTES, Rendezvous
 from zmesh.util.collective.types import Backend
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -33,23 +34,32 @@ _log = logging.getLogger("zmesh")
 
 
 class Group:
-    """Joins a group, and waits up to `timeout_s` for its other members."""
+    """Joins a group, and waits up to `timeout_s` for its other members. See `Rendezvous` for `scope`."""
 
-    def __init__(self, name: str, size: int, rank: int, backend: Backend, timeout_s: float) -> None:
+    def __init__(self, name: str, size: int, rank: int, backend: Backend, timeout_s: float, scope: bytes = b"") -> None:
+        context = get_runtime_context()
+        scope = scope or (context.get_job_id() if context.namespace == DEFAULT_NAMESPACE else "namespace").encode()
         self.name, self.size, self.rank, self.backend = name, size, rank, backend
-        self._timeout_s, self._token = timeout_s, os.urandom(8)
+        self._timeout_s, self._token = timeout_s, os.urandom(TOKEN_BYTES) + scope
         self._resources = contextlib.ExitStack()
         self._error = ""
         self._transport: Any = None
         self._actor: Any = None
         try:
-            self._join()
+            knows_scopes = self._join()
             self._connect()
+            if knows_scopes and self._spans_programs():
+                _log.warning(
+                    "the collective group %r has members of several programs, because none of them completed it "
+                    "alone. If that is intended, pass the same namespace to zmesh.init in each, and it forms at "
+                    "once. Otherwise its results are wrong: use different group names",
+                    name,
+                )
         except BaseException as error:
             self.leave(f"rank {rank} could not connect: {error!r}")
             raise
 
-    def _join(self) -> None:
+    def _join(self) -> bool:
         here = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), soft=False)
         factory: Any = remote(Rendezvous).options(
             name=f"collective:{self.name}", get_if_exists=True, lifetime="detached", scheduling_strategy=here
@@ -60,13 +70,19 @@ class Group:
                 self._actor = factory.options(**_OPTIONS).remote()
                 stay = self._actor.stay.remote(self._token)
                 stay.future()  # marks its error as handled
-                api.get(self._actor.join.remote(self._token, [stay], self.rank, self.size, str(self.backend)))
+                knows_scopes = api.get(
+                    self._actor.join.remote(self._token, [stay], self.rank, self.size, str(self.backend))
+                )
                 break
             except ActorError:
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(RETRY_S)
         self._failure: futures.Future[str] = self._actor.failure.remote(self._token).future()
+        return bool(knows_scopes)
+
+    def _spans_programs(self) -> bool:
+        return bool(api.get(self._actor.spans_programs.remote(self._token)))
 
     def _exchange(self, step: str, value: Any) -> list[Any]:
         values: list[Any] | str = api.get(self._actor.exchange.remote(self._token, step, value, self._timeout_s))

@@ -2,10 +2,15 @@
 
 It is detached, so that the member that created it can leave first, and it exits with its last member. Members may reuse
 a name while others are still in the previous group, so one actor can serve several groups.
+
+Programs share a namespace, so two of them may use the same name by accident, or form one group on purpose. Members
+therefore gather by scope, which is normally their program. Incomplete groups that complement each other are merged
+only when their own members have had `MERGE_DELAY_S` to arrive, or when one of them would time out.
 """
 
 import asyncio
 import contextlib
+import time
 from collections import defaultdict
 from typing import Any
 
@@ -13,20 +18,36 @@ from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
 
+TOKEN_BYTES = 8  # the rest of a token is its scope, which is empty for a member of zmesh 0.3
+LISTED = b"listed:"  # begins the scope of members that one call has listed, which never join those of another scope
+MERGE_DELAY_S = 30.0
+MERGE_POLL_S = 0.1
+
 
 class _Membership:
-    def __init__(self, size: int, backend: str) -> None:
-        self.size, self.backend = size, backend
+    def __init__(self, size: int, backend: str, scope: bytes) -> None:
+        self.size, self.backend, self.scope = size, backend, scope
+        self.joined_at = 0.0  # of the latest member
+        self.merged_into: _Membership | None = None
+        self.spans_programs = False
         self.ranks: set[int] = set()
         self.values: defaultdict[str, dict[int, Any]] = defaultdict(dict)  # {step: {rank: its value}}
         self.failure = ""
+
+    @property
+    def is_forming(self) -> bool:
+        return not (self.failure or self.merged_into) and len(self.ranks) < self.size
+
+    @property
+    def current(self) -> "_Membership":
+        return self.merged_into or self
 
 
 class Rendezvous:
     """The actor. A member identifies itself by a random token."""
 
     def __init__(self) -> None:
-        self._latest = _Membership(0, "")
+        self._latest: dict[bytes, _Membership] = {}  # by scope
         self._members: dict[bytes, tuple[_Membership, int]] = {}  # {token: (its group, its rank)}
         self._departures: defaultdict[bytes, asyncio.Event] = defaultdict(asyncio.Event)
         self._monitors: dict[bytes, asyncio.Task[None]] = {}
@@ -38,13 +59,17 @@ class Rendezvous:
         await self._departures[token].wait()
         del self._departures[token]
 
-    async def join(self, token: bytes, stay: list[Any], rank: int, size: int, backend: str) -> None:
-        """Add a member to the group that is forming. `stay` holds the ref of its call of that name."""
+    async def join(self, token: bytes, stay: list[Any], rank: int, size: int, backend: str) -> bool:
+        """Add a member to the group that is forming. `stay` holds the ref of its call of that name.
+
+        Returns:
+            True. The actor of zmesh 0.3, which ignores scopes and lacks `spans_programs`, returns None.
+        """
         if self._is_exiting:
             await asyncio.Future()  # the caller gets ActorError, and creates another actor
-        group = self._latest
-        if group.failure or len(group.ranks) == group.size:
-            group = self._latest = _Membership(size, backend)
+        scope = token[TOKEN_BYTES:]
+        self._latest = {key: group for key, group in self._latest.items() if group.is_forming}
+        group = self._latest.setdefault(scope, _Membership(size, backend, scope))
         if rank in group.ranks or (size, backend) != (group.size, group.backend):
             problem = (
                 f"rank {rank} of {size} with {backend} cannot join the ranks {sorted(group.ranks)} of {group.size} "
@@ -55,6 +80,33 @@ class Rendezvous:
         group.ranks.add(rank)
         self._members[token] = group, rank
         self._monitors[token] = asyncio.create_task(self._monitor(token, stay[0]))
+        group.joined_at = time.monotonic()
+        return True
+
+    def _merge(self, group: _Membership, *, is_last_chance: bool) -> None:
+        """Complete a group with those of other scopes, if that is possible and due."""
+        parts, ranks = [group], set(group.ranks)
+        for other in self._latest.values():
+            is_alike = (other.size, other.backend) == (group.size, group.backend)
+            if other.is_forming and is_alike and ranks.isdisjoint(other.ranks):
+                scopes = [part.scope for part in (*parts, other) if part.scope]
+                if len(scopes) == 1 or not any(scope.startswith(LISTED) for scope in scopes):
+                    parts.append(other)
+                    ranks |= other.ranks
+        spans_programs = sum(bool(part.scope) for part in parts) > 1
+        is_due = is_last_chance or time.monotonic() - max(part.joined_at for part in parts) >= MERGE_DELAY_S
+        if len(ranks) < group.size or (spans_programs and not is_due):
+            return
+        group.ranks, group.spans_programs = ranks, spans_programs
+        for part in parts[1:]:
+            part.merged_into = group
+            for step, values in part.values.items():
+                group.values[step] |= values
+        self._members = {token: (joined.current, rank) for token, (joined, rank) in self._members.items()}
+
+    async def spans_programs(self, token: bytes) -> bool:
+        """Return whether a member's group was completed with the members of other programs."""
+        return self._members[token][0].spans_programs
 
     async def _monitor(self, token: bytes, stay: Any) -> None:
         """Remove a member when it leaves or dies."""
@@ -76,12 +128,20 @@ class Rendezvous:
     async def exchange(self, token: bytes, step: str, value: Any, timeout_s: float) -> list[Any] | str:
         """Return the value of every rank for a step, or the reason why the group has failed."""
         group, rank = self._members[token]
-        values = group.values[step]
-        values[rank] = value
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s), self._changed:
-                self._changed.notify_all()
-                await self._changed.wait_for(lambda: len(values) == group.size or group.failure)
+        group.values[step][rank] = value
+        deadline = time.monotonic() + timeout_s
+        async with self._changed:
+            self._changed.notify_all()
+            while True:
+                group, left_s = group.current, deadline - time.monotonic()
+                if group.is_forming:
+                    self._merge(group, is_last_chance=left_s <= 0)
+                values = group.values[step]
+                if len(values) == group.size or group.failure or left_s <= 0:
+                    break
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(left_s, MERGE_POLL_S)):
+                        await self._changed.wait()
         if missing := [rank for rank in range(group.size) if rank not in values]:
             await self._fail(group, f"the ranks {missing} did not join within {timeout_s:g} s (see gloo_timeout)")
             return group.failure
@@ -91,8 +151,8 @@ class Rendezvous:
         """Wait until a member's group fails, and return the reason. Also returns when the member has left."""
         group, _ = self._members[token]
         async with self._changed:
-            await self._changed.wait_for(lambda: group.failure or token not in self._members)
-        return group.failure
+            await self._changed.wait_for(lambda: group.current.failure or token not in self._members)
+        return group.current.failure
 
     async def leave(self, token: bytes, failure: str) -> None:
         """End a member's `stay`, and pass on its error if it has one."""
@@ -101,6 +161,6 @@ class Rendezvous:
         self._departures[token].set()
 
     async def _fail(self, group: _Membership, reason: str) -> None:
-        group.failure = group.failure or reason
+        group.current.failure = group.current.failure or reason
         async with self._changed:
             self._changed.notify_all()

@@ -1,0 +1,49 @@
+"""Which members form a collective group when several programs use its name."""
+
+import asyncio
+import os
+
+import pytest
+
+from zmesh.util.collective import _rendezvous
+from zmesh.util.collective._rendezvous import LISTED, TOKEN_BYTES, Rendezvous
+
+
+def gather(members, timeout_s=60.0):
+    """Let (scope, rank) pairs join in order. Return the scopes that each meets, or None if it fails."""
+
+    async def main():
+        actor, calls = Rendezvous(), []
+        for scope, rank in members:
+            token = os.urandom(TOKEN_BYTES) + scope
+            await actor.join(token, [asyncio.Future()], rank, 2, "gloo")
+            calls.append(asyncio.create_task(actor.exchange(token, "node", scope, timeout_s)))
+            await asyncio.sleep(0.01)
+        return [None if isinstance(result, str) else result for result in await asyncio.gather(*calls)]
+
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("order", [(0, 3, 1, 2), (0, 2, 1, 3), (3, 0, 2, 1)])
+def test_programs_form_their_own_groups(order):
+    members = [[(b"a", 0), (b"a", 1), (b"b", 0), (b"b", 1)][index] for index in order]
+    assert gather(members) == [[scope] * 2 for scope, _ in members]
+
+
+def test_programs_complete_each_other_instead_of_timing_out():
+    assert gather([(b"a", 0), (b"b", 1)], timeout_s=1) == [[b"a", b"b"]] * 2
+
+
+def test_programs_complete_each_other_before_a_long_timeout(monkeypatch):
+    monkeypatch.setattr(_rendezvous, "MERGE_DELAY_S", 0.05)
+    assert gather([(b"a", 0), (b"b", 1)], timeout_s=1e6) == [[b"a", b"b"]] * 2
+
+
+@pytest.mark.parametrize("scope", [b"a", LISTED + b"a"])
+def test_a_member_of_an_earlier_release_joins_at_once(scope, monkeypatch):
+    monkeypatch.setattr(_rendezvous, "MERGE_DELAY_S", 1e6)
+    assert gather([(b"", 0), (scope, 1)], timeout_s=1e6) == [[b"", scope]] * 2
+
+
+def test_listed_members_never_join_another_program():
+    assert gather([(LISTED + b"a", 0), (b"b", 1)], timeout_s=0.2) == [None, None]
