@@ -1,6 +1,7 @@
 """Programs whose meaning differed between releases work, or get one warning."""
 
 import itertools
+import random
 import threading
 
 import numpy as np
@@ -113,3 +114,17 @@ class Parallel:
 def test_a_parallel_environment_that_omits_an_observation_gets_a_warning(observed, count, caplog):
     rl.train(lambda: Parallel(observed), steps=50, train_batch_size=50)
     assert caplog.text.count("omits the observations") == count
+
+
+@pytest.mark.parametrize("seed", [0, None])
+def test_training_leaves_the_generators_of_the_program_alone(seed):
+    torch = pytest.importorskip("torch", reason=".ci/run installs it")
+
+    def numbers(between):
+        random.seed(1), np.random.seed(1), torch.manual_seed(1)
+        np.random.normal()  # caches a second variate
+        between()
+        return random.random(), np.random.normal(size=2).tolist(), torch.rand(1).item()
+
+    options = {"steps": 50, "train_batch_size": 50, "use_lstm": True, "seed": seed}
+    assert numbers(lambda: rl.train("CartPole-v1", **options).evaluate()) == numbers(lambda: None)

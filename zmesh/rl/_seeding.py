@@ -18,6 +18,7 @@ class GlobalGenerators:
         self._seed = None if seed is None else int(seed.generate_state(1)[0])
         self._python = random.Random(self._seed).getstate()
         self._numpy: Any = np.random.MT19937(self._seed)
+        self._numpy_state: Any = None  # includes a cached normal variate, which the bit generator lacks
         self._torch_state: Any = None
 
     def __enter__(self) -> None:
@@ -33,7 +34,10 @@ class GlobalGenerators:
         np_random: Any = np.random  # its stubs do not export these two functions
         python, numpy = random.getstate(), np_random.get_bit_generator()
         random.setstate(self._python)
+        numpy_state, self._numpy_state = self._numpy_state, np_random.get_state(legacy=False)
         np_random.set_bit_generator(self._numpy)
+        if numpy_state is not None:
+            np_random.set_state(numpy_state)
         self._python, self._numpy = python, numpy
         if self._torch is not None:
             generator = self._torch.default_generator

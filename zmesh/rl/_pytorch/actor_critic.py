@@ -117,7 +117,7 @@ class TorchActorCritic:
         spaces = config["observation_space"], config["action_space"]
         self._shape = getattr(spaces[0], "shape", None) or (inputs,)
         with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(int(rng.integers(2**62)))
+            torch.default_generator.manual_seed(int(rng.integers(2**62)))  # torch.manual_seed would also seed the GPUs
             self._module: Any = (
                 Standard(self._shape, outputs, config)
                 if config["rl_module_spec"] is None
