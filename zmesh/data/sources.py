@@ -617,8 +617,9 @@ def read_csv(
     )
     sift = partial(csv_inference.exclude_non_tables, own)
     listing = _pop_listing(paths, ("", ".csv", ".tsv", ".txt"), remaining, sift=sift, is_text=True)
-    dataset = _with_read_options(_inferred_node("read_csv", csv_inference.CsvInference(own, *listing)), remaining)
-    return recipes.with_listing(dataset, *listing[:2])
+    inference = csv_inference.CsvInference(own, *listing)
+    dataset = _with_read_options(_inferred_node("read_csv", inference), remaining)
+    return recipes.with_listing(dataset, *listing[:2], inference)
 
 
 @_accepts_parallelism
@@ -645,8 +646,9 @@ def read_json(
         make = partial(files.line_pieces, read, "json", cut)
         return _read_files("read_json", paths, endings, make, remaining, is_text=True)
     listing = _pop_listing(paths, endings, remaining, is_text=True)
-    dataset = _with_read_options(_inferred_node("read_json", JsonInference(own, *listing)), remaining)
-    return recipes.with_listing(dataset, *listing[:2])
+    inference = JsonInference(own, *listing)
+    dataset = _with_read_options(_inferred_node("read_json", inference), remaining)
+    return recipes.with_listing(dataset, *listing[:2], inference)
 
 
 def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:

@@ -65,13 +65,14 @@ def _snapshot(value: Any) -> Any:
     return list(value) if is_collection and type(value).__module__ == "builtins" else value
 
 
-def with_listing(dataset: Result, found: Sequence[File], ordered: Sequence[File], names: Sequence[str] = ()) -> Result:
+def with_listing(dataset: Result, found: Sequence[File], ordered: Sequence[File], findings: Any = None) -> Result:
     """Note the files of a dataset for the `recorded` reader that returns it.
 
     Args:
-        names: The list in which the source stores its column names once it has read them. Earlier releases hashed it.
+        findings: Where the source keeps what it learns from the files, which earlier releases hashed too: a list of
+            column names, or a `SchemaInference`.
     """
-    vars(dataset)["_listing"] = found, ordered, names
+    vars(dataset)["_listing"] = found, ordered, findings
     return dataset
 
 

@@ -20,6 +20,7 @@ from zmesh.data._identity.released_code import load
 
 RELEASES = ("0.2.0", "0.3.0")
 _EXPRESSION_PARAMETERS = ("fn", "expr", "exprs")
+_INFERENCE_STATE = {"_dialects", "_is_scanned", "_layouts", "_plan", "_scans", "_types"}
 _OPERATOR_MODULES = ("expressions", "_engine.arithmetic", "_engine.kernels", "_engine.temporal", "_engine.lists")
 
 _log = logging.getLogger("zmesh.data")
@@ -74,15 +75,30 @@ def _replay(release: str, call: Call, inputs: list[Any], cache: dict[Any, Any]) 
         return getattr(sources, name)(*args, **kwargs)
     if isinstance(inputs[0], tuple):
         reader = getattr(sources if sources.defines(name) else _module(release, "_connectors"), name)
-        found, ordered, names = inputs[0]
+        found, ordered, findings = inputs[0]
         dataset = reader(found, shuffle=ordered, **kwargs)
-        if names:
-            *_, source = _module(release, "_engine.plan").walk(dataset._node)
-            source.names[:] = names
+        *_, source = _module(release, "_engine.plan").walk(dataset._node)
+        if isinstance(findings, list):
+            source.names[:] = findings
+        elif findings is not None:
+            _copy_inference(release, findings, source.inference)
         return dataset
     convert = functools.partial(_argument, release, cache)
     named = {key: convert(value) if key in _EXPRESSION_PARAMETERS else value for key, value in kwargs.items()}
     return getattr(inputs[0], name)(*inputs[1:], *map(convert, args), **named)
+
+
+def _copy_inference(release: str, current: Any, released: Any) -> None:
+    """Copy what a CSV or JSON source has learned by being printed or run. Only this depends on today's classes."""
+    for name in _INFERENCE_STATE & vars(released).keys():
+        if value := getattr(current, name, None):
+            setattr(released, name, value)
+    for name, value in getattr(getattr(current, "_options", None), "__dict__", {}).items():
+        if isinstance(getattr(type(released._options), name, None), functools.cached_property):
+            vars(released._options)[name] = value
+    if release == "0.2.0" and hasattr(released._plan, "is_narrowed"):
+        released._plan = copy.copy(released._plan)
+        del vars(released._plan)["is_narrowed"]
 
 
 def _argument(release: str, cache: dict[Any, Any], value: Any) -> Any:
