@@ -6,6 +6,7 @@ as the instance of a bound method or the arguments of a partial, is pickled at e
 call, as in ProcessPoolExecutor.
 """
 
+import pickle
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -129,7 +130,7 @@ class Restorer:
         """Store a callable. If `code` is None, it has the same code as the previous one, or none."""
         self._constant = None
         if code is not None:
-            self._parts = list(serialization.loads(code.data))
+            self._parts = list(pickle.loads(code.data))
         self._received = code or self._received[0], rest
         if not isinstance(rest, Pickled):
             self._constant = self._parts[0] if rest is None else rest

@@ -35,13 +35,22 @@ def test_only_a_mutation_by_the_script_discards_what_a_worker_has_changed():
 )
 @pytest.mark.parametrize("actor", ["", "actor"])
 def test_which_copy_is_kept(variable, offered, between_calls, in_one_call, actor):
-    results = [variable.yields_to(offered, depth=1, actor=actor, is_same_call=same) for same in (False, True)]
+    results = [variable.yields_to(offered, 1, actor, same, has_run=bool(actor)) for same in (False, True)]
     assert results == [between_calls, in_one_call]
 
 
 def test_an_actor_does_not_go_back_to_its_own_earlier_result():
-    assert not Variable(REFITTED, ORIGINAL).yields_to(FITTED, depth=1, actor="worker", is_same_call=False)
+    assert not Variable(REFITTED, ORIGINAL).yields_to(FITTED, 1, "worker", False, has_run=True)
 
 
 def test_a_nested_task_keeps_what_its_caller_has_changed():
-    assert not Variable(FITTED, FITTED).yields_to(ORIGINAL, depth=2, actor="", is_same_call=False)
+    assert not Variable(FITTED, FITTED).yields_to(ORIGINAL, 2, "", False, has_run=False)
+
+
+def test_what_a_process_has_changed_yields_only_to_later_changes():
+    other = ORIGINAL.advanced(1, "other", 1, False)
+    offers = ORIGINAL, other, REFITTED.advanced(2, "child", 1, False), ASSIGNED
+    variable = Variable(REFITTED, FITTED)
+    assert [variable.yields_to(offer, 1, "", False, has_run=True) for offer in offers] == [False, False, True, True]
+    assert [variable.yields_to(offer, 1, "worker", False, has_run=True) for offer in offers] == [False, *[True] * 3]
+    assert all(variable.yields_to(offer, 1, "", False, has_run=False) for offer in offers)

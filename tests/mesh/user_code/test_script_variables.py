@@ -194,6 +194,113 @@ def test_each_stored_value_keeps_its_own_variables(run, extra):
     """)
 
 
+def test_an_imported_function_is_not_searched_and_a_variable_that_cannot_be_hashed_is_never_stale(run):
+    library = """
+        import functools, threading, zmesh
+
+        def locked(function):
+            lock = threading.Lock()
+            @functools.wraps(function)
+            def wrapper():
+                with lock:
+                    return function()
+            return wrapper
+
+        @locked
+        def one():
+            return 1
+
+        @zmesh.remote
+        @locked
+        def task():
+            return 1
+    """
+    run(
+        """
+        from library import one, task
+
+        class Model:
+            def read(self):
+                return first["rate"] * first["function"]() + second["rate"]
+
+        first, second = {"function": one, "rate": 1}, {"function": task, "rate": 0}
+        with zmesh.Executor(1) as executor:
+            assert executor.submit(lambda: one()).result() == 1
+        stored, read = zmesh.put(Model()), zmesh.remote(lambda model: model.read())
+        for first["rate"], second["rate"] in (2, 0), (2, 10):
+            assert zmesh.get(read.remote(stored)) == Model().read()
+        """,
+        library=library,
+    )
+
+
+def test_reading_a_value_reverts_no_assignment_of_the_task_or_actor(run):
+    run("""
+        class Settings:
+            rate = 0
+
+        def assign(value, rate):
+            type(value).rate = rate
+            return value
+
+        @zmesh.remote
+        def sweep(others):
+            refs = [zmesh.put(Settings()) for Settings.rate in (1, 2)]
+            seen = [zmesh.get(refs[0]).rate, zmesh.get(others[0]).rate]
+            return [*seen, zmesh.get(zmesh.remote(assign).remote(refs[1], 7)).rate]
+
+        @zmesh.remote
+        class Runner:
+            def call(self, function, *args):
+                return function(*args).rate
+
+        fitted, runner = zmesh.remote(assign).remote(Settings(), 5), Runner.remote()
+        assert zmesh.get(sweep.remote([fitted])) == [2, 2, 7]
+        assert zmesh.get([runner.call.remote(assign, fitted, 9), runner.call.remote(lambda x: x, Settings())]) == [9, 9]
+    """)
+
+
+def test_large_variables_reach_new_code_and_values_of_unknown_origin(run):
+    run("""
+        import numpy
+
+        class Extra:
+            def __call__(self):
+                return table[0]
+
+        class Model:
+            extra = int
+            def read(self):
+                return table[1] + self.extra() + rate
+
+        table, rate, read = numpy.ones(10_000), 0, zmesh.remote(lambda *models: models[-1].read())
+        stored, unknown = zmesh.put(Model()), zmesh.remote(list).remote([Model()]).pop.remote()
+        Model.extra = Extra()
+        assert zmesh.get(read.remote(stored)) == 2
+        table = 2 * table
+        stored, rate = zmesh.put(Model()), 10
+        assert zmesh.get(read.remote(stored, unknown)) == 14
+    """)
+
+
+def test_an_actor_learns_of_new_virtual_subclasses(run):
+    run("""
+        import abc
+
+        class Shape(abc.ABC): ...
+        class Square: ...
+
+        @zmesh.remote
+        class Checker:
+            def check(self, value, base):
+                return isinstance(value, Shape)
+
+        checker = Checker.remote()
+        Shape.register(Square)
+        assert zmesh.get(checker.check.remote(Square(), Shape))
+    """)
+
+
 def test_a_chain_draws_new_numbers_and_a_generator_that_the_script_shares_is_reported(run):
     program = """
         import random

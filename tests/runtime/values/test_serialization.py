@@ -90,7 +90,7 @@ def test_small_value_is_sent_as_a_plain_pickle() -> None:
     assert to_inline(packed) is packed.data
     assert packed.data[:1] == b"\x80"
     assert (packed.buffers, packed.refs, packed.nbytes) == ([], [], len(packed.data))
-    assert serialization.dumps_plain((1, "a")) == packed.data
+    assert pickle.dumps((1, "a"), 5) == packed.data
 
 
 def test_packing_does_not_copy_arrays() -> None:
@@ -217,7 +217,7 @@ def test_refs_captured_by_a_function_are_returned() -> None:
     ref = Ref(4)
     data, refs = serialization.dumps_function(lambda: ref.number)
     assert refs == [ref]
-    assert serialization.loads(data)() == 4
+    assert pickle.loads(data)() == 4
 
 
 # Functions and classes.
@@ -226,7 +226,7 @@ def test_refs_captured_by_a_function_are_returned() -> None:
 def test_importable_function_is_pickled_by_name() -> None:
     data, _ = serialization.dumps_function(textwrap.dedent)
     assert len(data) < 60
-    assert serialization.loads(data) is textwrap.dedent
+    assert pickle.loads(data) is textwrap.dedent
 
 
 def test_arrays_captured_by_a_function_stay_writable() -> None:
@@ -236,7 +236,7 @@ def test_arrays_captured_by_a_function_stay_writable() -> None:
         state[0] += 1
         return float(state[0])
 
-    loaded = serialization.loads(serialization.dumps_function(count)[0])
+    loaded = pickle.loads(serialization.dumps_function(count)[0])
     assert (loaded(), loaded(), state[0]) == (1, 2, 0)
 
 
@@ -254,7 +254,7 @@ def test_script_definitions_are_pickled_by_value() -> None:
     value, function = subprocess.run(run, capture_output=True, text=True, check=True).stdout.split()
     point = unpack_inline(bytes.fromhex(value))
     assert point.double().x == 8
-    assert serialization.loads(bytes.fromhex(function))(3) == 6
+    assert pickle.loads(bytes.fromhex(function))(3) == 6
 
 
 def test_variables_referenced_in_a_pandas_query_string_are_captured() -> None:
@@ -269,7 +269,7 @@ def test_variables_referenced_in_a_pandas_query_string_are_captured() -> None:
     """
     run = [sys.executable, "-c", textwrap.dedent(script)]
     function = subprocess.run(run, capture_output=True, text=True, check=True).stdout
-    namespace = serialization.loads(bytes.fromhex(function)).__globals__
+    namespace = pickle.loads(bytes.fromhex(function)).__globals__
     assert {name: namespace.get(name) for name in ("limit", "price", "word")} == {
         "limit": 2,
         "price": None,

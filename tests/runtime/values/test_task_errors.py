@@ -331,7 +331,7 @@ def test_script_exception_class_keeps_its_identity_in_the_driver() -> None:
         def fail(): raise MyError("x")
         worker = '''
         import sys
-        from zmesh._runtime.values.serialization import loads
+        from pickle import loads
         from zmesh._runtime.values.task_errors import pack_error
         try: loads(bytes.fromhex(sys.argv[1]))()
         except BaseException as error: print(pack_error(error, "fail", 1).hex())

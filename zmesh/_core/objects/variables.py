@@ -56,19 +56,21 @@ class Variable(NamedTuple):
     received: Version = Version()
     fingerprint: Fingerprint = Fingerprint()
 
-    def yields_to(self, offered: Version, *, depth: int, actor: str, is_same_call: bool) -> bool:
+    def yields_to(self, offered: Version, depth: int, actor: str, is_same_call: bool, has_run: bool) -> bool:
         """Return whether another copy replaces this one.
 
         Of the copies in one call, the latest wins. Otherwise a value brings its own variables, unless the script has
-        changed them since, or this process has had that version already and may have built on it.
+        changed them since, or this process has built on what it received.
 
         Args:
             depth: The nesting level of the running task. Its callers count as the script.
             actor: This process's name as an author, if it is an actor. An actor has several callers, so only the script
                 itself supersedes what it has.
+            has_run: Whether this process's changes are state. Before a task runs, they are a cache of earlier calls.
         """
         if offered in (self.version, self.received) or (actor and offered.author == actor):
             return False
-        return offered.counts >= (
-            self.version.counts if is_same_call else self.received.counts[: 1 if actor else depth]
-        )
+        if has_run and self.version != self.received and not (actor and offered.author):
+            return offered.counts > self.version.counts
+        floor = self.version.counts if is_same_call else self.received.counts[: 1 if actor else depth]
+        return offered.counts >= floor

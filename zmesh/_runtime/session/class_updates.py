@@ -102,6 +102,7 @@ class ClassUpdates:
             for group, digest in of_ref.items():
                 if group is None:
                     inherited |= ANY_CLASS
+                    large.append(frozenset())
                     continue
                 if group not in digests:
                     digests[group] = inherited[group] = known.get(group) or sent.digest(group)

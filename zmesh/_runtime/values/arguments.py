@@ -1,19 +1,18 @@
 """Serializes a call's arguments as a pickled (args, kwargs), with a placeholder for each top-level ObjectRef."""
 
+import pickle
 import sys
 from typing import Any
 
 from zmesh._base.tracebacks import call_site as call_site
-from zmesh._runtime.values import serialization
 
 # Values larger than this go to shared memory. The limit is based on the cost of a `put`, as measured by
 # perf/benchmarks/arrays.py.
 INLINE_BYTES_MAX = 64 * 1024
 
 _NO_KEYWORDS: dict[str, Any] = {}
-_dumps = serialization.dumps_plain
 
-NONE = _dumps(None)  # the pickled result of a function that returns None
+NONE = pickle.dumps(None, 5)  # the pickled result of a function that returns None
 
 
 class Placeholder:
@@ -29,7 +28,7 @@ class Placeholder:
 
 
 # The pickled arguments of calls that take only refs, by their number. Such calls need no pickling on either side.
-ONLY_REFS = {count: _dumps((tuple(map(Placeholder, range(count))), _NO_KEYWORDS)) for count in range(1, 5)}
+ONLY_REFS = {count: pickle.dumps((tuple(map(Placeholder, range(count))), _NO_KEYWORDS), 5) for count in range(1, 5)}
 
 _SMALL = frozenset((int, float, bool, type(None), Placeholder))
 _PLAIN = _SMALL | {str, bytes}
@@ -45,7 +44,7 @@ def pack_plain(args: tuple[Any, ...]) -> bytes | None:
         not _PLAIN.issuperset(map(type, args)) or sum(map(sys.getsizeof, args)) > INLINE_BYTES_MAX
     ):
         return None
-    data = _dumps((args, _NO_KEYWORDS))
+    data = pickle.dumps((args, _NO_KEYWORDS), 5)
     return data if len(data) <= INLINE_BYTES_MAX else None
 
 
@@ -53,7 +52,7 @@ def pack_plain_value(value: Any) -> bytes | None:
     """Pickle a result that is a built-in scalar. Return None if it has another type or is too large to be inline."""
     if type(value) not in _SMALL and (type(value) not in _PLAIN or sys.getsizeof(value) > INLINE_BYTES_MAX):
         return None
-    data = _dumps(value)
+    data = pickle.dumps(value, 5)
     return data if len(data) <= INLINE_BYTES_MAX else None
 
 

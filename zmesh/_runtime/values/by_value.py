@@ -38,6 +38,7 @@ from zmesh._runtime.values import (
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
 from zmesh._runtime.values.errors import reduce_error
+from zmesh._runtime.values.importability import is_bound
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, CAPSULES_MAX, PROCESS, THREAD, Capsule
 from zmesh._runtime.values.state import Pool as Pool
 
@@ -241,10 +242,10 @@ class _Pickler:
         else:
             if type(value) is types.FunctionType:
                 reduced = self._reduce_function(value, reduced)
-            self._shares = self._shares or not _is_bound(value)
+            self._shares = self._shares or not is_bound(value)
             if "." in name:
                 return reduced  # a method needs no name in `__main__`
-        if value.__module__ == "__main__" and _is_bound(value):
+        if value.__module__ == "__main__" and is_bound(value):
             if self._captured is not None:
                 self._captured.defined[name] = value
             create, arguments, state, _, _, setter = reduced
@@ -339,8 +340,7 @@ class _Splitter(_Pickler):
         self.left_out = left_out
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
-        module = str(value.__module__)
-        if module != "__main__" and module.encode() not in importability.unimportable() and _is_bound(value):
+        if importability.is_by_name(value):
             return NotImplemented
         self.left_out.append(value)
         return _left_out, (len(self.left_out) - 1,)
@@ -407,7 +407,7 @@ def _subclasses_of(bases: list[type[Any]], captured: CapturedGlobals | None) -> 
         subclasses = [
             subclass
             for subclass in type.__subclasses__(cls)
-            if subclass.__module__ == "__main__" and _is_bound(subclass)
+            if subclass.__module__ == "__main__" and is_bound(subclass)
         ]
         if captured is not None:
             captured.add_base(cls)
@@ -422,6 +422,8 @@ def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str,
     attributes, members, digests, registered = state
     if classes.is_received(cls):
         classes.note_sent(cls, attributes)
+        for subclass in attributes.pop("_abc_impl", ()):  # cloudpickle lists the virtual subclasses under this name
+            cls.register(subclass)
         if digests is None:
             definitions.fill_class(cls, classes.flatten(attributes, members), _HAS_VERSIONS in registered)
         else:
@@ -461,7 +463,7 @@ def _capsule_of(definition: Any, name: str) -> Capsule | None:
     capsule = PROCESS.capsules.get(key)
     if capsule is None or capsule.is_outdated():
         is_method = "." in name and not isinstance(definition, type)
-        if definition.__module__ != "__main__" or is_method or not _is_bound(definition):
+        if definition.__module__ != "__main__" or is_method or not is_bound(definition):
             return None
         if len(PROCESS.capsules) >= CAPSULES_MAX:
             PROCESS.capsules.clear()
@@ -521,7 +523,7 @@ def _are_equal(first: Any, second: Any, seen: set[tuple[int, int]]) -> bool:
 
 def _reduce_cached(cached: Any) -> Any:
     """Return a reduce tuple that recreates a `functools.cache` or `lru_cache` function with an empty cache."""
-    if cached.__module__ != "__main__" and _is_bound(cached):
+    if cached.__module__ != "__main__" and is_bound(cached):
         return NotImplemented
     limits = cached.cache_parameters()
     own = {name: value for name, value in vars(cached).items() if name not in _SET_BY_CACHE}
@@ -534,17 +536,6 @@ def _make_cached(function: Any, maxsize: int | None, typed: bool) -> Any:
 
 def _fill_cached(cached: Any, own: dict[str, Any]) -> None:
     vars(cached).update(own)
-
-
-# Binding functions and classes to their names.
-
-
-def _is_bound(definition: Any) -> bool:
-    """Return whether looking up a function's or class's qualified name in its module finds that same object."""
-    try:
-        return operator.attrgetter(definition.__qualname__)(sys.modules.get(definition.__module__)) is definition
-    except AttributeError:
-        return False
 
 
 def _define(definition: Any, state: tuple[Any, Any]) -> None:

@@ -254,10 +254,7 @@ def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[s
         if name not in keep and (replace or name in PROCESS.sent_attributes.get(cls, ())):
             metaclass.__delattr__(cls, name)
     for name, value in attributes.items():
-        if name == "_abc_impl":  # cloudpickle lists the virtual subclasses under this name
-            for subclass in value:
-                cls.register(subclass)
-        elif "." in name and isinstance(cls, enum.EnumType):
+        if "." in name and isinstance(cls, enum.EnumType):
             member, _, attribute = name.partition(".")
             vars(cls.__members__[member])[attribute] = value
         elif name not in keep and (name not in current or current[name] is not value):

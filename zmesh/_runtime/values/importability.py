@@ -1,5 +1,6 @@
 """Determines which of the loaded modules another process could import. The others are pickled by value."""
 
+import operator
 import os
 import sys
 import types
@@ -28,6 +29,20 @@ def unimportable() -> tuple[bytes, ...]:
         PROCESS.is_importable.update(known)
         PROCESS.importable_module_count = len(names)
     return PROCESS.unimportable
+
+
+def is_bound(definition: Any) -> bool:
+    """Return whether looking up a function's or class's qualified name in its module finds that same object."""
+    try:
+        return operator.attrgetter(definition.__qualname__)(sys.modules.get(definition.__module__)) is definition
+    except AttributeError:
+        return False
+
+
+def is_by_name(definition: Any) -> bool:
+    """Return whether other processes can import a function or class."""
+    module = str(definition.__module__)
+    return module != "__main__" and is_bound(definition) and module.encode() not in unimportable()
 
 
 def is_by_value(module: types.ModuleType) -> bool:

@@ -56,7 +56,8 @@ class _Merge:
 
     def run(self) -> list[str]:
         source, shared, remaining = self._source, [], []
-        has_new_code = len(self._kept) < len(source.tables) and not self._is_update
+        has_new_classes = len(self._kept) < len(source.tables)
+        has_new_code = has_new_classes and not self._is_update
         own = versions.scopes_of({cls: classes.attributes_of(cls) for cls in self._kept}, PROCESS.class_tables)
         for ours, theirs in itertools.product(own, versions.scopes_of(source.classes, source.tables)):
             is_global = type(ours.target) is dict  # a global that the other copy lacks stays; an attribute does not
@@ -69,18 +70,18 @@ class _Merge:
                     shared.append(name)
                 else:
                     self._take(ours, theirs, name)
-                    has_new_code |= offered.fingerprint.has_code
+                    has_new_code |= has_new_classes or offered.fingerprint.has_code
         for ours, theirs, name in remaining:
             self._reconcile(ours, theirs, name, has_new_code and not (self._is_pinned or self._is_private))
         return shared
 
     def _yields(self, ours: Scope, name: str, offered: Version) -> bool:
         variable: Variable = ours.table.get(name) or Variable()
-        if variable.version == offered:
+        if offered in (variable.version, variable.received):
             return False
-        yields = variable.yields_to(offered, depth=PROCESS.depth, actor=self._actor, is_same_call=self._is_same_call)
-        if yields and self._actor and offered.is_mutation:
-            variable = _refresh(ours, name)
+        has_run = bool(self._actor) or not (PROCESS.is_loading_call or self._is_private)
+        variable = _refresh(ours, name) if has_run else variable
+        yields = variable.yields_to(offered, PROCESS.depth, self._actor, self._is_same_call, has_run)
         is_lossy = offered.discards(variable.version) or variable.version.discards(offered)
         if is_lossy and name not in PROCESS.reported_variables:
             PROCESS.reported_variables.add(name)
@@ -106,7 +107,7 @@ class _Merge:
         if is_wanted and variable.version == offered.version:
             self._take(ours, theirs, name)
         elif type(ours.target) is dict and old is not UNDEFINED:
-            if takes_code and variable.version.counts >= offered.version.counts:
+            if (takes_code or new is UNDEFINED) and variable.version.counts >= offered.version.counts:
                 _assign(theirs, name, old, variable)
                 self._source.is_intact = False
             if main_module.is_defined(name, new):  # pickle looks up functions by name
@@ -149,5 +150,5 @@ def _refresh(scope: Scope, name: str) -> Variable:
 def _identity_objects(variable: Any) -> list[Any]:
     """Return the objects in a variable that are instances of the script's classes and compare by identity."""
     by_identity: Any = object.__eq__
-    objects = [item for item in versions.objects_in(variable).values() if type(item).__module__ == "__main__"]
+    objects = [item for _, item in versions.objects_in(variable).values() if type(item).__module__ == "__main__"]
     return [item for item in objects if type(item).__eq__ is by_identity and not isinstance(item, type | enum.Enum)]

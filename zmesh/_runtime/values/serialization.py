@@ -44,7 +44,6 @@ _THREADED_COPY_BYTES = 256 * 1024
 
 _PLAIN_TYPES = frozenset((bool, bytes, bytearray, complex, float, int, str, type(None)))
 
-_dumps = pickle.dumps
 # The opcodes that follow the name of a class or function in a pickle (MEMOIZE, STACK_GLOBAL, MEMOIZE). A pickle without
 # these bytes holds only built-in types.
 _CLASS = b"\x94\x93\x94"
@@ -285,16 +284,6 @@ def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
         return pickle.loads(blob)
     view = memoryview(blob if isinstance(blob, bytearray) else bytearray(blob))
     return _load(view.toreadonly() if read_only else view, _INLINE_ALIGN)
-
-
-def dumps_plain(value: Any) -> bytes:
-    """Return the same as `to_inline(pack(value))`, for a value without refs, buffers and user-defined classes."""
-    return _dumps(value, 5)
-
-
-def loads(data: bytes) -> Any:
-    """Unpickle the result of `dumps_function`. Thread-safe; runs user code."""
-    return pickle.loads(data)
 
 
 def dumps_function(

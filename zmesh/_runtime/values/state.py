@@ -59,6 +59,7 @@ class Capsule(NamedTuple):
 class Table(dict[str, Any]):
     """The `Variable` records of one copy of a class, or of some globals. They hold no values. See versions.py."""
 
+    is_received = False
     has_assignments = False  # whether a task had changed a variable in the pickle of the class
 
 
@@ -173,13 +174,13 @@ class ProcessState:
 
         # versions.py, merging.py and updates.py
         self.depth = 0  # the nesting level of the running task; 0 in a driver
+        self.is_loading_call = False  # whether a task's arguments are being loaded, before its code runs
         self.class_tables: WeakKeyDictionary[type[Any], Table] = WeakKeyDictionary()  # of the active copies
         self.module_tables: dict[str, Table] = {}  # of real modules
         self.variable_changes = 0  # increases whenever a table of variables changes
         self.undo: dict[tuple[int, str], Callable[[], None]] = {}  # reverts the merges of the running task
         self.last_update: tuple[object, ...] = ()  # its digest and classes, and `variable_changes` afterwards
-        self.reported_variables: set[str] = set()
-        self.reported_classes: WeakSet[type[Any]] = WeakSet()  # classes that could not be updated
+        self.reported_variables: set[str] = set()  # names of variables, and identities of classes
 
         # definitions.py
         self.running: Definitions | None = None  # the definitions of the running task or trial

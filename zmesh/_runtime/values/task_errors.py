@@ -4,6 +4,7 @@ A packed error is a msgpack list: [type name, message, function, pid, traceback,
 """
 
 import os
+import pickle
 import re
 import types
 from typing import Any
@@ -176,7 +177,7 @@ def _loaded_error(pickled: bytes | None) -> BaseException | None:
     if pickled is None:
         return None
     try:
-        error = serialization.loads(pickled)
+        error = pickle.loads(pickled)
     except KeyboardInterrupt:
         raise  # the user pressed Ctrl-C in this process
     except BaseException:  # the class may be unknown here, or its `__init__` may raise anything

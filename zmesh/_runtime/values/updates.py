@@ -78,7 +78,7 @@ def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *ar
         loaded = [cls for cls in classes if not definitions.is_pinned(cls)]
         for update, cls in {updates.get(PROCESS.by_value_classes[cls]): cls for cls in reversed(loaded)}.items():
             problem = update and (update.problem or update.apply(value, loaded))
-            if problem and cls not in PROCESS.reported_classes:
-                PROCESS.reported_classes.add(cls)
+            if problem and PROCESS.by_value_classes[cls] not in PROCESS.reported_variables:
+                PROCESS.reported_variables.add(PROCESS.by_value_classes[cls])
                 _log.warning("a stored %s may use old script variables, because %s", cls.__name__, problem)
     return value

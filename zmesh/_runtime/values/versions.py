@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from zmesh._base.digest import blake2b
 from zmesh._core.objects.variables import Fingerprint, Variable, Version
-from zmesh._runtime.values import reducers
+from zmesh._runtime.values import importability, reducers
 from zmesh._runtime.values.code_names import global_names
 from zmesh._runtime.values.state import PROCESS, THREAD, Table, VariableKey
 
@@ -54,7 +54,7 @@ class Hasher(pickle.Pickler):
     def fingerprint(self, value: Any, checksum: int | None = None, *, is_strict: bool = False) -> Fingerprint:
         """Return the fingerprint of a value. Given the sender's `checksum`, its large buffers are not read.
 
-        If the value cannot be pickled, only a part of it is hashed, unless `is_strict` asks for the error.
+        A value that cannot be pickled always counts as changed, unless `is_strict` asks for the error.
         """
         self.functions: list[types.FunctionType] = []  # those in the value
         if value is UNDEFINED:
@@ -70,6 +70,7 @@ class Hasher(pickle.Pickler):
         except Exception:
             if is_strict:
                 raise
+            self._hash.update(os.urandom(16))
         finally:
             THREAD.ref_lists.pop()
         return Fingerprint(id(value), self._hash.digest(), self._checksum, self._has_code, self._nbytes > LARGE_BYTES)
@@ -97,7 +98,7 @@ class Hasher(pickle.Pickler):
             return reducers.reduce_singleton(value, stored=False)
         self.functions.append(value)
         code = id(value.__code__), hash(value.__code__)
-        if not (_has_copied_globals(value) or "<" in value.__code__.co_qualname):
+        if importability.is_by_name(value):
             return tuple, code
         self._has_code = True
         cells = [cell.cell_contents for cell in value.__closure__ or () if cell != types.CellType()]
@@ -105,11 +106,12 @@ class Hasher(pickle.Pickler):
         return (tuple, code, state) if any(state) else (tuple, code)
 
 
-def objects_in(value: Any) -> dict[int, Any]:
-    """Return the objects in a value by id(), apart from numbers, the attributes of classes and globals."""
+def objects_in(value: Any) -> dict[int, tuple[int, Any]]:
+    """Return a pickler's memo of the objects in a value, apart from numbers, class attributes and globals."""
     hasher = Hasher()
+    vars(hasher)["_write"] = len  # no digest is needed
     hasher.fingerprint(value, checksum=0)
-    return {identity: found for identity, (_, found) in hasher.memo.copy().items()}
+    return hasher.memo.copy()
 
 
 def _is_of_module(namespace: dict[str, Any]) -> bool:
@@ -138,8 +140,9 @@ def refresh(table: Table, name: str, fingerprint: Fingerprint) -> Variable:
     variable: Variable = table.get(name) or Variable()
     if fingerprint != variable.fingerprint:
         PROCESS.variable_changes += 1
+        depth = PROCESS.depth or int(table.is_received)  # only one driver is the script of a class
         is_mutation = fingerprint.identity == variable.fingerprint.identity
-        version = variable.version.advanced(PROCESS.depth, author(), PROCESS.variable_changes, is_mutation)
+        version = variable.version.advanced(depth, author(), PROCESS.variable_changes, is_mutation)
         variable = table[name] = Variable(version, variable.received, fingerprint)
     return variable
 
@@ -209,5 +212,6 @@ def track(classes: Attributes, manifest: Manifest, default: tuple[Any, ...] = ()
         tables[cls].has_assignments = any(Version(*version).author for version, _ in manifest.values())
     for scope, name, fingerprint in _walk(scopes, manifest):
         version = Version(*manifest.get((scope.name, name), (default, 0))[0])
+        scope.table.is_received = True
         scope.table.setdefault(name, Variable(version, version, fingerprint))  # the running function may own the table
     return tables

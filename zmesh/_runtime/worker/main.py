@@ -8,6 +8,7 @@ and the node notifies the tasks' owners.
 """
 
 import os
+import pickle
 import signal
 import socket
 import sys
@@ -48,7 +49,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import arguments as calls
-from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
+from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, task_errors
 from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.values.spawn import install_main
 from zmesh._runtime.values.state import PROCESS
@@ -298,7 +299,9 @@ class Worker:
             if loaded.definitions is not self._definitions:
                 self._definitions = loaded.definitions
                 definitions.run_with(loaded.definitions)
+            PROCESS.is_loading_call = True
             args, kwargs = self._arguments.read(running, loaded.refs)
+            PROCESS.is_loading_call = False
         except ArgumentLost as lost:
             # Report the lost argument to the task's owner, which may find another copy or reconstruct the object. This
             # does not use up one of the task's retries.
@@ -332,7 +335,7 @@ class Worker:
 
     def _load(self, spec: WorkSpec) -> Loaded:
         def read() -> tuple[Any, Any]:
-            function, retry = serialization.loads(spec.blob)
+            function, retry = pickle.loads(spec.blob)
             main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
             return function, retry
 
