@@ -276,7 +276,7 @@ def _digest(blobs: list[bytes], plans: list[DeploymentPlan]) -> str:
         if plan.version is not None:
             data.update(repr(plan.version).encode())
         environment = plan.options.ray_actor_options.get("runtime_env") or {}
-        if "working_dir" in environment:
+        if environment.get("working_dir") is not None:
             data.update(repr(files_of(environment["working_dir"], module=False)).encode())
     known = tuple(sysconfig.get_paths()[one] for one in ("stdlib", "platstdlib", "purelib", "platlib"))
     own = os.path.dirname(os.path.dirname(__file__))

@@ -178,7 +178,7 @@ def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Ma
         deployment = deployment.options(**changes[deployment.name])
     if environment:
         actor_options = deployment._options.ray_actor_options
-        own = actor_options.get("runtime_env") or {}
+        own = {key: value for key, value in (actor_options.get("runtime_env") or {}).items() if value is not None}
         replaced = ("pip", "uv") if "pip" in own or "uv" in own else ()  # two names for one setting
         merged = {key: value for key, value in environment.items() if key not in replaced} | dict(own)
         if "env_vars" in merged:

@@ -105,7 +105,8 @@ class RunSettings:
         if self._limits_polars:
             environment = options.get("runtime_env") or {}
             threads = max(1, int(own.get("num_cpus") or 1))
-            variables = {POLARS_THREADS: str(threads), **polars_variables(threads), **environment.get("env_vars", {})}
+            given = environment.get("env_vars") or {}
+            variables = {POLARS_THREADS: str(threads), **polars_variables(threads), **given}
             options["runtime_env"] = {**environment, "env_vars": variables}
         return options
 
