@@ -48,7 +48,6 @@ _Cached = type(functools.cache(len))
 _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
 # These attributes are not pickled, because `lru_cache` sets them when the receiver wraps the function again.
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
-_NOTHING_KNOWN: Mapping[str, Any] = {}
 # Earlier releases must load these pickles too. For them, this registration does nothing, and nor does `slice`.
 _HAS_VERSIONS: registrations.Registration = id, ()
 _RECEIVE = Call(getattr, Call(importlib.import_module, __name__), "_receive", slice)
@@ -174,7 +173,7 @@ class _Pickler:
         shares: bool = False,
     ) -> None:
         self.dispatch_table = reducers.table()
-        self._known = known or _NOTHING_KNOWN
+        self._known = known or {}
         self._captured = captured
         self._reducer = reducer
         self._pool = THREAD.pool if reducer is None else None

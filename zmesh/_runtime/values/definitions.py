@@ -73,6 +73,13 @@ def run_with(definitions: Definitions | None) -> None:
         install(definitions)
 
 
+def forget_tasks() -> None:
+    """Discard what earlier tasks have left in classes, so that an actor does not take it for its own state."""
+    PROCESS.opened_capsules.clear()
+    for cls in [cls for cls in PROCESS.class_tables if classes.is_received(cls) and not is_pinned(cls)]:
+        release(cls)
+
+
 def undo() -> None:
     """Give the previous task's function the variables back that its arguments have replaced."""
     while PROCESS.undo:

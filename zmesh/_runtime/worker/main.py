@@ -299,6 +299,9 @@ class Worker:
             if loaded.definitions is not self._definitions:
                 self._definitions = loaded.definitions
                 definitions.run_with(loaded.definitions)
+            plan = spec.options.get("actor")
+            if plan is not None:
+                definitions.forget_tasks()
             PROCESS.is_loading_call = True
             args, kwargs = self._arguments.read(running, loaded.refs)
             PROCESS.is_loading_call = False
@@ -308,7 +311,6 @@ class Worker:
             return LOST, [(lost.key, lost.segment, lost.producer)], [], 64
         except Exception as error:
             return self.failure(error, spec, started=False)
-        plan = spec.options.get("actor")
         if plan is not None:
             definitions.run_with(None)
             self.actor = self.actor_class(self, running, plan)
