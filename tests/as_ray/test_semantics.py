@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import textwrap
 import time
 
 import pytest
@@ -199,6 +200,21 @@ def test_remote_definitions_of_a_module_get_the_drivers_globals(tmp_path):
         assert ray.serve.run(library.rate.bind()).remote().result() == 5
     """
     run_as_ray(tmp_path, source)
+
+
+def test_an_actor_of_a_module_may_use_globals_that_cannot_be_pickled(tmp_path):
+    library = """
+        import ray, threading
+
+        lock = threading.Lock()
+
+        @ray.remote
+        class Guard:
+            def is_locked(self):
+                return lock.locked()
+    """
+    (tmp_path / "library.py").write_text(textwrap.dedent(library))
+    run_as_ray(tmp_path, "import library, ray; assert ray.get(library.Guard.remote().is_locked.remote()) is False")
 
 
 def test_a_generator_runs_to_its_end_without_a_reader(tmp_path):

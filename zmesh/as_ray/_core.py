@@ -1,6 +1,7 @@
 """What stands behind the private and legacy names of Ray Core in `_table`."""
 
 import importlib
+import inspect
 import logging
 import operator
 import os
@@ -8,7 +9,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 from zmesh._api import cluster
@@ -16,6 +17,7 @@ from zmesh._api import functions as api
 from zmesh._base.ray_variants import native
 from zmesh._runtime.program.ray_mode import STAND_IN
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values.serialization import current_pickle
 from zmesh.exceptions import ConfigError, ObjectLostError
 
 # Libraries compare it with the range that they support. The name of the metadata directory is its only source.
@@ -105,7 +107,24 @@ def actor_class_attribute(actor_class: Any, name: str) -> Any:
     """Return an attribute of the class behind an actor class. In Ray, the actor class inherits it."""
     if name.startswith("__") or "_cls" not in vars(actor_class):
         raise AttributeError(f"actor class {vars(actor_class).get('__name__')} has no attribute {name!r}")
-    return getattr(actor_class._cls, name)
+    found = getattr(actor_class._cls, name)
+    # Pickle sends a function by name if it finds it here. The worker would then import the module, and lack the values
+    # that the program has given to its globals.
+    is_method = isinstance(inspect.getattr_static(actor_class._cls, name, None), FunctionType)
+    if is_method and current_pickle() is not None and _is_sent_by_value(actor_class):
+        raise AttributeError(f"actor class {actor_class.__name__} has no attribute {name!r} while it is pickled")
+    return found
+
+
+def _is_sent_by_value(actor_class: Any) -> bool:
+    """Return whether the methods can be pickled with their globals, as Ray does. Otherwise workers import them."""
+    from zmesh._runtime.values.by_value import failure_of
+
+    own = vars(actor_class)
+    if "_is_sent_by_value" not in own:
+        own["_is_sent_by_value"] = True  # for the attempt itself
+        own["_is_sent_by_value"] = actor_class.__module__ == "__main__" or failure_of(actor_class._cls) is None
+    return bool(own["_is_sent_by_value"])
 
 
 def actor_class_names(actor_class: Any) -> set[str]:
