@@ -139,19 +139,3 @@ def test_numpy_may_give_the_seed(generator: Any) -> None:
 
 def test_a_function_of_sample_from_need_not_take_the_config() -> None:
     assert configs(1, {"x": tune.sample_from(lambda: 5), "size": tune.sample_from(len)}) == [{"x": 5, "size": 2}]
-
-
-@pytest.mark.parametrize("normals", [0, 1, 2])
-def test_searches_follow_the_seed_of_numpy_without_advancing_it(normals):
-    def program(searches):
-        np.random.seed(normals)
-        np.random.normal(size=normals)
-        searchers = [tune.search.BasicVariantGenerator() for _ in range(searches)]
-        for searcher in searchers:
-            searcher.set_search_properties(None, None, {"x": tune.uniform(0, 1)})
-        return [searcher.seed for searcher in searchers], np.random.normal(size=2000).tolist()
-
-    reference = np.random.RandomState(normals)
-    reference.normal(size=normals)
-    expected = [reference.randint(2**31) for _ in range(3)], program(0)[1]
-    assert program(3) == program(3) == expected

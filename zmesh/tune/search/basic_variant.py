@@ -1,6 +1,5 @@
 """Grid search and random search."""
 
-import copy
 import random
 from collections.abc import Iterator
 from itertools import count, islice
@@ -14,8 +13,6 @@ from zmesh.tune.search.searcher import Searcher
 if TYPE_CHECKING:
     from numpy.random import Generator, RandomState
 
-_COUNT_MARK = 0x5A5A0000  # see `_seed_from_numpy`
-
 
 class BasicVariantGenerator(Searcher):
     """The default searcher. It tries every grid point and samples the other parameters at random.
@@ -24,8 +21,8 @@ class BasicVariantGenerator(Searcher):
         points_to_evaluate: Full or partial configs to try before the random ones. All of them are tried.
         max_concurrent: Maximum number of concurrent trials. 0 runs as many as fit.
         constant_grid_search: Sample the random parameters once per sample, and use them for every grid point.
-        random_state: An integer seed or a NumPy generator, for reproducible configs. By default, the seed is derived
-            from `numpy.random` without advancing it, so `numpy.random.seed` has the same effect.
+        random_state: An integer seed or a NumPy generator, for reproducible configs. By default, the seed is drawn from
+            `numpy.random`, so `numpy.random.seed` has the same effect.
     """
 
     learns = False
@@ -58,7 +55,9 @@ class BasicVariantGenerator(Searcher):
         if samples != -1:
             samples = max(samples, len(self._points))
         if self.seed is None:
-            self.seed = _seed_from_numpy()
+            import numpy  # programs seed its global state
+
+            self.seed = int(numpy.random.randint(2**31))
         self._plan = config, samples
         self._configs = self._all(config, samples, random.Random(self.seed))
         if samples != -1:
@@ -84,28 +83,3 @@ class BasicVariantGenerator(Searcher):
     def suggest(self, trial_id: str) -> dict[str, Any] | str | None:
         """Return the next config, or FINISHED."""
         return next(self._configs, self.FINISHED)
-
-
-def _seed_from_numpy() -> int:
-    """Return a seed that follows from the state of `numpy.random`, without changing the numbers that it will produce.
-
-    Consecutive searches must differ, unless the program seeds NumPy again in between. The generator would look the same
-    in both cases, so the searches are counted in a part of its state that seeding resets and that no number depends on:
-    the field for a cached normal variate if that is free, or else the low 31 bits of the Mersenne Twister's first word.
-    """
-    import numpy
-
-    np_random: Any = numpy.random  # its stubs do not export get_bit_generator
-    state = np_random.get_state(legacy=False)
-    if not state["has_gauss"]:
-        earlier = int(abs(state["gauss"]))
-        state["gauss"] = earlier + 1.0
-    elif state["bit_generator"] == "MT19937":
-        word = int(state["state"]["key"][0])
-        earlier = word & 0xFFFF if word & 0x7FFF0000 == _COUNT_MARK else 0
-        state["state"]["key"][0] = word & 0x80000000 | _COUNT_MARK | (earlier + 1) & 0xFFFF
-    else:
-        return int(np_random.randint(2**31))
-    np_random.set_state(state)
-    private = np_random.RandomState(copy.deepcopy(np_random.get_bit_generator()))
-    return int(private.randint(2**31, size=earlier + 1)[-1])
