@@ -53,6 +53,8 @@ class NotesTheConfigFirst(Base):
 
 
 class LoadsInAThread(Base):
+    _load = None  # a helper that `reconfigure` does not call would count as a handler
+
     async def reconfigure(self, value):
         await asyncio.to_thread(self._wait)
         await asyncio.sleep(0)
@@ -77,6 +79,16 @@ class AssignsInAThread(Base):
 
     async def reconfigure(self, value):
         await asyncio.to_thread(self._apply, value)
+
+
+class MutatesInAThread(Base):
+    def _fill(self, array, value):
+        array[0] = value
+        self._wait()
+
+    async def reconfigure(self, value):
+        await asyncio.to_thread(self._fill, self.array, value)
+        self.b = value
 
 
 class Synchronous(AssignsInAThread):
@@ -134,6 +146,7 @@ def test_the_old_model_serves_while_the_new_one_loads(cls, caplog):
         in_two_parts(lambda self, value: self.nested.items.insert(0, value)),
         in_two_parts(lambda self, value: SETTINGS.update(a=value)),
         AssignsInAThread,
+        MutatesInAThread,
         Synchronous,
     ],
 )
@@ -179,6 +192,22 @@ def test_an_open_stream_does_not_make_other_requests_wait():
             assert not server.limiter.is_paused or server.limiter.running > 1
             await asyncio.sleep(0.001)
         assert await server.request() == (1, 1)
+
+    asyncio.run(main())
+
+
+def test_many_awaits_beside_slow_requests_end_in_one_pause():
+    class Polls(Base):
+        async def reconfigure(self, value):
+            for _ in range(200):
+                await asyncio.sleep(0.001)
+            self.a = self.b = value
+
+    async def main():
+        server = Server(Polls)
+        update = server.reconfigure(wait_s=1)
+        while not update.done():
+            assert await server.request() in [(0, 0), (1, 1)]
 
     asyncio.run(main())
 

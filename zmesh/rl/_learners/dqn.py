@@ -12,10 +12,9 @@ import numpy as np
 
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.masks import IMPOSSIBLE, blocked_actions, mask_columns, masked
-from zmesh.rl._learners.networks import Array, Weights
+from zmesh.rl._learners.networks import Weights
 from zmesh.rl._learners.off_policy import OffPolicyLearner
 from zmesh.rl._learners.policy import Policy, with_mask
-from zmesh.rl._learners.scaling import choose_divisors
 from zmesh.rl._learners.sharding import Peers, ShardedNetwork
 from zmesh.rl._learners.values import create_q_network
 from zmesh.rl._options import at_step
@@ -45,23 +44,6 @@ class DQN(OffPolicyLearner):
         self._net, self._target = (create_q_network(config, inputs, outputs, self._rng) for _ in range(2))
         self._target.weights.load(*self._net.weights.state())
         self._mask = mask_columns(config["observation_space"], config["action_space"])
-        self._custom: list[Any] = [] if config["rl_module_spec"] is None else [self._net, self._target]
-        self._scale_images(choose_divisors(config, self._custom[0].find_uses) if self._custom else None)
-
-    def _scale_images(self, divisors: Array | None) -> None:
-        self._divisors = divisors
-        for network in self._custom:
-            network.divide_by(divisors)
-
-    def state(self, replay_bytes: float = 0) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
-        """See OffPolicyLearner."""
-        facts, arrays = super().state(replay_bytes)
-        return facts, arrays if self._divisors is None else arrays | {"scaling": {"divisors": self._divisors}}
-
-    def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
-        """See OffPolicyLearner."""
-        super().load(facts, arrays)
-        self._scale_images(arrays.get("scaling", {}).get("divisors"))
 
     def distribute(self, peers: Peers) -> None:
         """See `PPO.distribute`."""

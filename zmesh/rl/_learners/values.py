@@ -74,22 +74,10 @@ class TorchQNetwork:
         self._nets, self._is_dueling = nets, is_dueling
         self.weights: Weights = nets
         self.gradient = nets.gradient
-        self.filter = Filter(0, is_on=False)
         nets.rescale(GAIN)
-
-    def divide_by(self, divisors: Array | None) -> None:
-        """Divide each feature by a fixed number from now on, or by nothing."""
-        self.filter = Filter(0 if divisors is None else len(divisors), divisors is not None, divisors)
-        if divisors is not None:
-            self.filter.update(divisors[None])  # for runners of earlier releases, which know only statistics
-
-    def find_uses(self, examined: Array) -> tuple[Array, Array]:
-        """See `TorchActorCritic.find_uses`."""
-        return self._nets.find_uses(examined)  # type: ignore[attr-defined, no-any-return]
 
     def forward(self, observations: Array) -> Array:
         """See QNetwork."""
-        observations = self.filter(observations)
         outputs, common = self._nets.forward(observations, observations[:, :0], np.ones(len(observations), bool))
         self._blocked = outputs <= IMPOSSIBLE  # masked by a custom module; they must not enter the dueling mean
         outputs[self._blocked] = 0
@@ -104,7 +92,7 @@ class TorchQNetwork:
 
     def policy(self) -> Policy:
         """Return a snapshot of the greedy policy. It outputs advantages, which rank actions as Q-values do."""
-        return replace(self._nets.policy(self.filter), kind=VALUES)
+        return replace(self._nets.policy(Filter(0, is_on=False)), kind=VALUES)
 
 
 def _dueling_q_values(outputs: Array) -> Array:

@@ -1,8 +1,8 @@
 """Calls the user's `reconfigure` so that requests see no half-applied configuration, and wait as little as possible.
 
 An `async def` runs in steps, from one suspension to the next. Each step runs between requests. Requests continue while
-it is suspended, as when it loads a model, until it has changed state that they use; then they wait for it to return.
-A plain `def` has no such steps, so requests wait for all of it.
+it is suspended, as when it loads a model, until it has assigned a variable that they use; then they wait for it to
+return. They wait for all of a plain `def`, and of one that could modify their objects in place.
 """
 
 import asyncio
@@ -46,11 +46,12 @@ class Reconfigurer:
             self._wait_s, self._cause = wait_s, ""
             rejecting = asyncio.create_task(self._limiter.reject_paused(limit_s))
             try:
-                if is_async:
-                    await self._run_in_steps(partial(function, user_config), RequestState(self._servable.object))
+                state = RequestState(self._servable.object)
+                if is_async and not state.exposed():
+                    await self._run_in_steps(partial(function, user_config), state)
                 else:
                     await self._drain()
-                    self._hold("is not an `async def`")
+                    self._hold(f"uses {state.exposed()!r}, which requests use too" if is_async else "is not async")
                     await self._servable.call("reconfigure", (user_config,), {})
             finally:
                 rejecting.cancel()
@@ -66,9 +67,12 @@ class Reconfigurer:
 
         self._limiter.watch(check_assignments)
         yield from self._skip_long_requests().__await__()
-        coroutine = start()
+        coroutine, wait_s = start(), self._wait_s
         error: BaseException | None = None
         while True:
+            if self._wait_s < wait_s / 2 and not self._cause:  # keep enough time to wait before the final assignment
+                self._hold("awaited more often than running requests could finish")
+                self._wait_s = wait_s
             try:
                 yield from self._drain().__await__()
             except asyncio.CancelledError as cancellation:  # possibly by a timeout within `reconfigure`

@@ -1,20 +1,18 @@
-"""Notices changes to the variables that a deployment's requests use."""
+"""Tells whether `reconfigure` may have changed the variables that a deployment's requests use."""
 
 import contextlib
 import dis
 import inspect
+import logging
 import sys
-import zlib
-from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from itertools import chain, islice
-from types import CodeType, MemberDescriptorType, ModuleType, SimpleNamespace
+from itertools import chain
+from pathlib import PurePath
+from types import CodeType, MemberDescriptorType, ModuleType
 from typing import Any
 
-OBJECTS_MAX = 500  # objects examined per variable, nearest first
-ITEMS_MAX = 10_000  # items of containers compared per variable
-BYTES_MAX = 1 << 20  # bytes compared per array
+_IMMUTABLE = (int, float, str, bytes, type(None), type, ModuleType, PurePath, logging.Logger, property)
 _NOT_FOR_REQUESTS = ("__init__", "__del__", "reconfigure", "check_health")
 _REFLECTION = frozenset(("getattr", "vars", "__dict__", "attrgetter"))
 
@@ -24,6 +22,7 @@ class _Usage:
     """The attributes and globals that some methods mention, directly or through the functions that they call."""
 
     names: set[str] = field(default_factory=set)
+    read: set[str] = field(default_factory=set)
     assigned: set[str] = field(default_factory=set)
     globals: dict[str, dict[str, Any]] = field(default_factory=dict)  # {name: the namespace that it is in}
     is_complete: bool = True  # otherwise they may use any attribute
@@ -40,7 +39,7 @@ class RequestState:
             for name, value in members.items()
             if name not in _NOT_FOR_REQUESTS and (callable(value) or not name.startswith("__"))
         ]
-        reconfiguring = _usage(members, ["reconfigure"])
+        reconfiguring = self._reconfiguring = _usage(members, ["reconfigure"])
         # Any method may be a route or be called through a handle, but a private helper of `reconfigure` hardly is.
         self._usage = _usage(members, [name for name in handlers if name[0] != "_" or name not in reconfiguring.names])
         if any(map(inspect.isroutine, getattr(target, "__dict__", {}).values())):  # such as a closure over the object
@@ -56,14 +55,25 @@ class RequestState:
         """Return a variable that only `reconfigure` assigns and that has a new value, or "". This is fast."""
         return next((name for name, value in self._assigned.items() if _identity(self._value(name)) != value), "")
 
-    def snapshot(self) -> dict[str, list[object]]:
-        """Return the current contents of the variables."""
+    def _used_by_requests(self) -> list[str]:
         others = () if self._usage.is_complete else getattr(self._target, "__dict__", ())
-        values = {name: self._value(name) for name in sorted({*self._usage.names, *others})}
-        return {name: _contents(value) for name, value in values.items() if value is not None}
+        return sorted({*self._usage.names, *others})
 
-    def changed_since(self, before: dict[str, list[object]]) -> str:
-        """Return a variable that was assigned or modified in place since a snapshot, or ""."""
+    def exposed(self) -> str:
+        """Return a mutable object that both requests and `reconfigure` use, or "".
+
+        A change in place cannot be detected in time, because it may be made by native code or in another thread.
+        """
+        usage = self._reconfiguring
+        names = [name for name in self._used_by_requests() if name in usage.read or not usage.is_complete]
+        return next((name for name in names if not _is_immutable(self._value(name))), "")
+
+    def snapshot(self) -> dict[str, object]:
+        """Return what the variables are bound to."""
+        return {name: _identity(value) for name in self._used_by_requests() if (value := self._value(name)) is not None}
+
+    def changed_since(self, before: dict[str, object]) -> str:
+        """Return a variable that was assigned since a snapshot, or ""."""
         now = self.snapshot()
         return next((name for name in before | now if before.get(name) != now.get(name)), "")
 
@@ -90,8 +100,7 @@ def _usage(members: dict[str, Any], methods: Iterable[str]) -> _Usage:
             name = instruction.argval
             usage.names.add(name)
             usage.is_complete &= name not in _REFLECTION and name != "super"
-            if instruction.opname.startswith("STORE"):
-                usage.assigned.add(name)
+            (usage.assigned if instruction.opname.startswith(("STORE", "DELETE")) else usage.read).add(name)
             if "GLOBAL" not in instruction.opname:
                 pending.append(members.get(name))
             elif "-packages" not in value.__code__.co_filename:
@@ -111,33 +120,15 @@ def _is_in(module: str | None, package: str) -> bool:
     return top == package or top in sys.stdlib_module_names
 
 
-def _is_instance(value: object, module: str, name: str) -> bool:
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+def _is_immutable(value: object) -> bool:
+    """Return whether a value cannot change, or is code or a handle."""
+    if isinstance(value, tuple | frozenset):
+        return all(map(_is_immutable, value))
+    is_code = inspect.isroutine(value) and not inspect.ismethod(value)
+    return is_code or isinstance(value, _IMMUTABLE) or type(value).__module__.startswith("zmesh.")
 
 
 def _identity(value: object) -> tuple[object, object]:
     """Identify a value without keeping it alive: `reconfigure` may free one model to make room for the next."""
     kind = type(value)
     return kind, value if kind in (int, float, str) else id(value)
-
-
-def _contents(value: object) -> list[object]:
-    objects: list[Any] = [value]
-    values: list[object] = []
-    for item in islice(objects, OBJECTS_MAX):  # it grows meanwhile
-        room = max(0, ITEMS_MAX - len(objects))
-        with contextlib.suppress(Exception):  # a thread is changing it, or it has no buffer
-            if isinstance(item, dict | list | tuple | set | deque):
-                values.append(len(item))
-                objects += islice(chain(item.values(), item) if isinstance(item, dict) else item, room)
-            elif _is_instance(item, "torch", "Tensor"):
-                values.append(item._version)
-            elif _is_instance(item, "numpy", "ndarray"):
-                values.append(zlib.crc32(item.flat[: BYTES_MAX // item.itemsize].tobytes()))
-            elif isinstance(item, SimpleNamespace) or not (
-                isinstance(item, ModuleType) or _is_in(type(item).__module__, "zmesh")  # such as a lock or a handle
-            ):
-                objects += getattr(item, "__dict__", {}).values()
-                slots = [slot for slot in vars(type(item)).values() if isinstance(slot, MemberDescriptorType)]
-                objects += [getattr(item, slot.__name__, None) for slot in slots]
-    return [*values, *map(_identity, objects)]
