@@ -194,6 +194,13 @@ def test_a_deleted_directory_is_restored_only_if_its_host_was_lost(mesh, tmp_pat
             assert record.metadata().get("mark") == found
 
 
+def test_a_restarted_container_is_another_host(mesh, monkeypatch):
+    with zmesh.init(mesh.all[0].name):
+        before = backups.describe_driver()
+        monkeypatch.setattr(backups._system, "start_ticks", lambda pid: -1)
+        assert backups.describe_driver() != before
+
+
 def test_a_copy_of_an_earlier_search_does_not_replace_the_one_that_is_there(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

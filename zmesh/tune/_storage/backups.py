@@ -95,7 +95,9 @@ def _kill_stale(name: str) -> None:
 def describe_driver() -> tuple[str, str, str]:
     """Return a digest that identifies the files that this process sees, and the ID and name of its node."""
     node = cluster.nodes()[0]
-    files = hashlib.sha256(f"{socket.gethostname()} {_system.file_view_id()}".encode()).hexdigest()
+    # A restarted container has an empty disk, and may differ only in the start time of its first process.
+    view = socket.gethostname(), _system.file_view_id(), _system.start_ticks(1)
+    files = hashlib.sha256(repr(view).encode()).hexdigest()
     return files, node["NodeID"], node["NodeName"]
 
 
@@ -117,10 +119,11 @@ def was_written_here(content: bytes) -> bool:
 
 def has_backups(folder: str) -> bool:
     """Return whether another host holds a backup of the experiment in `folder`, whose directory was not deleted."""
-    with contextlib.suppress(MeshError):
+    try:
         content, _ = api.get(get_actor(f"tune:{folder}:0").read.remote(), timeout=REPLY_TIMEOUT_S)
-        return not (content and was_written_here(content))
-    return False
+    except MeshError as error:
+        return isinstance(error, TimeoutError)  # a slow backup exists
+    return not (content and was_written_here(content))
 
 
 class BackupManager:
