@@ -27,7 +27,7 @@ LEAVES = {  # {key: (space, what a default model gets, what a custom one gets)}
     "board": (spaces.Box(0, 2, (3, 3), np.int8), "raw", "raw"),
     "flags": (spaces.MultiBinary(3), "raw", "raw"),
     "room": (spaces.Discrete(20), "raw", "raw"),
-    "camera": (spaces.Box(0, 255, (32, 32, 1), np.uint8), "pixels", "pixels"),
+    "camera": (spaces.Box(0, 255, (32, 32, 1), np.uint8), "pixels", "raw"),
 }
 
 
@@ -136,25 +136,18 @@ def test_bytes_that_are_not_standardized_stay_between_0_and_1():
     assert treatment(build(BYTES, model(first_is_index)), BYTES) == ["pixels"] + ["standard"] * 5
 
 
-def test_a_model_that_scales_its_own_image_gets_it_unchanged():
+def test_a_custom_model_gets_an_image_within_a_dict_unchanged():
     space = spaces.Dict(camera=LEAVES["camera"][0])
-    assert set(treatment(build(space, model(lambda self, x: x / 255)), space)) == {"raw"}
+    assert set(treatment(build(space, model(lambda self, x: x.flip(1).cumsum(1) / 255)), space)) == {"raw"}
 
 
-def test_dqn_scales_only_images_and_keeps_the_choice_of_a_checkpoint(tmp_path):
-    def dqn(prepare):
-        config = rl.DQNConfig().environment(lambda: Samples(space)).set(training_intensity=0.5, train_batch_size=16)
-        return config.set(rl_module_spec=model(prepare), seed=0).build_algo()
+@pytest.mark.parametrize(("given", "warnings"), [("auto", 1), ("MeanStdFilter", 0), ("NoFilter", 0)])
+def test_standardizing_for_a_custom_model_is_reported_unless_it_was_asked_for(given, warnings, caplog):
+    from zmesh.rl._unused_options import warn_once  # earlier releases import this file too
 
-    space, seen = spaces.Dict(camera=LEAVES["camera"][0], sensors=SENSORS), []
-    algo = dqn(lambda self, x: seen.append(x.numpy().max(0)) or x)
-    seen.clear()
-    algo.train()
-    assert np.max(seen, 0)[:-6].max() == pytest.approx(1)
-    assert np.max(seen, 0)[-6:].min() > 900
-    own = dqn(lambda self, x: x * 1)
-    algo.restore_from_path(own.save_to_path(tmp_path))
-    np.testing.assert_array_equal(outputs(algo, space), outputs(own, space))
+    warn_once.cache_clear()
+    build(SENSORS, model(), observation_filter=given).train()
+    assert caplog.text.count("6 features are standardized") == warnings
 
 
 def test_an_explicit_filter_spares_only_indexes():

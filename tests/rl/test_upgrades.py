@@ -11,6 +11,7 @@ from gymnasium import spaces
 import zmesh
 from tests.rl.small import TWO_POLICIES, random_features, small_config
 from zmesh import rl
+from zmesh.exceptions import ConfigError
 from zmesh.rl._unused_options import warn_once
 
 
@@ -61,6 +62,12 @@ def test_a_mapping_that_runs_out_keeps_its_first_results(names):
     with two_policies(lambda agent, episode: next(left)) as algo:
         algo.train()
         assert algo._policy_agents == {"a": (1,), "b": (0,)}
+
+
+def test_a_mapping_that_later_names_an_unknown_policy_is_refused():
+    names = itertools.cycle(["a", "b", "typo"])
+    with pytest.raises(ConfigError, match="typo"):
+        two_policies(lambda agent, episode: next(names))
 
 
 def test_only_a_mapping_that_varies_without_the_episode_gets_a_warning(caplog):

@@ -21,6 +21,11 @@ class Filter:
         self._count, self._mean = 0.0, np.zeros(size)
         self._squares = np.zeros(size)  # of distances from the mean, summed
 
+    @property
+    def standardized(self) -> int:
+        """The number of features that are standardized."""
+        return self._is_on * (len(self._mean) if self._divisors is None else int((self._divisors == 0).sum()))
+
     def __call__(self, observations: Array) -> Array:
         """Normalize observations of shape (n, size)."""
         if not self._is_on:

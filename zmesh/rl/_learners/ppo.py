@@ -9,16 +9,17 @@ from typing import Any
 
 import numpy as np
 
-from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_torch_networks
+from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_torch_networks, is_image_space
 from zmesh.rl._learners.distributions import Categorical, Gaussian
 from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.fragment import Fragment
 from zmesh.rl._learners.masks import blocked_actions, mask_columns, masked
 from zmesh.rl._learners.networks import Array, one_thread
 from zmesh.rl._learners.policy import Policy, with_mask
-from zmesh.rl._learners.scaling import STANDARDIZED, choose_divisors, is_plain_array
+from zmesh.rl._learners.scaling import choose_divisors, is_plain_array
 from zmesh.rl._learners.sharding import Peers, ShardedActorCritic
 from zmesh.rl._options import at_step
+from zmesh.rl._unused_options import warn_once
 
 SCALE_MEMORY = 0.9  # per-batch decay of the running scale of returns
 SCALE_MIN = 1e-3
@@ -74,13 +75,7 @@ class PPO:
         self._custom: Any = None if config["rl_module_spec"] is None else self._nets
         divisors = choose_divisors(config, getattr(self._custom, "find_uses", None))
         self._filter = Filter(inputs, divisors is not None, divisors)
-        # A custom model keeps some of its inputs unscaled, and may not have meant to.
-        self._checks_scale = (
-            self._custom is not None
-            and config["observation_filter"] == "auto"
-            and is_plain_array(config["observation_space"])
-            and (divisors is None or bool((divisors != STANDARDIZED).any()))
-        )
+        self._checks_scale = self._custom is not None and config["observation_filter"] == "auto"
 
     def policy(self) -> Policy:
         """Return a snapshot of the current policy."""
@@ -124,8 +119,7 @@ class PPO:
             self._filter.update(fragment.observations[:-1][fragment.real])
         if self._checks_scale:
             self._checks_scale = False
-            sampled = np.concatenate([fragment.observations[:-1][fragment.real] for fragment in fragments])
-            self._custom.warn_if_unscaled(self._filter(sampled))
+            self._check_scale(np.concatenate([fragment.observations[:-1][fragment.real] for fragment in fragments]))
         values, spread = config["vf_loss_coeff"] * vf_loss, config["entropy_coeff"] * entropy
         return {
             "total_loss": policy_loss + values - spread + self._kl_coeff * kl,
@@ -168,6 +162,16 @@ class PPO:
         initial = self._initial_kl_coeff  # a changed option, as after a PBT mutation, replaces the adapted value
         is_same = facts.get("initial_kl_coeff", initial if facts["kl_coeff"] else 0.0) == initial
         self._kl_coeff = facts["kl_coeff"] if initial and is_same else initial
+
+    def _check_scale(self, observations: Array) -> None:
+        """Warn if a custom model may not expect its inputs. The probe cannot see every use of a feature."""
+        if count := self._filter.standardized:
+            warn_once(
+                f"{count} features are standardized before they reach the custom model, unlike in zmesh 0.3. If it "
+                'needs their original values, set observation_filter="NoFilter". "MeanStdFilter" hides this warning'
+            )
+        if count < observations.shape[1] and not is_image_space(self._config["observation_space"]):
+            self._custom.warn_if_unscaled(self._filter(observations))
 
     def _starts_filter(self, facts: dict[str, Any]) -> bool:
         """Return whether to standardize from now on, after loading a state that records no filter."""

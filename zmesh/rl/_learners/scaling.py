@@ -22,11 +22,10 @@ def choose_divisors(config: dict[str, Any], probe: Probe | None) -> Array | None
     """Return the divisors of the observation filter, or None if no filter is needed. `probe` is for a custom model.
 
     LunarLander, with 8 features, never learns to land without one. Pendulum, with 3, takes twice as long with one.
-    An algorithm without the option `observation_filter` standardizes nothing.
     """
     from gymnasium.spaces import Box, flatdim
 
-    given, space = config.get("observation_filter", "auto"), config["observation_space"]
+    given, space = config["observation_filter"], config["observation_space"]
     if given == "NoFilter" or (given == "auto" and is_image_space(space)):
         return None
     is_box = isinstance(space, Box)
@@ -37,15 +36,15 @@ def choose_divisors(config: dict[str, Any], probe: Probe | None) -> Array | None
             return UNCHANGED
         if given != "auto":
             return STANDARDIZED
-        if is_image_space(leaf):
-            return PIXEL if leaf.dtype == np.uint8 and high > WIDE else UNCHANGED
+        if is_image_space(leaf):  # a custom model gets it as in earlier releases, and may scale it itself
+            return PIXEL if leaf.dtype == np.uint8 and high > WIDE and probe is None else UNCHANGED
         if not _is_wide(leaf):
             return UNCHANGED
         may_be_index_or_mask = leaf.dtype.kind != "f" or (low >= -1 and high <= 1)
         return UNCHANGED if probe is not None and not is_box and may_be_index_or_mask else STANDARDIZED
 
     divisors = np.concatenate([np.full(flatdim(leaf), divisor(key, leaf)) for key, leaf in _leaves(space)])
-    if given == "auto" and ((divisors == STANDARDIZED).sum() <= FEW or "observation_filter" not in config):
+    if given == "auto" and (divisors == STANDARDIZED).sum() <= FEW:
         divisors[divisors == STANDARDIZED] = UNCHANGED
     if probe is not None and (divisors != UNCHANGED).any():
         indexes, interpreted = probe(divisors != UNCHANGED)

@@ -116,8 +116,9 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
         episode = MultiAgentEpisode(episode_id(rng), probe)
         try:
             chosen = {agent: episode.module_for(agent) for agent in agents}
-        except Exception as error:
+        except (LookupError, StopIteration) as error:
             if first and not probe.reads_episode:
+                warn_once(f"policy_mapping_fn raised {error!r} in a later episode, so agents keep their first policies")
                 options["policy_mapping_fn"] = StoredMapping(first)
                 return first
             if not isinstance(error, LookupError):

@@ -153,8 +153,9 @@ class TorchActorCritic:
             size = largest_layer_input(module, lambda: module(rows, None, None))
         if size > UNSCALED:
             _log.warning(
-                "the layers of the custom model get values as large as %.0f, and may not learn. Features that it "
-                'computes with are not standardized. Scale them yourself, or set observation_filter="MeanStdFilter"',
+                "the layers of the custom model get values as large as %.0f, and may not learn. Images, indexes and "
+                "features that it computes with are not standardized. Scale them yourself, or set "
+                'observation_filter="MeanStdFilter"',
                 size,
             )
 
