@@ -161,6 +161,7 @@ def load_private_copy(read: Callable[[], T]) -> T:
     """Call a function that unpickles user code, and give that code its own copy of the script's classes."""
     value, defined = definitions.load(read, is_private=True)
     definitions.run_with(defined)
+    definitions.forget_tasks()
     return value
 
 

@@ -150,12 +150,54 @@ def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder, grows
     assert ("it shares" in stderr) == grows
 
 
-@pytest.mark.parametrize(("first", "count"), [(0, 24), pytest.param(24, 150, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("first", "count"), [(0, 24), *(pytest.param(first, 60, marks=pytest.mark.slow) for first in (24, 84))]
+)
 def test_assignments_by_the_script_and_by_workers_combine_as_in_serial_python(first, count):
     command = [sys.executable, str(GENERATOR.with_name("generated_assignments.py")), str(first), str(count)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.stdout == f"{count} of {count} agree\n", done.stdout + done.stderr
-    assert not done.stderr
+    assert all("an actor keeps its own value" in line for line in done.stderr.splitlines()), done.stderr
+
+
+@pytest.mark.parametrize(("change", "instance", "warnings"), [(1, "Meter()", 1), (0, "Meter()", 0), (1, "stored", 0)])
+def test_an_actor_reports_state_that_the_script_may_have_meant_to_reset(run, change, instance, warnings):
+    stderr = run(f"""
+        class Meter:
+            total = epoch = 0
+
+        @zmesh.remote
+        class Runner:
+            def add(self, meter):
+                type(meter).total += 1
+                return meter.total
+
+        runner, stored = Runner.remote(), zmesh.put(Meter())
+        for expected in 1, 2, 3:
+            Meter.epoch += {change}
+            assert zmesh.get(runner.add.remote({instance})) == expected
+    """)
+    assert stderr.count("keeps its own value of `total`") == len(stderr.splitlines()) == warnings
+
+
+@pytest.mark.slow
+def test_a_tune_trial_does_not_inherit_the_class_state_of_a_stored_instance(run):
+    run("""
+        from zmesh import tune
+
+        class Meter:
+            total = 0
+
+        def train(config):
+            meter = zmesh.get(stored)
+            type(meter).total += 1
+            tune.report({"total": meter.total})
+
+        zmesh.init(num_cpus=1)
+        stored, run = zmesh.put(Meter()), tune.RunConfig(storage_path=".", verbose=0)
+        results = tune.Tuner(train, param_space={"a": tune.grid_search([1, 2, 3])}, run_config=run).fit()
+        assert [result.metrics["total"] for result in results] == [1, 1, 1]
+    """)
 
 
 @pytest.mark.parametrize("extra", ["0", "[]"], ids=["capsule", "mutable"])

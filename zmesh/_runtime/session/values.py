@@ -322,7 +322,7 @@ class Values:
 
     def read_updated(self, updates: Mapping[str, Any], read: Callable[[Any], Any], source: Any) -> Any:
         """Return `read(source)`, with class updates applied to the value and attached to the refs in it."""
-        from zmesh._runtime.values.updates import with_updates  # few drivers need it
+        from zmesh._runtime.values.merging import with_updates  # few drivers need it
 
         value, refs = self.with_refs(with_updates, updates, read, source)
         self.classes.attach(refs, updates)

@@ -231,7 +231,7 @@ class _Pickler:
                 self.in_capsules += capsule.classes
                 return _open, capsule.content
         reduced = self._cloudpickle(value)
-        if not _is_by_value(reduced):
+        if reduced is NotImplemented or len(reduced) != 6:  # not by value
             return reduced
         of_module = modules.reduce_wrapped(value, self._captured)
         if of_module is not None:
@@ -352,10 +352,6 @@ def _left_out(index: int) -> Any:
 def _after(first: Any, value: Any) -> Call:
     """Wrap `value` so that the receiver unpickles `first` before it. The unpickled result is just `value`."""
     return Call(operator.getitem, (first, value), 1)
-
-
-def _is_by_value(reduced: Any) -> bool:
-    return reduced is not NotImplemented and len(reduced) == 6
 
 
 def _is_always_importable(definition: Any, name: str) -> bool:

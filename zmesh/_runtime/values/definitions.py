@@ -74,7 +74,7 @@ def run_with(definitions: Definitions | None) -> None:
 
 
 def forget_tasks() -> None:
-    """Discard what earlier tasks have left in classes, so that an actor does not take it for its own state."""
+    """Discard what earlier tasks have left in classes, so that an actor or trial does not inherit it."""
     PROCESS.opened_capsules.clear()
     for cls in [cls for cls in PROCESS.class_tables if classes.is_received(cls) and not is_pinned(cls)]:
         release(cls)

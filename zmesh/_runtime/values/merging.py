@@ -7,17 +7,28 @@ copy that is in use keeps a variable unless the other has a change that it lacks
 import enum
 import functools
 import itertools
-from collections.abc import Collection
-from typing import Any
+import math
+import pickle
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, TypeVar
 
 from zmesh._base.log import Log
 from zmesh._core.objects.variables import Variable, Version
 from zmesh._runtime.values import classes, definitions, main_module, versions
 from zmesh._runtime.values.snapshots import is_constant
 from zmesh._runtime.values.state import PROCESS, THREAD, Definitions
+from zmesh._runtime.values.updates import ClassUpdate
 from zmesh._runtime.values.versions import UNDEFINED, Manifest, Scope
 
-_log = Log("zmesh")
+T = TypeVar("T")
+_DISCARDED = (
+    "the script has modified `%s` in place after a task or actor changed its own copy. Later calls get the script's "
+    "copy, without those changes. Use two variables if you need both, for example to avoid repeated random numbers"
+)
+_KEPT = (
+    "an actor keeps its own value of `%s` although the script has changed its class; zmesh 0.3 and earlier reset it. "
+    "Giving a variable the value that it already has in the script is no change, so reset it in the actor"
+)
 
 
 def receive(value: Any, loaded: dict[type[Any], tuple[Any, Any]], manifest: Manifest) -> None:
@@ -29,6 +40,41 @@ def receive(value: Any, loaded: dict[type[Any], tuple[Any, Any]], manifest: Mani
         definitions.add_tables(source.tables)
         if THREAD.loading is None or THREAD.loading.is_private:  # otherwise, the caller of `definitions.load` merges
             merge(source, value)
+
+
+def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *arguments: Any) -> T:
+    """Call `read` to unpickle a stored value, and apply the `updates` of its classes, which are listed by identity."""
+    seen = {} if THREAD.loaded is None else THREAD.loaded
+    with THREAD.using(updates=updates, loaded=seen):
+        value = read(*arguments)
+        loaded = [cls for cls in seen if not definitions.is_pinned(cls)]
+        for update, cls in {updates.get(PROCESS.by_value_classes[cls]): cls for cls in reversed(loaded)}.items():
+            problem = update and (update.problem or _apply(update, value, loaded))
+            if problem:
+                warn_once(cls.__name__, "a stored %s may use old script variables, because %s", problem)
+    return value
+
+
+def _apply(update: ClassUpdate, value: Any, loaded: list[type[Any]]) -> str:
+    """Update the classes that were just loaded with `value`. Return the problem, if any."""
+    if PROCESS.last_update == (update.digest, *map(id, loaded), PROCESS.variable_changes):
+        return ""
+    (blob, *buffers), *_ = update.content
+    buffers = list(map(bytearray, buffers)) if definitions.is_loading_private() else buffers
+    try:
+        with THREAD.using(is_updating=True):
+            _, source = definitions.load(lambda: pickle.loads(blob, buffers=buffers), is_private=False)
+    except Exception as error:  # the cause may be one of the other classes, which the call does not use
+        return f"its current version cannot be loaded: {error!r}"
+    # The pickles of earlier releases have no versions. Their values count as old, and their updates as new.
+    unversioned = {cls: classes.attributes_of(cls) for cls in loaded if cls not in PROCESS.class_tables}
+    PROCESS.class_tables.update(versions.track(unversioned, {}))
+    source.tables = source.tables or versions.track(source.classes, {}, ((math.inf,),))
+    names = ", ".join(dict.fromkeys(merge(source, value, updated=loaded)))
+    for cls in unversioned:
+        PROCESS.class_tables.pop(cls, None)
+    PROCESS.last_update = update.digest, *map(id, loaded), PROCESS.variable_changes
+    return names and f"it shares {names} with its class, which has changed. Store the instance again"
 
 
 def merge(source: Definitions, value: Any = None, updated: Collection[type[Any]] | None = None) -> list[str]:
@@ -52,6 +98,7 @@ class _Merge:
         self._actor = versions.author() if PROCESS.running is None else ""
         self._is_pinned, self._is_private = any(map(definitions.is_pinned, kept)), definitions.is_loading_private()
         self._is_same_call = is_update or self._is_private or any(map((THREAD.loaded or {}).get, kept))
+        self._is_from_script = False  # whether an argument has brought a change by the script
         self._ids_in_value = functools.cache(lambda: versions.objects_in(value).keys())
 
     def run(self) -> list[str]:
@@ -82,14 +129,9 @@ class _Merge:
         has_run = bool(self._actor) or not (PROCESS.is_loading_call or self._is_private)
         variable = _refresh(ours, name) if has_run else variable
         yields = variable.yields_to(offered, PROCESS.depth, self._actor, self._is_same_call, has_run)
-        is_lossy = offered.discards(variable.version) or variable.version.discards(offered)
-        if is_lossy and name not in PROCESS.reported_variables:
-            PROCESS.reported_variables.add(name)
-            _log.warning(
-                "the script has modified `%s` in place after a task or actor changed its own copy. Later calls get the "
-                "script's copy without those changes, so a random generator repeats its numbers. Use two variables",
-                name,
-            )
+        if offered.discards(variable.version) or variable.version.discards(offered):
+            warn_once(name, _DISCARDED)
+        self._is_from_script |= yields and offered.counts[0] > variable.version.counts[0] and not self._is_update
         return yields
 
     def _reconcile(self, ours: Scope, theirs: Scope, name: str, takes_code: bool) -> None:
@@ -102,8 +144,11 @@ class _Merge:
         is_wanted = takes_code and offered.fingerprint.has_code
         if self._actor and not (self._is_update or is_constant(new)):  # an instance may refer to its class's objects
             is_wanted = is_wanted or self._is_in_value([new, *_identity_objects(new)])
-        if is_wanted or (takes_code and id(old) != variable.fingerprint.identity):
+        was_reset = bool(self._actor) and self._is_from_script and not offered.version.author
+        if is_wanted or was_reset or (takes_code and id(old) != variable.fingerprint.identity):
             variable = _refresh(ours, name)
+        if was_reset and new is not UNDEFINED and variable.version.author == self._actor:
+            warn_once(name, _KEPT)
         if is_wanted and variable.version == offered.version:
             self._take(ours, theirs, name)
         elif type(ours.target) is dict and old is not UNDEFINED:
@@ -126,6 +171,13 @@ class _Merge:
             is_expected = self._is_update and not self._actor and PROCESS.by_value_classes[cls] in THREAD.updates
             if not is_expected and (owner := definitions.owner_of(cls)):
                 owner.is_intact = False
+
+
+def warn_once(name: str, message: str, *details: str) -> None:
+    """Log a warning about a variable or class, unless this process has done so before."""
+    if message + name not in PROCESS.reported_variables:
+        PROCESS.reported_variables.add(message + name)
+        Log("zmesh").warning(message, name, *details)
 
 
 def _entry(scope: Scope, name: str) -> tuple[str, Any, Variable]:

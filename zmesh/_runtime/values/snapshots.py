@@ -90,8 +90,6 @@ class Snapshot:
         name: the variable's name in the script, used in the warning about slow comparisons.
     """
 
-    __slots__ = ("_budget_s", "_compared_at", "_cost_s", "_plain", "_record", "_warned", "name", "value")
-
     def __init__(self, name: str, value: Any) -> None:
         self.name = name
         self.value = value

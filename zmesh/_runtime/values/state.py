@@ -78,8 +78,6 @@ class Definitions:
         is_intact: False once a merge has changed these definitions, which then no longer stand for their pickle.
     """
 
-    __slots__ = ("__weakref__", "classes", "is_intact", "is_private", "merged_at", "names", "steps", "tables")
-
     def __init__(self, *, is_private: bool) -> None:
         self.is_private = is_private
         self.steps: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
@@ -180,7 +178,7 @@ class ProcessState:
         self.variable_changes = 0  # increases whenever a table of variables changes
         self.undo: dict[tuple[int, str], Callable[[], None]] = {}  # reverts the merges of the running task
         self.last_update: tuple[object, ...] = ()  # its digest and classes, and `variable_changes` afterwards
-        self.reported_variables: set[str] = set()  # names of variables, and identities of classes
+        self.reported_variables: set[str] = set()  # what has been warned about
 
         # definitions.py
         self.running: Definitions | None = None  # the definitions of the running task or trial
