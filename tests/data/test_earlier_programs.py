@@ -1,10 +1,13 @@
 """Programs that were right on release 0.2.0 or on 0.3.0, where the two differ."""
 
+import contextlib
 import copy
 import csv
+import functools
 import io
 import json
 import pickle
+import sqlite3
 import subprocess
 import sys
 
@@ -15,9 +18,12 @@ pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 pd = pytest.importorskip("pandas")
 
+import numpy as np  # noqa: E402
+
 import zmesh  # noqa: E402
 from tests.releases.history import extract_release  # noqa: E402
 from zmesh import data  # noqa: E402
+from zmesh._base.pickling import cloud_dumps  # noqa: E402
 from zmesh.data._engine import release_changes  # noqa: E402
 from zmesh.data.expressions import lit  # noqa: E402
 
@@ -31,7 +37,7 @@ def warnings(caplog, monkeypatch):
 # Integers
 
 
-@pytest.mark.parametrize("kind", ["int8", "int16", "int32", "uint8", "uint16", "uint32", "uint64"])
+@pytest.mark.parametrize("kind", ["int8", "int16", "int32", "uint8", "uint16", "uint32"])
 def test_arithmetic_after_a_row_function_does_not_overflow(kind):
     kind = pa.type_for_alias(kind)
     large = 2 ** min(30, kind.bit_width - 2)
@@ -43,7 +49,7 @@ def test_arithmetic_after_a_row_function_does_not_overflow(kind):
             "fixed": pa.array([[large], [1]], pa.list_(kind, 1)),
             "category": numbers.dictionary_encode(),
         }
-    ).select(["flat"] if kind == pa.uint64() else range(4))
+    )
     for rows in (data.from_arrow(table).map(dict), data.from_arrow(table).flat_map(lambda row: [row])):
         result = rows.map_batches(
             lambda batch: {name: [(1 - one * one).sum() for one in batch[name]] for name in batch}
@@ -61,6 +67,27 @@ def test_a_row_function_keeps_the_other_types():
     *types, facts = data.from_arrow(pa.table(columns)).map(dict).schema().types
     assert types == [one.type for one in columns.values()][:3]
     assert facts == pa.struct({"a": pa.int64(), "b": pa.float32()})
+
+
+def test_a_row_function_keeps_uint64_whatever_the_values():
+    rows = data.from_numpy(np.array([2**60 + 1], "uint64")).map(lambda row: row)
+    assert rows.map_batches(lambda batch: {"h": batch["data"] + np.uint64(1)}).take_all() == [{"h": 2**60 + 2}]
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "count"),
+    [
+        *((1000, kind, 1) for kind in ("timestamp[s]", "timestamp[ms]", "timestamp[ns]", "duration[s]", "uint64")),
+        *((1, kind, 0) for kind in ("timestamp[us]", "timestamp[ns]", "duration[us]", "date32", "int32")),
+        (2**63, "uint64", 0),
+    ],
+)
+def test_a_kept_type_that_changes_arithmetic_is_reported_once(value, kind, count, warnings):
+    rows = data.from_arrow([pa.table({"at": pa.array([value], kind)})] * 2)
+    assert rows.filter(bool).map(lambda row: {"other": 1}).count() == 2
+    assert not warnings()
+    assert len(rows.map(dict).take_all()) == 2
+    assert len(warnings()) == count
 
 
 # The index of pandas
@@ -128,6 +155,73 @@ def test_in_tells_the_inputs_of_a_union_apart(step, warnings):
     assert [row["seen"] for row in seen.take_all()] == [[True, False, True, True], [False, True, False, False]]
     assert ["a" in row for row in rows.iter_rows()] == [True, False]
     assert rows.map_batches(lambda batch: {"a": ["a" in batch]}).take_all() == [{"a": True}, {"a": False}]
+    assert len(warnings()) == 1
+
+
+@pytest.mark.parametrize("place", ["program", "map"])
+@pytest.mark.parametrize(
+    ("read", "expected", "count"),
+    [
+        (lambda row: "b" in row, False, 1),
+        (lambda row: row.get("b", 7), 7, 1),
+        (lambda row: row.pop("b", 7), 7, 1),
+        (lambda row: row.setdefault("b", 7), 7, 1),
+        (lambda row: len(row.keys()), 3, 1),
+        (lambda row: ["a" in row, "c" in row, row.get("a", 7), row.get("b"), row["b"]].count(None), 3, 0),
+        (lambda row: [row.get("b", None), row.pop("b", None), len(row.keys())].count(None), 2, 0),
+        (lambda row: (row.setdefault("b"), "b" in row, len(row.items()))[1], True, 0),
+        (lambda row: (row.__setitem__("b", None), "b" in row)[1], True, 0),
+        (lambda row: (row.update(b=None), "b" in row)[1], True, 0),
+        (lambda row: "b" in row | {"b": None}, True, 0),
+        (lambda row: "b" in row.__ior__({"b": None}), True, 0),
+    ],
+)
+def test_a_hidden_key_is_reported_if_the_releases_disagree(place, read, expected, count, warnings):
+    rows = union().limit(1)
+    for _ in range(2):
+        row = rows.map(lambda row: {"x": read(row)}).take(1)[0] if place == "map" else {"x": read(rows.take(1)[0])}
+        assert row == {"x": expected}
+    assert len(warnings()) == count
+
+
+@pytest.mark.parametrize("value", [5, "text"])
+def test_a_column_that_is_filled_in_place_is_present(value, warnings):
+    def fill(batch):
+        batch["b"][:] = value
+        return {"b": batch.get("b", [None])}
+
+    rows = data.range(1).union(data.from_items([{"id": 1, "b": value}])).map_batches(fill, zero_copy_batch=False)
+    assert rows.take_all() == [{"b": value}] * 2
+    assert not warnings()
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.repartition(1),
+        lambda rows: rows.sort("id").repartition(1),
+        lambda rows: rows.map_batches(lambda batch: batch, batch_size=2),
+        lambda rows: rows.map(lambda row: row.update(b=None) or row),
+        lambda rows: rows.map_batches(lambda batch: batch.update(b=[None]) or batch),
+    ],
+)
+def test_a_null_of_its_own_is_never_hidden(step, warnings):
+    rows = data.range(1).union(data.from_arrow(pa.table({"id": [1], "b": pa.array([None], "int64")})))
+    assert "b" in step(rows).take_all()[1]
+    assert not warnings()
+
+
+def test_other_uses_of_in_and_other_consumers_are_not_reported(tmp_path, warnings):
+    def label(part):
+        return {"x": ["id" in part.columns and len(part) in (1, 2)]}
+
+    assert union().map_batches(label, batch_format="pandas").take_all() == [{"x": True}] * 2
+    assert len(union().map(lambda row: {**row}).map_batches(lambda batch: batch).to_pandas()) == 2
+    assert zmesh.get(zmesh.put(union().take_all())) == copy.deepcopy(union().take_all())
+    connect = functools.partial(sqlite3.connect, tmp_path / "rows.db")
+    with contextlib.closing(connect()) as database:
+        database.execute("create table items(id, a, b)")
+    union().write_sql("insert into items values(?, ?, ?)", connect)
     assert not warnings()
 
 
@@ -178,7 +272,7 @@ def test_an_optional_key_is_none_wherever_a_dict_reaches_user_code():
 
     expected = [[True] * 3, [False] * 3]
     for rows in (events(), events().map(dict), events().map(edit), events().repartition(1)):
-        copies = copy.deepcopy(rows.take_all()), pickle.loads(pickle.dumps(rows.take()))
+        copies = copy.deepcopy(rows.take_all()), zmesh.get(zmesh.put(rows.take()))
         for given in (rows.take_all(), *copies):
             assert [read(row["facts"].copy()) for row in given] == expected
         assert [row["facts"]["coupon"] for row in rows.iter_rows()] == [None, "X"]
@@ -215,8 +309,25 @@ def test_rows_unpickle_as_plain_dicts_in_other_releases_and_without_zmesh(commit
     imports = "pickle, sys, zmesh.stored" if commit else "pickle, sys"
     program = f"import {imports}; rows = pickle.load(sys.stdin.buffer); print(rows, type(rows[-1]))"
     folder = extract_release(commit, tmp_path) if commit else tmp_path
-    output = subprocess.check_output([sys.executable, "-c", program], input=pickle.dumps(rows), cwd=folder)
+    output = subprocess.check_output([sys.executable, "-c", program], input=cloud_dumps(rows), cwd=folder)
     assert output.decode() == f"{rows} {dict}\n"
+
+
+def test_the_pickles_of_a_program_hold_plain_dicts():
+    rows = events().take_all() + union().take_all()
+    loaded = pickle.loads(pickle.dumps(rows))
+    assert repr(loaded) == repr(rows)
+    assert {type(loaded[0]["facts"]), type(loaded[0]["facts"]["items"][0]), type(loaded[-1])} == {dict}
+    assert ["b" in row for row in copy.deepcopy(rows[-2:])] == [False, True]
+
+
+def test_yaml_and_torch_accept_rows(tmp_path):
+    yaml, torch = pytest.importorskip("yaml"), pytest.importorskip("torch")
+    rows = events().take_all() + union().take_all()
+    plain = json.loads(json.dumps(rows))
+    assert yaml.safe_dump(rows) == yaml.dump(rows) == yaml.safe_dump(plain)
+    torch.save(rows, tmp_path / "rows.pt")
+    assert torch.load(tmp_path / "rows.pt", weights_only=True) == plain
 
 
 def test_write_json_reports_once_that_it_omits_optional_keys(tmp_path, warnings):

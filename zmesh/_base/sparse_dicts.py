@@ -3,14 +3,29 @@
 Programs written for release 0.2.0 and for 0.3.0 expect different keys in them, and these classes serve both.
 """
 
+import copy
+import functools
 import importlib
+import logging
 import operator
+import sys
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from typing import Any, Self
+from typing import Any, Self, SupportsIndex
 
+from zmesh._base import pickling
 from zmesh._base.pickling import Call
 
+PADDING_WARNING = (
+    "the program depends on whether the rows of a union have the columns of its other inputs, which zmesh 0.2.0 "
+    "omitted and 0.3.0 added as null. They are null now, but `in` and the defaults of get, pop and setdefault ignore "
+    "them until a step such as sort mixes the inputs; test for null instead, or give each input a label column"
+)
 _NO_DEFAULT: Any = object()
+_TORCH_PROTOCOL = 2
+
+# Logs a message once. `zmesh.data` replaces it, so that the warnings of its tasks reach the program.
+warn: Callable[[str], None] = functools.cache(logging.getLogger("zmesh.data").warning)
 
 # Unpickles as `pickling.new_sparse_dict`. In a process that lacks it, because it has an earlier release or no zmesh at
 # all, the fallback returns a plain dict instead.
@@ -37,6 +52,7 @@ class _SparseDict(dict[Any, Any]):
     @classmethod
     def of(cls, items: Mapping[Any, Any], optional: Mapping[Any, Any]) -> Self:
         """Return a dict with these items and optional keys."""
+        _register()
         instance = cls(items)
         instance.optional = optional
         return instance
@@ -50,8 +66,23 @@ class _SparseDict(dict[Any, Any]):
 
     __copy__ = copy
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        copied = memo[id(self)] = self.of({}, copy.deepcopy(self.optional, memo))
+        dict.update(copied, copy.deepcopy(dict(self), memo))
+        return copied
+
     def __or__(self, other: Any) -> Any:
-        return self.of({**self, **other}, self.optional) if isinstance(other, dict) else NotImplemented
+        if not isinstance(other, dict):
+            return NotImplemented
+        merged = self.copy()
+        merged.update(other)
+        return merged
+
+    def pop(self, key: Any, default: Any = _NO_DEFAULT, /) -> Any:
+        value = self[key] if default is _NO_DEFAULT else self.get(key, default)
+        super().pop(key, None)
+        self._forget(key)
+        return value
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, dict):
@@ -70,9 +101,10 @@ class _SparseDict(dict[Any, Any]):
     def __ne__(self, other: object) -> bool:
         return not self == other
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        state: Any = {}, isinstance(self, Padded), self.optional
-        return operator.call, (_CONSTRUCTOR, state), None, None, iter(dict.items(self))
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        """Become a plain dict in the program's own pickles. `torch.load` refuses to call `dict`, unlike OrderedDict."""
+        cls = OrderedDict if protocol == _TORCH_PROTOCOL and "torch" in sys.modules else dict
+        return cls, (), None, None, iter(self.items())
 
 
 class Unpadded(_SparseDict):
@@ -84,56 +116,72 @@ class Unpadded(_SparseDict):
         if key not in self.optional:
             raise KeyError(key)
 
-    def pop(self, key: Any, default: Any = _NO_DEFAULT, /) -> Any:
-        """Remove a key and return its value."""
-        value = self[key] if default is _NO_DEFAULT else self.get(key, default)
-        super().pop(key, None)
-        self._forget(key)
-        return value
-
     def __delitem__(self, key: Any) -> None:
         self.pop(key)
 
-    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> dict[Any, Any]:
-        """Return the dict that a release has hashed in place of this one."""
-        return {**dict.fromkeys(self.optional), **self} if release == "0.2.0" else dict(self)
+    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
+        """Return what cache keys hash. No plain dict behaves like this one, so none may share a result with it."""
+        return "unpadded dict", dict(self), {*self.optional}
 
 
 class Padded(_SparseDict):
     """A row or batch of a union. It has nulls for the columns of other inputs, but `in` and `get` ignore them.
 
-    The values of `optional` are those nulls, so that a key counts as soon as it has been given another value.
-
-    Attributes:
-        on_listing: Called by `keys`, `values` and `items`, which include the nulls.
+    The values of `optional` are those nulls. A key stops being hidden once it is assigned or its array is filled.
+    Release 0.2.0 lacked the hidden keys and 0.3.0 had them, so a method warns if its result depends on that.
     """
 
-    __slots__ = ("on_listing",)
-    on_listing: Callable[[], None]
+    __slots__ = ()
+
+    def hides(self, key: Any) -> bool:
+        """Return whether a key holds only the nulls of the union."""
+        if key not in self.optional or not super().__contains__(key) or (nulls := self[key]) is not self.optional[key]:
+            return False
+        if nulls is None:
+            return True
+        return all(cell is None for cell in nulls) if nulls.dtype == object else bool((nulls != nulls).all())
 
     def __contains__(self, key: object) -> bool:
-        return super().__contains__(key) and not (key in self.optional and self[key] is self.optional[key])
+        if self.hides(key):
+            warn(PADDING_WARNING)
+            return False
+        return super().__contains__(key)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        if super().__contains__(key):  # otherwise it is being unpickled
+            self._forget(key)
+        super().__setitem__(key, value)
+
+    def __delitem__(self, key: Any) -> None:
+        super().__delitem__(key)
+        self._forget(key)
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        """Assign several keys."""
+        for key, value in dict(*args, **kwargs).items():
+            self[key] = value
+
+    def __ior__(self, other: Any) -> Any:
+        self.update(other)
+        return self
 
     def get(self, key: Any, default: Any = _NO_DEFAULT, /) -> Any:
         """Return the value of a key. A default replaces the nulls of the union."""
-        return super().get(key) if default is _NO_DEFAULT or key in self else default
+        fallback = None if default is _NO_DEFAULT else default
+        if not self.hides(key):
+            return super().get(key, fallback)
+        if self[key] is not fallback:
+            warn(PADDING_WARNING)
+        return self[key] if default is _NO_DEFAULT else default
 
     def setdefault(self, key: Any, default: Any = None, /) -> Any:
         """Set a key unless it has a value of its own, and return its value."""
-        if key not in self:
-            self[key] = default
-            self._forget(key)
-        return self[key]
-
-    def pop(self, key: Any, default: Any = _NO_DEFAULT, /) -> Any:
-        """Remove a key and return its value. A default replaces the nulls of the union."""
-        value = self[key] if default is _NO_DEFAULT else self.get(key, default)
-        super().pop(key, None)
+        self[key] = value = self.get(key, default)
         return value
 
     def _listed(self, view: Any) -> Any:
-        if hasattr(self, "on_listing"):
-            self.on_listing()
+        if any(map(self.hides, self.optional)):
+            warn(PADDING_WARNING)
         return view
 
     def keys(self) -> Any:
@@ -148,6 +196,26 @@ class Padded(_SparseDict):
         """Return all items."""
         return self._listed(super().items())
 
-    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> dict[Any, Any]:
-        """Return the dict that a release has hashed in place of this one."""
-        return {key: value for key, value in dict.items(self) if release != "0.2.0" or key in self}
+    def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
+        """Return what cache keys hash. No plain dict behaves like this one, so none may share a result with it."""
+        return "padded dict", dict(self), [*filter(self.hides, self.optional)]
+
+
+def _reduce(value: _SparseDict) -> tuple[Any, ...]:
+    state: Any = {}, isinstance(value, Padded), value.optional
+    return operator.call, (_CONSTRUCTOR, state), None, None, iter(dict.items(value))
+
+
+@functools.cache
+def _register() -> None:
+    """Have zmesh's pickles keep these classes, and PyYAML, which looks up exact types, treat them as dicts."""
+    for cls in (Padded, Unpadded):
+        pickling.register(cls, _reduce)
+    try:
+        representers = [importlib.import_module("yaml.representer").BaseRepresenter]
+    except ImportError:
+        return
+    for representer in representers:
+        representers += representer.__subclasses__()
+        if dict in (table := representer.yaml_representers):
+            table.update(dict.fromkeys((Padded, Unpadded), table[dict]))

@@ -5,7 +5,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh._base.sparse_dicts import Unpadded
+from zmesh._base.sparse_dicts import Padded, Unpadded
 from zmesh.data._engine.aliases import Table
 
 _PADDING = {b"zmesh.padding": b""}  # the metadata of a field
@@ -77,7 +77,8 @@ def mark_padding(table: Table, names: Sequence[str]) -> Table:
     return table
 
 
-def keep_padding(before: Sequence[str], table: Table) -> Table:
-    """Mark those of the columns `before` that a step has left null."""
+def keep_padding(before: Sequence[str], table: Table, results: Sequence[Any] = ()) -> Table:
+    """Mark those of the columns `before` that a step has left null, and has not assigned in its rows or batches."""
     names = [name for name in before if name in table.column_names and table[name].null_count == len(table)]
+    names = [name for name in names if all(one.hides(name) for one in results if isinstance(one, Padded))]
     return mark_padding(table, names) if names else table

@@ -5,7 +5,8 @@ recognized by the identity of its array or cells, and then taken from the input.
 may have converted integers to floats on purpose.
 
 Integers in rows are the exception. They are Python integers there, and become int64 like the others that a function
-returns, because NumPy and pandas would silently overflow a narrower type in a later step.
+returns, because NumPy and pandas would silently overflow a narrower type in a later step. uint64 is kept, because they
+would compute in floats if it met int64.
 """
 
 import copyreg
@@ -19,7 +20,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh._base.sparse_dicts import Padded, Unpadded
+from zmesh._base.sparse_dicts import Unpadded
 from zmesh.data._engine import arrow_numpy, blocks, optional_keys, release_changes
 from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
@@ -64,8 +65,7 @@ class RowInput:
     def __init__(self, table: Table) -> None:
         cells = [column_to_cells(column) for column in table.columns]
         self._padding = optional_keys.padding(table)
-        rows = rows_from_cells(table, cells)
-        self.rows = map(_watched, rows) if self._padding else rows
+        self.rows = rows_from_cells(table, cells)
         self._cells = {
             name: _Cells(column, values, partial(column_to_cells, column))
             for name, column, values in zip(table.column_names, table.columns, cells, strict=True)
@@ -74,11 +74,15 @@ class RowInput:
 
     def to_table(self, rows: Sequence[Any], caller: str) -> Table:
         """Convert rows that the function has returned."""
-        return optional_keys.keep_padding(self._padding, from_rows(rows, caller, self._restore))
+        return optional_keys.keep_padding(self._padding, from_rows(rows, caller, self._restore), rows)
 
     def _restore(self, name: str, values: list[Any]) -> Column | None:
         column = self._cells[name].find(values) if name in self._cells else None
-        return None if column is None else _widened(column)
+        if column is None:
+            return None
+        release_changes.warn_of_kept_type(name, column)
+        kind = _wide_type(column.type)
+        return column if kind == column.type else column.cast(kind)
 
 
 class BatchInput:
@@ -87,8 +91,7 @@ class BatchInput:
     def __init__(self, table: Table, batch_format: str | None, *, writable: bool, keeps_zones: bool = True) -> None:
         self.table, self.batch = table, to_batch(table, batch_format, writable=writable)
         self._format, self._keeps_zones = batch_format, keeps_zones
-        given = {} if isinstance(self.batch, pa.Table) else dict(self.batch.items())
-        _watched(self.batch)
+        given = {} if isinstance(self.batch, pa.Table) else {name: self.batch[name] for name in self.batch}
         if isinstance(self.batch, dict):  # numbers without nulls survive the conversion
             given = {
                 name: given[name]
@@ -111,7 +114,7 @@ class BatchInput:
             index = table.schema.get_field_index(field.name) if isinstance(field.type, blocks.Dicts) else -1
             if index >= 0 and table[index].equals(self.batch[field.name]):
                 table = table.set_column(index, field.name, self.table[field.name])
-        return optional_keys.keep_padding(optional_keys.padding(self.table), table)
+        return optional_keys.keep_padding(optional_keys.padding(self.table), table, [batch])
 
     def _is_aggregate(self, batch: Any) -> bool:
         """Return whether the index of a result holds the keys of groups, and not a column that was set aside."""
@@ -149,23 +152,9 @@ class BatchInput:
         return _restore_array(values, column, is_same_array)
 
 
-def _watched(given: Any) -> Any:
-    """Return a row or batch that warns if the function lists the columns that a union has added to it."""
-    if isinstance(given, Padded):
-        given.on_listing = release_changes.warn_of_padding
-    return given
-
-
-def _widened(column: Column) -> Column:
-    """Return a column with int64 in place of its other integers. Only values that need uint64 keep that type."""
-    if column.type == pa.uint64():
-        with suppress(pa.ArrowInvalid):
-            return column.cast(pa.int64())
-    kind = _wide_type(column.type)
-    return column if kind == column.type else column.cast(kind)
-
-
 def _wide_type(kind: pa.DataType) -> pa.DataType:
+    """Return a type with int64 in place of its narrower integers."""
+
     def wide_field(field: pa.Field) -> pa.Field:
         return field.with_type(_wide_type(field.type))
 

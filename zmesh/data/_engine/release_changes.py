@@ -2,8 +2,13 @@
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 
+import pyarrow as pa
+
+from zmesh._base import sparse_dicts
 from zmesh.data._engine import task_context
+from zmesh.data._engine.aliases import Column
 
 TOPIC = "release change"
 
@@ -35,9 +40,22 @@ def warn_of_index(names: Sequence[str]) -> None:
         )
 
 
-def warn_of_padding() -> None:
-    """Report that a function has looked at the columns that a union has added."""
-    warn(
-        "a function looks at the keys or columns of a union, which include those that only other inputs have, as null, "
-        "whereas zmesh 0.2.0 omitted them; to tell the inputs apart, test for null or give each a label column"
-    )
+def warn_of_kept_type(name: str, column: Column) -> None:
+    """Report a column that a row function has returned, if 0.2.0 gave it a type with different arithmetic."""
+    kind = column.type
+    if pa.types.is_timestamp(kind):
+        former = pa.timestamp("us", kind.tz)
+    elif pa.types.is_duration(kind):
+        former = pa.duration("us")
+    else:
+        former = pa.int64() if kind == pa.uint64() else kind
+    if former != kind:
+        with suppress(pa.ArrowInvalid):  # 0.2.0 kept the type too if the values needed it
+            column.cast(former)
+            warn(
+                f"the column {name!r} is still {kind} after map or flat_map, whereas zmesh 0.2.0 made it {former}; "
+                "cast it if a later step depends on that, as arithmetic on it as an integer does"
+            )
+
+
+sparse_dicts.warn = warn

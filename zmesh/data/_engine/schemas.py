@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import categories
+from zmesh.data._engine import categories, optional_keys
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy
 from zmesh.data._engine.block_builder import object_column, ragged_column
@@ -61,6 +61,9 @@ def _concat_as(tables: Sequence[Table], schema: pa.Schema) -> Table:
     for index, field in enumerate(schema):
         if categories.is_ordered(field.type):
             table = table.set_column(index, field.name, categories.unify(table[index]))
+    if marked := optional_keys.padding(table):  # Arrow copies the marks of the first table
+        common = set(marked).intersection(*map(optional_keys.padding, filter(len, tables)))
+        table = optional_keys.mark_padding(table, [*common])
     return table
 
 

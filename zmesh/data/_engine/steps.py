@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh._base.sparse_dicts import Padded, Unpadded
+from zmesh._base.sparse_dicts import PADDING_WARNING, Padded, Unpadded
 from zmesh.data._engine import arrow_numpy, blocks, kernels, optional_keys, release_changes
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
@@ -221,8 +221,8 @@ class BatchStep(UdfStep):
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
                     is_dict = self.batch_format in ("default", "numpy")  # only that can hide a column from `in`
-                    if not is_dict and optional_keys.padding(table) and _tests_membership(self.function):
-                        release_changes.warn_of_padding()
+                    if not is_dict and _may_test_for(optional_keys.padding(table), self.function):
+                        release_changes.warn(PADDING_WARNING)
                     inputs.append(
                         BatchInput(
                             table, self.batch_format, writable=self.writable, keeps_zones=not task.is_earlier_release
@@ -241,14 +241,21 @@ class BatchStep(UdfStep):
             row += len(inputs.popleft().table)
 
 
-def _tests_membership(function: Any) -> bool:
-    """Return whether the body of a function uses `in`, as `"price" in batch.columns` does."""
+def _may_test_for(names: list[str], function: Any) -> bool:
+    """Return whether the body of a function may look for one of these columns, as `"price" in batch.columns` does."""
+    if not names:
+        return False
     if isinstance(function, partial):
-        return any(map(_tests_membership, (function.func, *function.args)))
+        return any(_may_test_for(names, part) for part in (function.func, *function.args))
     body = function if inspect.isroutine(function) else type(function).__call__
     if not hasattr(body, "__code__") or str(body.__module__).startswith("zmesh."):
         return False
-    return any(one.opname == "CONTAINS_OP" for one in dis.get_instructions(body.__code__))
+    code = [one for one in dis.get_instructions(body.__code__) if one.opname != "LOAD_ATTR"]
+    for item, container, test in zip(code, code[1:], code[2:], strict=False):
+        is_other = item.opname == "LOAD_CONST" and item.argval not in names and container.opname.startswith("LOAD_")
+        if test.opname == "CONTAINS_OP" and container.opname != "LOAD_CONST" and not is_other:
+            return True
+    return False
 
 
 def is_callable_class(function: Any) -> bool:

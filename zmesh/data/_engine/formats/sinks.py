@@ -318,7 +318,7 @@ def insert_rows(statement: str, connection_factory: Callable[[], Any], table: Ta
     """Execute a statement for each row of a table, in one transaction."""
     connection = connection_factory()
     try:
-        connection.cursor().executemany(statement, [tuple(row.values()) for row in to_rows(table)])
+        connection.cursor().executemany(statement, [tuple(dict.values(row)) for row in to_rows(table)])
         connection.commit()
     finally:
         connection.close()
