@@ -1,11 +1,15 @@
 """The cache keys of datasets: they never change, and different datasets have different ones."""
 
+import collections
 import inspect
+import itertools
 import os
 import pickle
 import random
 import sys
 import threading
+import time
+import uuid
 
 import pytest
 
@@ -16,13 +20,23 @@ pytest.importorskip("joblib")
 
 import cloudpickle  # noqa: E402
 import numpy as np  # noqa: E402
+from pyarrow import csv  # noqa: E402
 
+import zmesh  # noqa: E402
 from zmesh import data  # noqa: E402
+from zmesh._memo.calls import _ref_digest  # noqa: E402
 from zmesh._memo.digests import digest  # noqa: E402
-from zmesh._memo.keys import split_digests  # noqa: E402
-from zmesh.data._identity import descriptions, released_code  # noqa: E402
+from zmesh._memo.folder import Folder  # noqa: E402
+from zmesh._memo.keys import Scheme, keys_of, split_digests  # noqa: E402
+from zmesh.data._identity import descriptions, released_code, released_plans  # noqa: E402
 from zmesh.data.aggregate import Quantile  # noqa: E402
 from zmesh.data.expressions import col, lit, when  # noqa: E402
+
+
+@pytest.fixture
+def two_cpus():
+    with zmesh.testing.mesh(num_cpus=2):
+        yield
 
 
 def key(value):
@@ -91,7 +105,7 @@ def test_every_lazy_method_and_reader_is_recorded():
     functions |= {name: getattr(data, name) for name in data.__all__ if name.startswith(("read_", "range"))}
     lazy = [name for name, one in functions.items() if one.__annotations__.get("return") in ("Dataset", data.Dataset)]
     unrecorded = {name for name in lazy if name[0] != "_" and not is_recorded(functions[name])}
-    assert unrecorded == {"with_column", "read_delta", "read_iceberg"}  # the first calls `with_columns`
+    assert unrecorded == {"with_column", "read_delta", "read_iceberg"}  # they record other calls
 
 
 def test_a_key_does_not_depend_on_what_the_dataset_has_done(tmp_path):
@@ -137,6 +151,144 @@ def test_arguments_that_change_later_do_not_change_a_key():
     keys = [key(data.range(1).map(dict, fn_kwargs={"a": number})) for number in (1, 2)]
     assert [*map(key, datasets)] == keys
     assert cloudpickle.dumps(data.range(1).select_columns(name for name in ["id"]))
+
+
+class Items:
+    def __init__(self, values):
+        self.values = values
+
+    def __len__(self):
+        return len(self.values)
+
+
+def test_an_argument_counts_as_it_was_during_the_call(tmp_path):
+    (tmp_path / "a.csv").write_text("a\nb\nc\n")
+    options, types, names, boundaries = csv.ReadOptions(), {"column_types": {}}, collections.deque(), np.zeros(1)
+    parameters, arguments, items = [[]], collections.deque(), Items([])
+    makers = [
+        lambda n: data.read_csv(tmp_path, read_options=setattr(options, "skip_rows", n) or options),
+        lambda n: data.read_csv(tmp_path, **types["column_types"].update(a=[str, float][n]) or types),
+        lambda n: rows().select_columns(itertools.compress(["id", "name"], [n, 1])),
+        lambda n: rows().select_columns(names.append(["id", "name"][n]) or names),
+        lambda n: rows().sort("id", boundaries=boundaries.fill(n) or boundaries),
+        lambda n: rows().map(dict, fn_args=arguments.append(n) or arguments),
+        lambda n: data.read_sql("select ?", dict, sql_params=parameters[0].append(n) or parameters),
+        lambda n: data.from_torch(items.values.append(n) or items),
+    ]
+    for number, make in enumerate(makers):
+        datasets = [make(0), make(1)]
+        first, second = ({*split_digests(digest(one, repr))} for one in datasets)
+        assert not first & second, number
+
+
+def test_an_argument_that_cannot_be_copied_is_passed_on():
+    with pytest.raises(TypeError, match="column names must be strings"):
+        rows().select_columns(threading.Lock())
+    with pytest.raises(TypeError, match=r"limit\(\) missing"):
+        rows().limit()
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_what_a_function_is_given_stays_shared_with_the_program():
+    table = {"x": 1}
+    dataset = data.range(1).map(lambda row, table: table, fn_args=[table])
+    before = key(dataset)
+    table["x"] = 2
+    assert dataset.take_all() == [{"x": 2}]
+    assert key(dataset) != before
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_rows_that_can_behave_differently_share_no_key():
+    dicts = [[{"a": 1, "b": None}, {"a": 1}], [{"c": 1}, {"a": 1}]]
+    values = [row["f"] for one in dicts for row in data.from_items([{"f": f} for f in one]).take_all()]
+    values += data.from_items([{"a": 1}]).union(data.from_items([{"b": 1}])).take(1)
+    keys = [one for value in [*values, {"a": 1}] for one in {*split_digests(digest(value, repr))}]
+    assert len({*keys}) == len(keys)
+
+
+@pytest.fixture
+def cached(tmp_path, two_cpus):
+    """A cached function, and a function that stores a result for it as 0.3.0 would have."""
+
+    def function(rows):
+        return uuid.uuid4().hex
+
+    def store(value, result, used_s):
+        keys = keys_of({"function": digest((function, ""), repr), "=rows": digest(value, _ref_digest)})
+        (place,) = (path.name for path in (tmp_path / "memo").iterdir() if path.is_dir())
+        Folder(tmp_path / "memo").write(f"{place}/{keys[Scheme.RELEASE_0_3]}", result)
+        os.utime(tmp_path / "memo" / place / keys[Scheme.RELEASE_0_3], (used_s, used_s))
+
+    remote = zmesh.remote(memo=tmp_path / "memo")(function)
+    zmesh.get(remote.remote(None))
+    return lambda value: zmesh.get(remote.remote(value)), store
+
+
+def test_earlier_keys_are_computed_only_after_a_miss(cached, monkeypatch):
+    call, store = cached
+    first, replays = call(data.range(1)), []
+    store(data.range(1), "old", time.time())
+    monkeypatch.setattr(released_plans, "rebuild_dataset", lambda *args: replays.append(args))
+    assert call(data.range(1)) == first
+    assert not replays
+    call(data.range(2))
+    assert replays
+
+
+@pytest.mark.parametrize("name", ["rebuild_dataset", "rebuild_expression"])
+def test_an_error_in_a_replay_is_a_miss(cached, monkeypatch, name):
+    call, _ = cached
+    monkeypatch.setattr(released_plans, name, lambda *args: 1 / 0)
+    assert call([data.range(1), col("a")]) == call([data.range(1), col("a")])
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+@pytest.mark.parametrize("wrap", [lambda rows: rows, lambda rows: [zmesh.put(rows)], lambda rows: lambda: rows])
+def test_an_earlier_result_is_ignored_if_a_local_file_is_newer(cached, tmp_path, wrap, is_stale):
+    call, store = cached
+    (tmp_path / "a.txt").write_text("text")
+    os.utime(tmp_path / "a.txt", (2000, 2000))
+    value = wrap(data.read_text(tmp_path / "a.txt"))
+    store(value, "old", 1000 if is_stale else 3000)
+    assert [call(value) == "old" for _ in range(2)] == [not is_stale] * 2
+
+
+def test_a_delta_table_is_identified_by_its_version(tmp_path):
+    delta = pytest.importorskip("deltalake")
+    for name in ("a", "b"):
+        delta.write_deltalake(tmp_path / name, pa.table({"id": [1], "x": [name]}))
+    first = data.read_delta(tmp_path / "a")
+    delta.write_deltalake(tmp_path / "a", pa.table({"id": [2], "x": ["c"]}), mode="append")
+    assert key(data.read_delta(tmp_path / "a", 0, storage_options={"timeout": "9s"})) == key(first)
+    others = [data.read_delta(tmp_path / "a", 0, **one) for one in ({"columns": ["id"]}, {"override_num_blocks": 2})]
+    assert len({*map(key, [first, data.read_delta(tmp_path / "a"), data.read_delta(tmp_path / "b"), *others])}) == 5
+    identity = delta.DeltaTable(tmp_path / "a").metadata().id
+    ((name, _, described, _),) = descriptions.describe_recipe(first._get_recipe())
+    assert (name, described[:2]) == ("delta", [identity, 0])
+
+
+def test_an_iceberg_table_is_identified_by_its_snapshot(tmp_path):
+    def read(**scan):
+        return data.read_iceberg(table_identifier="shop.sales", catalog_kwargs=options, **scan)
+
+    options = {"name": "test", "type": "sql", "uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": tmp_path.as_uri()}
+    added = pa.table({"id": [1], "x": [2]})
+    with pytest.importorskip("pyiceberg.catalog").load_catalog(**options) as catalog:
+        catalog.create_namespace("shop")
+        table = catalog.create_table("shop.sales", added.schema)
+        datasets = [read()]
+        table.append(added)
+        snapshot = table.current_snapshot()
+        datasets += [read(), read(row_filter="id > 1"), read(row_filter="id > 2"), read(selected_fields=["x"])]
+        table.append(added)
+        datasets.append(read())
+        table.update_schema().rename_column("x", "y").commit()
+        datasets.append(read())
+        assert len({*map(key, datasets)}) == len(datasets)
+        assert key(read(snapshot_id=snapshot.snapshot_id)) == key(datasets[1])
+    ((name, _, described, _),) = descriptions.describe_recipe(datasets[1]._get_recipe())
+    assert (name, described[:2]) == ("iceberg", [str(table.metadata.table_uuid), snapshot.manifest_list])
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -1,6 +1,7 @@
 """Calls cached functions with datasets of every kind. It runs with any release, in a directory of its own.
 
-It prints {case: result}. Each result is random, so an equal one in a later run has come from the cache.
+Its argument is a key of `SOURCES`, or "other" for the remaining cases. It prints {case: result}. Each result is random,
+so an equal one in a later run has come from the cache.
 """
 
 import json
@@ -166,14 +167,10 @@ METHODS = {
 }
 
 
-def values():
+def values(source):
     """Yield (case, value) for those that this release can build."""
-    cases = {
-        f"{source}: {name}": lambda make=make, method=method: method(make())
-        for source, make in SOURCES.items()
-        for name, method in METHODS.items()
-    }
-    for name, make in (cases | OTHER_SOURCES).items():
+    methods = {name: lambda method=method: method(SOURCES[source]()) for name, method in METHODS.items()}
+    for name, make in (methods if source in SOURCES else SOURCES | OTHER_SOURCES).items():
         try:
             yield name, make()
         except (AttributeError, TypeError):
@@ -186,17 +183,15 @@ def call(*values):
     return uuid.uuid4().hex
 
 
-def main():
+def main(source):
     if not Path("a.csv").exists():  # earlier releases hash the modification times of some files
         write_files()
-    refs = {name: call.remote(value) for name, value in values()}
+    refs = {name: call.remote(value) for name, value in values(source)}
     refs["chain"] = call.remote(call.remote(data.range(5)))
     refs["hashed in the worker"] = call.remote(zmesh.remote(lambda: data.range(6).map(same)).remote())
-    refs["row"] = call.remote(OTHER_SOURCES["uneven dicts"]().take_all())
-    refs["row of a union"] = call.remote(data.range(1).union(data.from_items([{"a": 1}])).take_all())
     return {name: zmesh.get(ref) for name, ref in refs.items()}
 
 
 if __name__ == "__main__":
     with zmesh.init("local", num_cpus=1):
-        json.dump(main(), sys.stdout)
+        json.dump(main(sys.argv[1]), sys.stdout)

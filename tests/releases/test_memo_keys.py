@@ -51,8 +51,8 @@ def test_the_results_of_a_release_are_found(commit, tmp_path):
     assert_found(before, run_program(tmp_path, "", commit))
 
 
-def run_datasets(folder, release):
-    command = [sys.executable, shutil.copy(Path(__file__).with_name("memo_datasets.py"), folder)]
+def run_datasets(folder, release, source):
+    command = [sys.executable, shutil.copy(Path(__file__).with_name("memo_datasets.py"), folder), source]
     environment = os.environ | {"PYTHONPATH": str(release)}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr
@@ -61,12 +61,13 @@ def run_datasets(folder, release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", RELEASES[1:])
-def test_the_results_of_a_release_for_datasets_are_found(commit, tmp_path):
+@pytest.mark.parametrize("source", ["range", "items", "parquet", "csv", "json", "other"])
+def test_the_results_of_a_release_for_datasets_are_found(commit, source, tmp_path):
     for package in ("pandas", "polars", "openpyxl"):
         pytest.importorskip(package)
-    before = run_datasets(tmp_path, extract_release(commit, tmp_path / "release"))
-    after = run_datasets(tmp_path, "")
-    assert len(before) > 200
+    before = run_datasets(tmp_path, extract_release(commit, tmp_path / "release"), source)
+    after = run_datasets(tmp_path, "", source)
+    assert len(before) > 40
     assert_found(before, after)
     assert len(set(after.values())) == len(after), "different datasets have shared a result"
 

@@ -23,7 +23,7 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._memo import released
-from zmesh._memo.keys import BASES, RELEASES, Scheme, join_digests, split_digests
+from zmesh._memo.keys import BASES, RELEASES, Deferred, Scheme, join_digests, latest_stamp, split_digests, stamped
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -40,8 +40,8 @@ _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms 
 _RECENT = (Scheme.CURRENT, Scheme.RELEASE_0_3)
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
 
-# {(id(), scheme): (function or class, what notices its changes, digest, the schemes that hash it differently)}
-_roots: dict[tuple[int, Scheme], tuple[Any, CapturedGlobals, str, set[Scheme]]] = {}
+# {(id(), scheme): (function or class, what notices its changes, digest, `differing`, `modified_s`)}
+_roots: dict[tuple[int, Scheme], tuple[Any, CapturedGlobals, str, set[Scheme], float]] = {}
 
 
 @dataclass(slots=True)
@@ -54,9 +54,19 @@ class _Pass:
     classes: list[type[Any]] = field(default_factory=list)
     cache: dict[Any, Any] = field(default_factory=dict)  # for `__zmesh_key__`
 
+    @property
+    def modified_s(self) -> float:
+        """When a local file that the value depends on was last modified, or 0."""
+        return float(self.cache.get("modified_s", 0))
+
+    def note_modified(self, modified_s: float) -> None:
+        self.cache["modified_s"] = max(self.modified_s, modified_s)
+
 
 @ray_mode.durable_pickle()
-def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None) -> str:
+def digest(
+    value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[type[Any]] | None = None, *, lazy: bool = False
+) -> str:
     """Return a digest of a value, 32 hexadecimal digits. Thread-safe; runs user code.
 
     A value that earlier releases hashed differently has several digests; see keys.py.
@@ -64,20 +74,34 @@ def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], classes: list[ty
     Args:
         of_ref: Returns the digest of a ref inside the value.
         classes: Collects the classes in the value that are pickled by value.
+        lazy: Return a `Deferred` if the value contains an instance with `__zmesh_key__`.
 
     Raises:
         Exception: The value cannot be pickled, or `of_ref` raised an exception.
     """
     first = _Pass(of_ref, Scheme.CURRENT)
-    digests = [_digest(value, first, [])]
+    current = _digest(value, first, [])
     if classes is not None:
         classes += first.classes
+    complete = functools.partial(_with_earlier_digests, value, of_ref, current, first.differing)
+    if not (lazy and Scheme.RELEASE_0_3 in first.differing):
+        return complete()
+    deferred = Deferred(current)
+    deferred.complete = functools.cache(complete)
+    return deferred
+
+
+@ray_mode.durable_pickle()
+def _with_earlier_digests(
+    value: Any, of_ref: Callable[[ObjectRef[Any]], str], current: str, differing: set[Scheme]
+) -> str:
+    digests = [current]
     for scheme, base in BASES.items():
         digests.append(digests[base])
-        if scheme in first.differing:
-            # No result has this key if a generator's state cannot be pickled, or if a plan is nested too deeply.
-            with contextlib.suppress(TypeError, RecursionError):
-                digests[-1] = _digest(value, _Pass(of_ref, scheme), [])
+        if scheme in differing:
+            with contextlib.suppress(Exception):  # for example, a plan cannot be rebuilt; that is only a cache miss
+                this_pass = _Pass(of_ref, scheme)
+                digests[-1] = stamped(_digest(value, this_pass, []), this_pass.modified_s)
     return join_digests(digests)
 
 
@@ -126,7 +150,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
                 cache[key] = value, value.__zmesh_key__(RELEASES.get(scheme), cache)
             value = cache[key][1]
         if isinstance(value, ObjectRef):
-            digests = split_digests(self._pass.of_ref(value))
+            digests = split_digests(text := self._pass.of_ref(value))
+            self._pass.note_modified(latest_stamp([text]))
             self._pass.differing.update(one for one, base in BASES.items() if digests[one] != digests[base])
             return "ref", digests[scheme]
         if scheme in (*_RECENT, Scheme.FORMAT_2) and is_global_generator(value):
@@ -176,9 +201,10 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         key = id(thing), self._pass.scheme
         known = _roots.get(key)
         if held and known is not None:
-            _, known_globals, known_digest, differing = known
+            _, known_globals, known_digest, differing, modified_s = known
             if not known_globals.outdated():
                 self._pass.differing |= differing
+                self._pass.note_modified(modified_s)
                 self._pass.classes += known_globals.classes
                 return known_digest
         own = _Pass(self._pass.of_ref, self._pass.scheme)
@@ -192,10 +218,11 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         self._pass.classes += captured.classes
         found: str = inner.hash(inner._code_of(thing))
         self._pass.differing |= own.differing
+        self._pass.note_modified(own.modified_s)
         if held:
             while len(_roots) >= _ROOTS_MAX:
                 _roots.pop(next(iter(_roots)), None)
-            _roots[key] = thing, captured, found, own.differing
+            _roots[key] = thing, captured, found, own.differing, own.modified_s
         return found
 
     def _code_of(self, thing: Any) -> Any:

@@ -8,15 +8,18 @@ hashes them. New instances that differ in such an attribute must all have it, or
 
 A class whose pickle may change between releases, such as `Dataset`, defines `__zmesh_key__(release, cache)` instead. It
 returns what to hash in place of an instance: a stable description if `release` is None, and otherwise what that release
-has hashed. `cache` is a dict that lasts for one pass over a value.
+has hashed. `cache` is a dict that lasts for one pass over a value. If the instance depends on local files, which the
+keys of earlier releases did not cover, it raises `cache["modified_s"]` to the time of their last modification.
 """
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 from zmesh._base.digest import blake2b
 
 _SEPARATOR = "\0"  # in no digest, and in no repr
+_STAMP = "\1"  # likewise; it precedes a modification time
 
 
 class Scheme(enum.IntEnum):
@@ -39,6 +42,34 @@ BASES = {
 RELEASES = {Scheme.SEEDED: "0.1.0", Scheme.FORMAT_1: "0.1.0", Scheme.FORMAT_2: "0.2.0", Scheme.RELEASE_0_3: "0.3.0"}
 
 
+class Deferred(str):
+    """The current digest of a value whose other digests are costly, and needed only if the current key has no result.
+
+    Attributes:
+        complete: Returns the digests of all schemes, joined.
+    """
+
+    complete: Callable[[], str]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (str(self),)
+
+
+def completed(digests: dict[str, str]) -> dict[str, str]:
+    """Return {name: digest} with all schemes of those that are deferred."""
+    return {name: text.complete() if isinstance(text, Deferred) else text for name, text in digests.items()}
+
+
+def stamped(digest: str, modified_s: float) -> str:
+    """Add to the digest of an earlier scheme the Unix timestamp up to which its results are outdated, if any."""
+    return f"{digest}{_STAMP}{modified_s!r}" if modified_s else digest
+
+
+def latest_stamp(texts: Iterable[str]) -> float:
+    """Return the latest time that `stamped` has added to these joined digests, or 0."""
+    return max((float(part.partition(_SEPARATOR)[0]) for text in texts for part in text.split(_STAMP)[1:]), default=0)
+
+
 def join_digests(digests: Sequence[str]) -> str:
     """Combine a value's digest in each scheme into one string.
 
@@ -51,7 +82,7 @@ def join_digests(digests: Sequence[str]) -> str:
 
 def split_digests(text: str) -> list[str]:
     """Return a value's digest in each scheme."""
-    digests = text.split(_SEPARATOR)
+    digests = [part.partition(_STAMP)[0] for part in text.split(_SEPARATOR)]
     for scheme in list(Scheme)[len(digests) :]:
         digests.append(digests[BASES[scheme]])
     return digests

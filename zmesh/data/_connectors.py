@@ -8,7 +8,7 @@ from zmesh._base.extras import require
 from zmesh._base.urls import redacted_errors
 from zmesh.data._engine.counts import parse_optional_count
 from zmesh.data._engine.formats import excel, files, media, table_formats
-from zmesh.data._engine.plan import parse_columns
+from zmesh.data._engine.plan import Read, parse_columns
 from zmesh.data._identity import recipes
 from zmesh.data._types import FileOptions, Path, Paths, ReadOptions
 from zmesh.data._write import _absolute_path
@@ -40,7 +40,7 @@ def read_delta(
     require("read_delta", "deltalake")
     version = parse_optional_count("version", version, 0)
     source = table_formats.delta_source(_absolute_path(path, None), version, storage_options, override_num_blocks)
-    dataset = _with_read_options(source, options)
+    dataset = _read_snapshot(recipes.DELTA, *source, override_num_blocks, options)
     return dataset if columns is None else dataset.select_columns(columns)
 
 
@@ -70,9 +70,16 @@ def read_iceberg(
         raise TypeError(f"row_filter must be a string or a PyIceberg expression; pass {row_filter} to filter(expr=...)")
     scan: dict[str, Any] = {"selected_fields": tuple(parse_columns(selected_fields)), "snapshot_id": snapshot_id}
     scan |= {} if row_filter is None else {"row_filter": row_filter}
-    return _with_read_options(
-        table_formats.iceberg_source(table_identifier, catalog_kwargs or {}, scan, override_num_blocks), options
-    )
+    source = table_formats.iceberg_source(table_identifier, catalog_kwargs or {}, scan, override_num_blocks)
+    return _read_snapshot(recipes.ICEBERG, *source, override_num_blocks, options)
+
+
+def _read_snapshot(
+    name: str, node: Read, identity: list[Any], wanted: int | None, options: Mapping[str, Any]
+) -> Dataset:
+    """Return the dataset of a table. Its recipe omits the credentials, which change while the table does not."""
+    options = recipes.snapshot_options(options)
+    return recipes.with_source(_with_read_options(node, options), name, *identity, wanted, **options)
 
 
 @_accepts_parallelism

@@ -362,9 +362,11 @@ def from_torch(dataset: "torch.utils.data.Dataset[Any]") -> Dataset:
     """Create a dataset from a PyTorch dataset, in the column `item`. The items are loaded lazily."""
     if hasattr(dataset, "__iter__"):
         items = Dataset(Read("from_torch", lambda *_: [Piece(partial(_items, dataset), (), None)]))
+        length = None
     else:
-        items = _from_range("from_torch", "item", len(dataset), 0, partial(_items, dataset), None)
-    return recipes.with_source(items, "from_torch", dataset)
+        length = len(dataset)
+        items = _from_range("from_torch", "item", length, 0, partial(_items, dataset), None)
+    return recipes.with_source(items, recipes.TORCH, dataset, length)
 
 
 def _items(dataset: Any, start: int | None = None, end: int = 0) -> Iterator[Any]:

@@ -8,6 +8,7 @@ import hashlib
 import os
 import types
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -36,6 +37,15 @@ def describe_recipe(recipe: Recipe) -> list[Any]:
             positional = [*args]
         described.append([name, inputs, positional, [[key, _ordered(kwargs[key])] for key in sorted(kwargs)]])
     return described
+
+
+def last_modified(recipe: Recipe) -> float:
+    """Return when a local file of a recipe was last modified, as a Unix timestamp. 0 if this host has none of them."""
+    times = [0.0]
+    for path in {file.path for name, _, args, _ in recipe if name == FILES for file in args[1] if file.is_local}:
+        with suppress(OSError):
+            times.append(os.stat(path).st_mtime)
+    return max(times)
 
 
 def _ordered(value: Any) -> Any:

@@ -15,7 +15,7 @@ from typing import Any
 from zmesh.data import aggregate, expressions
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.lazy_modules import pc
-from zmesh.data._identity.recipes import BLOCKS, FILES, PLAN, TABLES, Call, Recipe
+from zmesh.data._identity.recipes import BLOCKS, DELTA, FILES, ICEBERG, PLAN, TABLES, TORCH, Call, Recipe
 from zmesh.data._identity.released_code import load
 
 RELEASES = ("0.2.0", "0.3.0")
@@ -69,8 +69,10 @@ def _replay(release: str, call: Call, inputs: list[Any], cache: dict[Any, Any]) 
         return sources._from_tables(tables, **kwargs)
     if name == BLOCKS:
         return sources.MaterializedDataset(sources.Materialized(args))
-    if name == PLAN:
+    if name in (PLAN, DELTA, ICEBERG) or (name == TORCH and args[1] is not None and args[1] != len(args[0])):
         raise KeyError(name)
+    if name == TORCH:
+        return sources.from_torch(args[0])
     if not inputs:
         return getattr(sources, name)(*args, **kwargs)
     if isinstance(inputs[0], tuple):

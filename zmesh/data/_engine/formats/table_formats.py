@@ -46,20 +46,23 @@ def _load(scan: Scan, files: Sequence[Any], schema: pa.Schema) -> Iterator[Table
         yield conform(pa.table(pa.record_batch(batch)), schema)
 
 
-def delta_source(path: str, version: int | None, storage_options: dict[str, str] | None, wanted: int | None) -> Read:
-    """Return the source of one version of a Delta Lake table."""
+def delta_source(
+    path: str, version: int | None, storage_options: dict[str, str] | None, wanted: int | None
+) -> tuple[Read, list[Any]]:
+    """Return the source of one version of a Delta Lake table, and the values that identify it in cache keys."""
     import deltalake
 
     table = deltalake.DeltaTable(path, version, storage_options)
     schema = pa.schema(table.schema().to_arrow())
+    # Copies of a table have the same ID, and a table that is rolled back repeats its version numbers.
+    identity = [table.metadata().id, table.version(), sorted(table.file_uris())]
     try:
         fragments = list(table.to_pyarrow_dataset().get_fragments())
     except deltalake.exceptions.DeltaProtocolError:  # deletion vectors or renamed columns need deltalake's own engine
         table.scan()  # raises an error that names any feature which that lacks too
-        return _source(
-            "read_delta", _scan_delta, [(path, table.version(), storage_options)], schema, 1, is_ordered=False
-        )
-    return _source("read_delta", partial(_scan_fragments, schema), fragments, schema, wanted)
+        arguments = path, table.version(), storage_options
+        return _source("read_delta", _scan_delta, [arguments], schema, 1, is_ordered=False), identity
+    return _source("read_delta", partial(_scan_fragments, schema), fragments, schema, wanted), identity
 
 
 def _scan_fragments(whole: pa.Schema, fragments: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
@@ -75,8 +78,14 @@ def _scan_delta(tables: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
         yield from deltalake.DeltaTable(*arguments).scan(schema.names)
 
 
-def iceberg_source(identifier: str, catalog: Mapping[str, Any], options: Mapping[str, Any], wanted: int | None) -> Read:
-    """Return the source of one snapshot of an Iceberg table. `options` are those of its scan."""
+def iceberg_source(
+    identifier: str, catalog: Mapping[str, Any], options: Mapping[str, Any], wanted: int | None
+) -> tuple[Read, list[Any]]:
+    """Return the source of one snapshot of an Iceberg table, and the values that identify it in cache keys.
+
+    Args:
+        options: Those of its scan.
+    """
     from pyiceberg.catalog import load_catalog
     from pyiceberg.expressions.visitors import bind
 
@@ -91,7 +100,15 @@ def iceberg_source(identifier: str, catalog: Mapping[str, Any], options: Mapping
                 scan.table_metadata = metadata
         tasks = list(scan.plan_files())
     read = partial(_scan_iceberg, scan.table_metadata, scan.io, scan.projection(), scan.row_filter, scan.case_sensitive)
-    return _source("read_iceberg", read, tasks, scan.projection().as_arrow(), wanted)
+    identity = [
+        str(scan.table_metadata.table_uuid),
+        snapshot and snapshot.manifest_list,
+        snapshot.schema_id if snapshot and scan.snapshot_id is not None else scan.table_metadata.current_schema_id,
+        scan.table_metadata.current_schema_id,  # that of the filter
+        [*options["selected_fields"]],
+        options.get("row_filter"),
+    ]
+    return _source("read_iceberg", read, tasks, scan.projection().as_arrow(), wanted), identity
 
 
 def _scan_iceberg(
