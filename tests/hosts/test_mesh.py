@@ -52,6 +52,17 @@ print(json.dumps([float(zmesh.get(there).sum()), *zmesh.get(summed)]))
     assert shared_cluster.ask(1, code) == [whole, whole, ids[0]]
 
 
+def test_class_variables_follow_serial_python_from_a_host_without_cpus() -> None:
+    generator = pathlib.Path(__file__).parents[1] / "mesh/user_code/generated_assignments.py"
+    with Cluster(3) as cluster:
+        cluster.up(0, None, "--num-cpus", "0")
+        for host in (1, 2):
+            cluster.up(host, 0)
+        cluster.await_members(0, 3)
+        done = cluster.hosts.run(0, [sys.executable, str(generator), "1000", "20", "auto"], timeout=280)
+    assert done.stdout == "20 of 20 agree\n", done.stdout + done.stderr
+
+
 def test_map_runs_a_command_on_all_hosts_and_returns_its_complete_output(shared_cluster: Cluster) -> None:
     """The other hosts have neither the caller's files nor its working directory."""
     directory = f"{shared_cluster.hosts.directory_of(0)}/work"
