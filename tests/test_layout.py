@@ -4,6 +4,7 @@ import ast
 import functools
 import graphlib
 import pathlib
+import re
 import subprocess
 import sys
 
@@ -227,6 +228,31 @@ def test_libraries_do_not_use_the_session():
         for node in ast.walk(tree_of(module))
         if isinstance(node, ast.Attribute | ast.Assign) and ast.unparse(node.value).endswith("auto_init()")
     ]
+    assert offenders == []
+
+
+def test_nothing_draws_from_the_global_random_generators():
+    """They belong to the program, whose seeded results must not depend on what zmesh does."""
+    numpy_classes = "BitGenerator|Generator|MT19937|PCG64|RandomState|SeedSequence|default_rng|get_bit_generator"
+    draws = re.compile(
+        r"random\.(?!(Random|SystemRandom|getstate|setstate|seed|_urandom)\b)\w+"
+        rf"|(np|numpy)[._]random\.(?!({numpy_classes}|set_bit_generator|[gs]et_state|seed)\b)\w+"
+        r"|torch\.(rand\w*|normal|multinomial|bernoulli)(?<!random)"
+    )
+    exempt = (
+        "zmesh._runtime.program.generators",
+        "zmesh.rl",
+        "zmesh.tune",
+        "zmesh.train",
+    )  # these seed or restore them
+    offenders = []
+    for module in (module for module in FILES if not is_allowed(module, exempt)):
+        for node in ast.walk(tree_of(module)):
+            if isinstance(node, ast.ImportFrom):
+                names = [f"{node.module}.{alias.name}" for alias in node.names]
+            else:
+                names = [ast.unparse(node)] if isinstance(node, ast.Attribute) else []
+            offenders += [f"{module}: {name}" for name in names if draws.fullmatch(name)]
     assert offenders == []
 
 

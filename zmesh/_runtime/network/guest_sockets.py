@@ -105,7 +105,7 @@ class GuestSockets:
         self._hang_up()
         if not self._untried:
             addresses = list(dict.fromkeys([*self._seeds, *self._addresses.values()]))
-            random.shuffle(addresses)
+            random.SystemRandom().shuffle(addresses)
             self._rounds += 1
             self._untried = [(address, key) for address in addresses for key in self._keys]
             self._timer = self._timers.set(now + PAUSE_S, self._dial_next)

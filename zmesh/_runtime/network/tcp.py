@@ -119,8 +119,8 @@ def tune(socket: Any, host: str, bytes_max: int) -> Any:
     # Detect dead connections with TCP keepalive instead of ZeroMQ's heartbeats. With heartbeats, libzmq aborts the
     # process if a connection breaks while libzmq has paused reading from it. Source: stream_engine_base.cpp of libzmq
     # 4.3.5, timer_event; zeromq/libzmq#4841.
-    socket.reconnect_ivl = RECONNECT_MS + random.randrange(RECONNECT_MS)
-    socket.reconnect_ivl_max = RECONNECT_MAX_MS + random.randrange(RECONNECT_MS)
+    socket.reconnect_ivl = RECONNECT_MS + random.SystemRandom().randrange(RECONNECT_MS)
+    socket.reconnect_ivl_max = RECONNECT_MAX_MS + random.SystemRandom().randrange(RECONNECT_MS)
     socket.tcp_keepalive = 1
     socket.tcp_keepalive_idle = KEEPALIVE_IDLE_S
     socket.tcp_keepalive_intvl = KEEPALIVE_S

@@ -35,4 +35,4 @@ def retry_while_full(attempt: Callable[[], T]) -> T:
             if isinstance(error, TaskError) or monotonic() >= deadline:
                 raise  # a TaskError is the stored result of a failed task, so retrying cannot change it
         # Sleep outside the `except` block, because the traceback keeps alive whatever `attempt` had read.
-        sleep(random.uniform(PAUSE_MIN_S, PAUSE_MAX_S))
+        sleep(random.SystemRandom().uniform(PAUSE_MIN_S, PAUSE_MAX_S))
