@@ -455,7 +455,8 @@ class Environment:
         def build(path: str) -> None:
             _copy_tree(package, path)
             outdated_files.link_other_entries(root, path)
-            for name in differing[:1]:
+            # A directory without the files, such as one that `zmesh exec` created, is not an outdated copy.
+            for name in [name for name in differing if os.path.exists(os.path.join(root, name))][:1]:
                 problem = f"{os.path.join(root, name)} on {socket.gethostname()} differs from the program's file"
                 print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
 
