@@ -11,14 +11,15 @@ from zmesh.exceptions import ConfigError
 def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool) -> None:
     """Start a node on each host, and exit with 1 if that failed for any."""
     context = click.get_current_context()
+    names = hosts.parse(text)
     for wrong in ("host", "advertise"):
-        if context.params[wrong] is not None:
-            raise ConfigError(f"--{wrong} cannot be used with --hosts: each host determines its own address")
+        if context.params[wrong] is not None and len(names) > 1:
+            raise ConfigError(f"--{wrong} cannot be used with several --hosts: each host has its own address")
     if foreground:
         raise ConfigError("--foreground cannot be used with --hosts: it applies only to a node on this host")
     key_file = context.params["key_file"]
     found = hosts.start(
-        hosts.parse(text),
+        names,
         _forwarded_options("hosts", "name", "join"),
         _print_result,
         name=name,
@@ -27,13 +28,14 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool) -> N
     )
     up = [one for one in found if one.address]
     if up:
+        click.echo(f"Connect programs and commands on this machine with: export ZMESH_NODE={up[0].address}")
         click.echo(f"{len(up)} of {len(found)} host(s) are up. Check them with: zmesh status --node {up[0].address}")
     sys.exit(len(up) < len(found))
 
 
-def down_on(text: str) -> None:
+def down_on(text: str, name: str) -> None:
     """Stop the node of each host, and exit with 1 if that failed for any."""
-    found = hosts.stop(hosts.parse(text), _forwarded_options("hosts"), _print_result)
+    found = hosts.stop(hosts.parse(text), [*_forwarded_options("hosts", "name"), "--node", name], _print_result)
     sys.exit(any(one.failed for one in found))
 
 

@@ -1,6 +1,7 @@
 """`zmesh up` and `zmesh down`: start and stop nodes."""
 
 import json
+import re
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,6 +19,13 @@ def _label(text: str) -> tuple[str, str]:
     if not key or not equals:
         raise ConfigError(f"--label must have the form KEY=VALUE; got {text!r}")
     return key, value
+
+
+def _name_on_hosts(name: str) -> str:
+    """Return the name of the nodes that --hosts refers to. An address in ZMESH_NODE is meant for programs."""
+    is_address = ":" in name or re.fullmatch(r"\d+(\.\d+){3}", name)
+    source = click.get_current_context().get_parameter_source("name")
+    return "default" if source is click.core.ParameterSource.ENVIRONMENT and is_address else name
 
 
 @click.command(short_help="Start a node, or join an existing mesh.")
@@ -121,7 +129,7 @@ def up(name: str, join: tuple[str, ...], hosts: str | None, foreground: bool, **
     if hosts is not None:
         from .hosts import up_on
 
-        up_on(hosts, name, join, foreground=foreground)
+        up_on(hosts, _name_on_hosts(name), join, foreground=foreground)
         return
     settings = _settings(join=[lifecycle.parse_address(seed, name) for seed in join], **options)
 
@@ -202,7 +210,7 @@ def down(name: str, hosts: str | None, everything: bool, now: bool, within: floa
     if hosts is not None:
         from .hosts import down_on
 
-        down_on(hosts)
+        down_on(hosts, _name_on_hosts(name))
         return
 
     def tell(text: str) -> None:

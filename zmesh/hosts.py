@@ -134,7 +134,7 @@ def start(
         tell(result)
 
     def up(some: list[str], seeds: list[str]) -> None:
-        words = [*options, "--name", name, "--host", "auto", *(word for seed in seeds for word in ("--join", seed))]
+        words = ["--host", "auto", *options, "--name", name, *(word for seed in seeds for word in ("--join", seed))]
         for reply in _run(some, f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)}', "", START_TIMEOUT_S):
             match = re.search(r"address (\S+)\.$", reply.output, re.MULTILINE)
             if reply.error or match is None:

@@ -7,8 +7,10 @@ import tempfile
 from collections.abc import Iterator
 
 import pytest
+from click.testing import CliRunner
 
 import zmesh
+from cli.node import down, up
 from tests.hosts import recipes
 from tests.hosts.sshd import SSHD, ZMESH, servers
 from tests.until import until
@@ -114,3 +116,26 @@ def test_login_shell_output_is_ignored(tmp_path, monkeypatch, shell, zmesh_says,
     assert result.failed == ("node default" not in result.text)
     if not result.failed:
         assert hosts.stop(["h"], [], lambda result: None)[0].text == "node default is down"
+
+
+@pytest.mark.parametrize(
+    ("variable", "name"), [("192.0.2.1:27700", "default"), ("192.0.2.1", "default"), ("lab", "lab")]
+)
+def test_an_address_in_zmesh_node_is_not_passed_on_as_a_name(tmp_path, monkeypatch, variable, name):
+    ssh = f'echo "$@" >> {tmp_path}/calls; for last; do :; done; sh -c "$last"'
+    node = "[ $1 != up ] || echo node is up: address 192.0.2.1:27700."
+    for program, text in (("ssh", ssh), ("zmesh", node)):
+        (tmp_path / program).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / program).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv("ZMESH_NODE", variable)
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    started = CliRunner().invoke(up, ["--hosts", "h", "--host", "192.0.2.1"])
+    assert "export ZMESH_NODE=192.0.2.1:27700\n" in started.output
+    assert CliRunner().invoke(down, ["--hosts", "h"]).exit_code == 0
+    calls = (tmp_path / "calls").read_text()
+    assert f" up --host auto --host 192.0.2.1 --name {name}" in calls
+    assert f" down --node {name}" in calls
+    assert "several --hosts" in str(CliRunner().invoke(up, ["--hosts", "g,h", "--host", "192.0.2.1"]).exception)
