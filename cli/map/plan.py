@@ -6,7 +6,7 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import zmesh
 from zmesh.exceptions import ConfigError
@@ -22,6 +22,7 @@ from .settings import Settings
 
 if TYPE_CHECKING:
     from .arguments.blocks import RecordFormat
+    from .reporting.joblog import LoggedJob
 
 T = TypeVar("T")
 
@@ -106,7 +107,13 @@ class Plan:
             assert settings.joblog is not None
             from .reporting import joblog
 
-            return (Job(entry.number, [], Task(entry.command)) for entry in joblog.failed(joblog.read(settings.joblog)))
+            failed = joblog.failed(joblog.read(settings.joblog))
+            if any(entry.sent for entry in failed):
+                raise ConfigError(
+                    "--retry-failed cannot rerun jobs of --pipe or --pipepart, because the job log does not record "
+                    "their input: repeat the original command line with --resume-failed"
+                )
+            return (Job(entry.number, [], Task(entry.command)) for entry in failed)
         if settings.pipe_part:
             return self._pipepart_jobs()
         if settings.pipe:
@@ -131,6 +138,7 @@ class Plan:
             fill=is_spread or settings.xargs or may_overflow,
             spread=self._slots if is_spread else 1,
             length_max=settings.max_chars or LINE_MAX,
+            is_done=self._is_done if is_spread and self._completed is not None and self._completed.numbers() else None,
         )
         return group(inputs.records, grouping, lambda: self.template)
 
@@ -139,6 +147,8 @@ class Plan:
         commands, warned = self._commands, False
         if self._settings.shuf:
             commands = iter(shuffled(commands))
+        if self._completed is not None and self._is_grouped:
+            commands = self._refusing_other_groups(commands)
         for number, arguments in commands:
             text = self.template.fill(arguments, number)
             if "\0" in text:
@@ -155,6 +165,42 @@ class Plan:
                 continue
             task = self._with_files(Task(text), arguments, number)
             yield Job(number, arguments, task, tag=self._tag_of(arguments, number))
+
+    @property
+    def _is_grouped(self) -> bool:
+        settings = self._settings
+        counts = (settings.max_args, settings.max_replace_args, settings.max_lines)
+        return settings.context or settings.several or settings.xargs or any((count or 0) > 1 for count in counts)
+
+    def _refusing_other_groups(self, commands: Iterator[Command]) -> Iterator[Command]:
+        """Yield the commands of a resumed run, unless one would repeat arguments that were done in another group."""
+        from .reporting import joblog
+
+        assert self._settings.joblog is not None
+        entries = joblog.read(self._settings.joblog)
+        done = {entry.number: entry.command for entry in entries if entry.command in (self._completed or ())}
+        for command in commands:
+            if command.number in done and not self._is_done(command) and self._overlaps(command, done[command.number]):
+                # Equal arguments prove nothing if the logged job has only moved, so read the rest of the input.
+                rest = [command, *commands]
+                texts = {self.template.fill(arguments, number) for number, arguments in rest}
+                gone = {text for text in done.values() if text in (self._completed or ()) and text not in texts}
+                for later in rest:
+                    earlier = done.get(later.number, "")
+                    if earlier in gone and not self._is_done(later) and self._overlaps(later, earlier):
+                        raise ConfigError(
+                            f"cannot resume, because job {later.number} would repeat arguments that the job log has in "
+                            "another group: give the same input and -n, -N, -L or -X as before"
+                        )
+                yield from rest
+            else:
+                yield command
+
+    def _overlaps(self, command: Command, logged: str) -> bool:
+        """Return whether a logged command has all fixed words of this one, and some of its arguments."""
+        words = set(self.template.fill(command.arguments, command.number).split())
+        fixed = words.intersection(self.template.fill(["\1"] * len(command.arguments), command.number).split())
+        return fixed.issubset(logged.split()) and not (words - fixed).isdisjoint(logged.split())
 
     def _tag_of(self, arguments: Sequence[str], number: int) -> str:
         return "" if self._tag is None else self._tag.fill(arguments, number) + "\t"
@@ -203,7 +249,7 @@ class Plan:
         records = self._record_format
         header, file = self._take_header(file)
         count = self._settings.max_replace_args or self._settings.max_args
-        stream: Iterator[bytes | memoryview]
+        stream: Iterator[Any]  # of bytes or memoryviews
         if count:
             if not records.end + records.start:
                 raise ConfigError("-N counts records, but with --recend '' the input has none: use --block instead")
@@ -215,18 +261,11 @@ class Plan:
             if size > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
                 raise ConfigError(f"--pipe --block {self._settings.block}: a block must fit in memory; see --pipepart")
             stream = blocks.by_size(file, size, records)
-        numbered: Iterator[tuple[int, bytes | memoryview]] = enumerate(stream, 1)
-        for number, block in numbered:
-            if self._was_done(number):
-                continue
-            if self._settings.remove_rec_sep or header:
-                block = header + (
-                    records.without_separators(bytes(block)) if self._settings.remove_rec_sep else bytes(block)
-                )
-            # Unlike bytes, a PickleBuffer passes through the object store without an extra copy.
-            is_inline = len(block) <= INLINE_BYTES
-            data: Data = bytes(block) if is_inline else [zmesh.put(pickle.PickleBuffer(block))]
-            yield self._block_job(number, data, len(block))
+        if self._settings.remove_rec_sep:
+            stream = (records.without_separators(bytes(block)) for block in stream)
+        if header:
+            stream = (header + bytes(block) for block in stream)
+        yield from self._block_jobs(stream, len, _stored)
 
     def _pipepart_jobs(self) -> Iterator[Job]:
         if self._settings.max_replace_args or self._settings.max_args or self._settings.max_lines:
@@ -234,9 +273,8 @@ class Plan:
         if not self._files:
             raise ConfigError("--pipepart requires a file to split: name it with -a FILE")
         ranges_by_file = [self._ranges_of(os.path.abspath(name)) for name in self._files]
-        for number, part in enumerate(itertools.chain(*ranges_by_file), 1):
-            if not self._was_done(number):
-                yield self._block_job(number, part, len(part.header) + part.length)
+        parts = itertools.chain(*ranges_by_file)
+        yield from self._block_jobs(parts, lambda part: len(part.header) + part.length, lambda part: part)
 
     def _ranges_of(self, path: str) -> Iterator[FileRange]:
         from .arguments import blocks
@@ -256,15 +294,41 @@ class Plan:
         ranges = blocks.parts(path, size, self._record_format, begin=len(header))
         return (FileRange(path, begin, length, stat.st_size, stat.st_mtime_ns, header) for begin, length in ranges)
 
-    def _was_done(self, number: int) -> bool:
-        """Return whether a resumed run can skip this input block.
+    def _block_jobs(
+        self, blocks: Iterable[T], size_of: Callable[[T], int], to_input: Callable[[T], Data | FileRange]
+    ) -> Iterator[Job]:
+        """Yield a job for each block that an earlier run has not done.
 
-        Blocks are matched by number, because several blocks may have the same command.
+        Blocks are matched by number, because several blocks may have the same command. That is right only if the input
+        is split as before, so a block that is missing from the log waits until the size of a later one confirms this.
         """
-        done = self._completed
-        return done is not None and any(
-            done.has(number, command) for command in self._as_logged(self.template.fill(_BLOCK_ARGUMENTS, number))
-        )
+        logged = self._logged_blocks()
+        last, held = max(logged, default=0), []
+        for number, block in enumerate(blocks, 1):
+            size, earlier = size_of(block), logged.get(number)
+            if earlier is not None and earlier.sent not in (0, size):
+                raise _other_blocks(f"block {number} has {size:,} bytes, but had {earlier.sent:,}")
+            if earlier is None or not earlier.is_done:
+                held.append(self._block_job(number, to_input(block), size))
+            if earlier is not None or number > last:
+                yield from held
+                held = []
+        if held:
+            raise _other_blocks(f"there were at least {last:,} blocks, but now there are only {held[-1].number:,}")
+
+    def _logged_blocks(self) -> "dict[int, LoggedJob]":
+        """Return this command's logged jobs by number. If none is done, the input may be split in any way."""
+        completed, logged = self._completed, {}
+        if completed is not None:
+            for number in completed.numbers():
+                if job := completed.find(number, self._as_logged(self.template.fill(_BLOCK_ARGUMENTS, number))):
+                    logged[number] = job
+        return logged if any(job.is_done for job in logged.values()) else {}
+
+    def _is_done(self, command: Command) -> bool:
+        """Return whether a resumed run would skip this job."""
+        forms = self._as_logged(self.template.fill(command.arguments, command.number))
+        return any(form in (self._completed or ()) for form in forms)
 
     def _as_logged(self, command: str) -> Iterable[str]:
         """Return every form in which an earlier run could have logged a command, one for each value of `{%}`."""
@@ -277,6 +341,19 @@ class Plan:
             Task(self.template.fill(_BLOCK_ARGUMENTS, number), given=stdin), _BLOCK_ARGUMENTS, number
         )
         return Job(number, [], task, sent=sent, tag=self._tag_of(_BLOCK_ARGUMENTS, number))
+
+
+def _stored(block: bytes | memoryview) -> Data:
+    # Unlike bytes, a PickleBuffer passes through the object store without an extra copy.
+    return bytes(block) if len(block) <= INLINE_BYTES else [zmesh.put(pickle.PickleBuffer(block))]
+
+
+def _other_blocks(difference: str) -> ConfigError:
+    return ConfigError(
+        f"cannot resume, because the input is not split as in the job log: {difference}. Give the same input and "
+        "--block as before; with --block -N, also set -j to the earlier number of job slots, which defaults to the "
+        "mesh's CPUs"
+    )
 
 
 def read_inputs(sources: Sequence[Source], settings: Settings, on_idle: Callable[[], bool] = lambda: False) -> Inputs:
@@ -311,7 +388,7 @@ def shuffled(items: Iterable[T]) -> list[T]:
     import random
 
     result = list(items)
-    random.shuffle(result)
+    random.Random().shuffle(result)
     return result
 
 

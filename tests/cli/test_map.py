@@ -235,6 +235,71 @@ def test_resume_skips_completed_input_blocks(tmp_path: Path) -> None:
     assert zmesh("map", "--pipe", "-N1", "-k", *log, "--resume", "cat", text="1\n2\n3\n").stdout == "3\n"
 
 
+@pytest.mark.parametrize("mode", [["--pipe"], ["--pipepart", "-a", "lines"]])
+@pytest.mark.parametrize("done", ["1", "2", "4"])
+def test_resume_refuses_other_blocks_before_it_runs_any(tmp_path: Path, mode: list[str], done: str) -> None:
+    text = "".join(f"{number}\n" for number in range(100, 200))
+    (tmp_path / "lines").write_text(text)
+    words = ["-k", *mode, "--joblog", "log", "cat"]
+    whole = zmesh("map", "--block", "100", *words, text=text, cwd=tmp_path)
+    header, *entries = (tmp_path / "log").read_text().splitlines(keepends=True)
+    (tmp_path / "log").write_text(header + entries[int(done) - 1])
+    for block in ("60", "200", "1000"):
+        other = zmesh("map", "--resume", "--block", block, *words, text=text, cwd=tmp_path)
+        assert (other.stdout, other.returncode) == ("", 2)
+        assert "not split as in the job log" in other.stderr
+    rest = zmesh("map", "--resume", "--block", "100", *words, text=text, cwd=tmp_path).stdout
+    sizes = [int(entry.split("\t")[4]) for entry in entries]
+    assert (whole.stdout, rest) == (text, text[: sum(sizes[: int(done) - 1])] + text[sum(sizes[: int(done)]) :])
+
+
+def test_resume_accepts_other_blocks_if_none_is_done(tmp_path: Path) -> None:
+    words = ["-k", "--pipe", "--joblog", "log", "--resume-failed", "test -e mended && cat"]
+    zmesh("map", "-N1", *words, text="a\nb\nc\n", cwd=tmp_path)
+    (tmp_path / "mended").touch()
+    assert zmesh("map", "-N2", *words, text="a\nb\nc\n", cwd=tmp_path).stdout == "a\nb\nc\n"
+
+
+def test_retry_failed_refuses_jobs_that_had_input(tmp_path: Path) -> None:
+    zmesh("map", "--pipe", "--joblog", "log", "cat > out; false", text="a\n", cwd=tmp_path)
+    result = zmesh("map", "--joblog", "log", "--retry-failed", cwd=tmp_path)
+    assert (result.returncode, (tmp_path / "out").read_text()) == (2, "a\n")
+    assert "--resume-failed" in result.stderr
+
+
+@pytest.mark.parametrize("slots", ["1", "2", "7"])
+def test_resume_groups_arguments_as_the_earlier_run_did(tmp_path: Path, slots: str) -> None:
+    words = ["-k", "-X", "--joblog", "log", "--resume", "echo", ":::", *"abcdefghij"]
+    assert zmesh("map", "-j3", *words, cwd=tmp_path).stdout == "a b c d\ne f g h\ni j\n"
+    header, _, second, _ = (tmp_path / "log").read_text().splitlines(keepends=True)
+    (tmp_path / "log").write_text(header + second)
+    assert zmesh("map", "-j", slots, *words, cwd=tmp_path).stdout == "a b c d\ni j\n"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "out"),
+    [("new a 1 b 1 c", None), ("a 1 b 1 c d", None), ("new 1 a 1 b 1 c", "new 1\n"), ("x y", "x y\n"), ("b 1 c", "")],
+)
+def test_resume_refuses_to_repeat_arguments_in_other_groups(tmp_path: Path, arguments: str, out: str | None) -> None:
+    words = ["map", "-k", "-n2", "--joblog", "log", "--resume", "echo", ":::"]
+    zmesh(*words, *"a1b1c", cwd=tmp_path)
+    result = zmesh(*words, *arguments.split(), cwd=tmp_path)
+    assert (result.stdout, "cannot resume" in result.stderr) == (out or "", out is None)
+
+
+def test_resume_runs_the_jobs_that_have_no_result_of_their_own(tmp_path: Path) -> None:
+    """All releases log these with the host "?". A job whose worker was killed has failed, like any killed job."""
+    ends = {"lost": "? -1 9", "unplaced": "? 1 0", "killed": "? 0 9", "late": "b -1 15", "rerun": "? -1 9"}
+    rows = [(number, name, *end.split()) for number, (name, end) in enumerate(ends.items(), 1)]
+    rows.append((5, "rerun", ":", 0, 0))
+    lines = (
+        f"{number}\t{host}\t1\t1\t0\t0\t{code}\t{signal}\techo {name}\n" for number, name, host, code, signal in rows
+    )
+    (tmp_path / "log").write_text("".join(lines))
+    result = zmesh("map", "-k", "--joblog", "log", "--resume", "echo", ":::", *ends, cwd=tmp_path)
+    assert result.stdout == "lost\nunplaced\n"
+
+
 def test_resume_repairs_a_log_with_a_truncated_last_line(tmp_path: Path) -> None:
     log = tmp_path / "log"
     zmesh("map", "-k", "--joblog", str(log), "echo", text="a\nb\n")

@@ -31,6 +31,8 @@ class Grouping:
     fill: bool = False
     spread: int = 1  # the final records, which do not fill a command line, are divided among this many jobs
     length_max: int = LINE_MAX
+    # When resuming, tells whether an earlier run has done a job. That run may have had another `spread`.
+    is_done: Callable[[Command], bool] | None = None
 
 
 def group(records: Iterator[Record], grouping: Grouping, template: Callable[[], Template]) -> Iterator[Command]:
@@ -54,16 +56,34 @@ def _filled(records: Iterator[Record], grouping: Grouping, template: Template) -
     records_max = grouping.records_max or LINE_MAX
     batch: list[Record] = []
     length = fixed = template.length_without
+    number = 1  # of the next job
     for record in records:
         added = sum(map(template.length_of, record))
         if batch and (length + added >= grouping.length_max or len(batch) == records_max):
             yield batch
-            batch, length = [], fixed
+            batch, length, number = [], fixed, number + 1
         batch.append(record)
         length += added
         if len(batch) == records_max and grouping.spread == 1:
             # The group is complete, so yield it now instead of blocking until the next record arrives.
             yield batch
-            batch, length = [], fixed
+            batch, length, number = [], fixed, number + 1
     per_job = min(records_max, -(-len(batch) // grouping.spread)) or 1
-    yield from (batch[start : start + per_job] for start in range(0, len(batch), per_job))
+    if grouping.is_done is not None:
+        per_job = _earlier_size(batch, number, per_job, grouping.is_done)
+    yield from _divided(batch, per_job)
+
+
+def _divided(records: list[Record], size: int) -> Iterator[list[Record]]:
+    return (records[start : start + size] for start in range(0, len(records), size))
+
+
+def _earlier_size(records: list[Record], number: int, default: int, is_done: Callable[[Command], bool]) -> int:
+    """Return the number of leftover records per job with which a resumed run skips the most. Ties go to `default`."""
+
+    def skipped(size: int) -> int:
+        groups = enumerate(_divided(records, size), number)
+        return sum(len(batch) for at, batch in groups if is_done(Command(at, list(itertools.chain(*batch)))))
+
+    sizes = {-(-len(records) // slots) for slots in range(1, len(records) + 1)}
+    return max((default, *sorted(sizes - {default})), key=skipped)

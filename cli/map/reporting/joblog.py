@@ -6,7 +6,7 @@ The log can be written to a pipe, such as `>(grep error)`.
 import contextlib
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import IO, NamedTuple
 
 from zmesh.exceptions import ConfigError
@@ -34,6 +34,11 @@ class Entry(NamedTuple):
     def failed(self) -> bool:
         """Whether the job failed."""
         return self.code != 0 or self.signal != 0
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the job has no result of its own, because its host died or could not run it."""
+        return self.host == "?" and self.code != 0
 
     def line(self) -> str:
         """Format the entry as a line of the log."""
@@ -139,6 +144,13 @@ def read(path: str) -> Iterator[Entry]:
                 raise ConfigError(f"{path} is not a valid job log: cannot parse line {count}") from None
 
 
+class LoggedJob(NamedTuple):
+    """What a resumed run needs to know about a job of an earlier run."""
+
+    sent: int  # the size of its input block
+    is_done: bool
+
+
 class CompletedJobs:
     """The jobs that a resumed run skips.
 
@@ -152,13 +164,26 @@ class CompletedJobs:
     """
 
     def __init__(self, entries: Iterator[Entry], *, rerun_failed: bool) -> None:
-        last = {(entry.number, hash(entry.command)): entry.failed for entry in entries}
-        self._jobs = {job for job, failed in last.items() if not (rerun_failed and failed)}
-        self._unmatched = Counter(command for _, command in self._jobs)
+        self._jobs = {
+            (entry.number, hash(entry.command)): LoggedJob(
+                entry.sent, not (entry.is_lost or (rerun_failed and entry.failed))
+            )
+            for entry in entries
+        }
+        self._unmatched = Counter(command for (_, command), job in self._jobs.items() if job.is_done)
 
-    def has(self, number: int, command: str) -> bool:
-        """Return whether the job with this number and command is done."""
-        return (number, hash(command)) in self._jobs
+    def __contains__(self, command: str) -> bool:
+        """Return whether `take` would find the command."""
+        return self._unmatched[hash(command)] > 0
+
+    def numbers(self) -> set[int]:
+        """Return the numbers of all logged jobs."""
+        return {number for number, _ in self._jobs}
+
+    def find(self, number: int, commands: Iterable[str]) -> LoggedJob | None:
+        """Return the job with this number and any of these commands, preferring one that is done."""
+        jobs = filter(None, (self._jobs.get((number, hash(command))) for command in commands))
+        return max(jobs, key=lambda job: job.is_done, default=None)
 
     def take(self, command: str) -> bool:
         """Return whether a job with this command is done. Each logged job matches only once."""
