@@ -271,7 +271,7 @@ class Settings:
         "--env",
         metavar="NAME,...",
         multiple=True,
-        help="Pass these environment variables to jobs on other hosts; _ passes all. Jobs on this host always get all.",
+        help="Also pass these host-specific variables, such as PATH, to jobs on other hosts; _ passes all.",
     )
     transferfile: tuple[str, ...] = flag(
         HOSTS,
