@@ -239,12 +239,14 @@ def test_nothing_draws_from_the_global_random_generators():
         rf"|(np|numpy)[._]random\.(?!({numpy_classes}|set_bit_generator|[gs]et_state|seed)\b)\w+"
         r"|torch\.(rand\w*|normal|multinomial|bernoulli)(?<!random)"
     )
+    # These seed or restore them, or draw a missing seed from them, which programs rely on to be reproducible.
     exempt = (
         "zmesh._runtime.program.generators",
+        "zmesh.data._engine.exchange",
         "zmesh.rl",
         "zmesh.tune",
         "zmesh.train",
-    )  # these seed or restore them
+    )
     offenders = []
     for module in (module for module in FILES if not is_allowed(module, exempt)):
         for node in ast.walk(tree_of(module)):

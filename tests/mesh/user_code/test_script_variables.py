@@ -15,7 +15,9 @@ def agree(kind, first, count, *routes):
     assert done.stdout.endswith(f"{count} of {count} agree\n"), done.stdout + done.stderr
 
 
-@pytest.mark.parametrize(("first", "count"), [(0, 10), pytest.param(10, 120, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("first", "count"), [(0, 10), *(pytest.param(at, 40, marks=pytest.mark.slow) for at in (10, 50, 90))]
+)
 def test_calls_see_the_scripts_state_at_submission(first, count):
     agree("readers", first, count)
 

@@ -38,7 +38,6 @@ PART_BYTES_MIN = (
     128 << 10
 )  # of a part, on average: smaller ones would lie in the memory of the program, not in the store
 MERGED_ROWS_MIN = 100_000  # partial aggregates that are worth a further task
-_COUNT_MARK = 0x5A5A0000  # see `_seed_from_program`
 
 Blocks = Iterable[Block]
 
@@ -231,21 +230,7 @@ def shuffle(seed: Seed, wanted: int | None, source: Blocks, settings: RunSetting
 def _resolve_seed(seed: Seed) -> int:
     """Return the seed of this run."""
     found = seed.next() if isinstance(seed, RandomSeedConfig) else seed
-    return _seed_from_program() if found is None else found
-
-
-def _seed_from_program() -> int:
-    """Return a seed that follows from the state of `random`, without changing the numbers that it will produce.
-
-    Consecutive runs must differ, unless the program calls `random.seed` in between. They are therefore counted in the
-    low 31 bits of the Mersenne Twister's first word, which seeding resets and on which no future number depends.
-    """
-    version, (first, *rest), gauss = state = random.getstate()
-    earlier = first & 0xFFFF if first & 0x7FFF0000 == _COUNT_MARK else 0
-    random.setstate((version, (first & 0x80000000 | _COUNT_MARK | (earlier + 1) & 0xFFFF, *rest), gauss))
-    private = random.Random(0)
-    private.setstate(state)
-    return [private.randrange(1 << 32) for _ in range(earlier + 1)][-1]
+    return random.randrange(1 << 32) if found is None else found
 
 
 def _partition_randomly(seed: int, parts: int, table: Table, number: int) -> list[Table]:
