@@ -3,7 +3,6 @@
 import os
 import sys
 from collections.abc import Sequence
-from typing import Any
 
 from .amounts import parse_seconds, parse_slots, parse_timeout
 from .arguments.template import SLOT
@@ -73,7 +72,7 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
         log,
         results,
         progress,
-        submitter,
+        submitter.exclude_dead_nodes,
     )
     submitter.warn_if_overloaded()
     submitter.wait()
@@ -88,21 +87,15 @@ def run_once(command: str, on: Sequence[str]) -> int:
     from .reporting.joblog import MemoryJobLog
 
     nodes = select_nodes(on)
-    # Nodes of earlier releases have no defaults for the attributes that other_hosts.py reads.
-    job_env = capture_environment(
-        holds_cpu=False, carried_by_default=frozenset(), finds_own_python=False, identity=None
-    )
-    function = job_function(job_env, command, live=True, anywhere=True).options(num_cpus=0)
+    function = job_function(capture_environment(holds_cpu=False), command, live=True).options(num_cpus=0)
     pinned_functions = iter([pinned(function, node["NodeID"]) for node in nodes])
     names = display_names(nodes)
     jobs = (Job(number, [], Task(command), tag="" if on else f"{name}\t") for number, name in enumerate(names, 1))
     options = RunOptions(slots=len(nodes), live=True, whole_lines=not on, close_lines=not on, rerun_lost=False)
     log = MemoryJobLog()
-
-    def submit(tasks: Sequence[Task]) -> Any:
-        return next(pinned_functions).remote(tasks, {"in_place": True})
-
-    failed = Runner(jobs, options, HaltPolicy("never"), submit, BatchJournal(), log).run()
+    failed = Runner(
+        jobs, options, HaltPolicy("never"), lambda tasks: next(pinned_functions).remote(tasks), BatchJournal(), log
+    ).run()
     last = log.entries[-1]
     if on:
         return last.code or (128 + last.signal if last.signal else 0)

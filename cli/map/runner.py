@@ -14,7 +14,7 @@ import os
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import zmesh
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from .reporting.joblog import Entry, JobLog, MemoryJobLog
     from .reporting.progress import Progress
     from .results import Results
-    from .submit import Submit, Submitter
+    from .submit import Submit
 
 # With -k, finished jobs wait until the output of all earlier jobs has been shown. No new job starts while HELD_JOBS
 # jobs are waiting, or while their output takes up HELD_BYTES.
@@ -89,7 +89,6 @@ class _Batch:
     slot: int
     jobs: deque[Job]  # the jobs that are not yet known to have finished
     finished: int = 0  # the number of outcomes received
-    elsewhere: dict[str, Any] | None = None  # the host's report if the job ran outside the shared directory
 
 
 @dataclass(slots=True, frozen=True)
@@ -117,7 +116,7 @@ class Runner:
     Args:
         submit: Starts a batch on the mesh, and returns the generator of its results.
         journal: The journal from which outcomes are recovered if a worker dies.
-        hosts: Is told about hosts that die or lack files, if jobs can move to others.
+        exclude_dead_nodes: See `Submitter.exclude_dead_nodes`.
     """
 
     def __init__(
@@ -130,17 +129,16 @@ class Runner:
         log: "JobLog | MemoryJobLog | None" = None,
         results: "Results | None" = None,
         progress: "Progress | None" = None,
-        hosts: "Submitter | None" = None,
+        exclude_dead_nodes: Callable[[], bool] = bool,
     ) -> None:
-        self._hosts = hosts
+        self._exclude_dead_nodes = exclude_dead_nodes
         self._jobs, self._options, self._halt, self._submit, self._journal = jobs, options, halt, submit, journal
         self._log, self._results, self._progress = log, results, progress
         self._out, self._err = streams()
         self._has_input = True  # False once all input has been read
         self._pending: deque[Job] = deque()  # jobs waiting to be submitted
         self._in_flight: dict[ObjectRefGenerator, _Batch] = {}
-        self._last_slot = options.slots * (1 + options.queue_ahead)
-        self._free_slots = list(range(self._last_slot, 0, -1))
+        self._free_slots = list(range(options.slots * (1 + options.queue_ahead), 0, -1))
         self._batch_size = 1
         self._mean_duration = BATCH_S  # moving average of the jobs' run time, in seconds
         self._unshown: deque[Job] = deque()  # with -k, the jobs whose output has not been shown yet
@@ -243,9 +241,7 @@ class Runner:
         except (NodeDiedError, ObjectLostError, TaskUnschedulableError) as error:
             zmesh.nodes()  # raises if this process's own node has died, in which case no job can run
             has_died = not isinstance(error, TaskUnschedulableError)
-            if self._options.rerun_lost and (
-                (self._hosts is not None and self._hosts.exclude_dead_nodes()) or has_died
-            ):
+            if self._options.rerun_lost and (self._exclude_dead_nodes() or has_died):
                 for job in batch.jobs if has_died else ():
                     self._report_lost(job, error)
                 self._requeue(batch, len(batch.jobs))
@@ -267,8 +263,7 @@ class Runner:
                 self._progress.show(self._halt.done, self._halt.failed)
         if not batch.jobs:
             del self._in_flight[generator]
-            if batch.slot <= self._last_slot:
-                self._free_slots.append(batch.slot)
+            self._free_slots.append(batch.slot)
 
     def _fail(self, batch: _Batch, error: MeshError) -> None:
         """Fail the first job of a batch, and requeue the rest."""
@@ -277,22 +272,16 @@ class Runner:
         self._requeue(batch, len(batch.jobs))
 
     def _handle_report(self, report: WorkerReport, batch: _Batch) -> None:
-        """Process one report from a worker."""
+        """Process one report from a worker: a number of jobs to requeue, a list of outcomes, or live output."""
         if isinstance(report, int):
             self._requeue(batch, report)
-        elif isinstance(report, dict):
-            self._handle_host_report(report, batch)
         elif isinstance(report, list):
             for outcome in report:
                 batch.finished += 1
                 job = batch.jobs.popleft()
                 try:
                     _write_files(job, outcome, self._returned)
-                    fetched = self._fetched(outcome)
-                    if self._accept(job, fetched, batch):
-                        self._finish(job, fetched)
-                    else:
-                        self._pending.appendleft(job)
+                    self._finish(job, self._fetched(outcome))
                 except ObjectLostError as error:
                     self._report_lost(job, f"its output is lost: {error}")
                     self._pending.appendleft(job)
@@ -305,33 +294,6 @@ class Runner:
             if self._progress is not None:
                 self._progress.clear()
             lines.add(text)
-
-    def _handle_host_report(self, report: dict[str, Any], batch: _Batch) -> None:
-        assert self._hosts is not None
-        placement = self._hosts.use_other_hosts()
-        if "declined" in report:
-            placement.on_declined(report, batch.slot)
-            self._drop_unusable_slots()
-        if "declined" in report or "joined" in report:
-            self._requeue(batch, len(batch.jobs))
-        elif "warning" in report:
-            placement.on_warning(report)
-        else:
-            batch.elsewhere = report
-
-    def _accept(self, job: Job, outcome: Outcome, batch: _Batch) -> bool:
-        """Return whether an outcome counts, which it does not if the job missed a file that another host has."""
-        report, batch.elsewhere = batch.elsewhere, None
-        if report is None or self._hosts is None:
-            return True
-        counts = self._hosts.use_other_hosts().on_finished(report, job.number, batch.slot, outcome)
-        self._drop_unusable_slots()
-        return counts
-
-    def _drop_unusable_slots(self) -> None:
-        assert self._hosts is not None
-        self._last_slot = min(self._last_slot, self._hosts.usable_slots * (1 + self._options.queue_ahead))
-        self._free_slots = [slot for slot in self._free_slots if slot <= self._last_slot]
 
     def _requeue(self, batch: _Batch, count: int) -> None:
         """Requeue the last `count` jobs of a batch, which have not started."""

@@ -271,7 +271,7 @@ class Settings:
         "--env",
         metavar="NAME,...",
         multiple=True,
-        help="Also pass these host-specific variables, such as PATH, to jobs on other hosts; _ passes all.",
+        help="Pass these environment variables to jobs on other hosts; _ passes all. Jobs on this host always get all.",
     )
     transferfile: tuple[str, ...] = flag(
         HOSTS,

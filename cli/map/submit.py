@@ -9,10 +9,9 @@ named nodes instead. In that case they reserve no CPUs, because the outer job al
 import functools
 import itertools
 import os
-import pickle
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import zmesh
 from zmesh import _system
@@ -26,25 +25,7 @@ from .jobs.inherited import InheritedState
 from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
 from .settings import Settings
 
-if TYPE_CHECKING:
-    from .placement import Placement
-
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
-
-# Environment variables that describe a host or a login on it, so that jobs on other hosts do not get them by default.
-_OF_A_HOST = (
-    b"DISPLAY",
-    b"HOME",
-    b"HOSTNAME",
-    b"LOGNAME",
-    b"PATH",
-    b"PWD",
-    b"PYTHONHOME",
-    b"SHELL",
-    b"TMPDIR",
-    b"USER",
-)
-_PREFIXES_OF_A_HOST = (b"DBUS_", b"DYLD_", b"LD_", b"SSH_", b"XDG_", b"ZMESH_")
 
 AHEAD_MAX = 64  # a job blocks and releases its CPU once this many chunks of its live output are unread
 NAME_MAX = 40  # a command is truncated to this many characters when it is used as a task name
@@ -63,7 +44,6 @@ class Submitter:
         must_store = settings.results or (settings.keep_order and settings.halt != "never")
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
-        self._variants: dict[tuple[str | None, float], Any] = {}  # the remote function by (node ID, CPUs)
         self._dead: set[str] = set()  # the IDs of the --on nodes that have died
         # Limit how far a job's live output may run ahead of the reader, except with -k. Output is then read in job
         # order, so each job would block until all earlier jobs had finished.
@@ -73,11 +53,6 @@ class Submitter:
         self._job_env = capture_environment(
             settings.workdir,
             carried=frozenset(os.environb if "_" in exported else map(os.fsencode, exported)),
-            carried_by_default=frozenset(
-                name for name in os.environb if name not in _OF_A_HOST and not name.startswith(_PREFIXES_OF_A_HOST)
-            ),
-            finds_own_python=os.path.dirname(sys.executable) in os.get_exec_path(),
-            origin_only=True,
             nice=settings.nice,
             load=parse_load(settings.load) if settings.load else None,
             memory_free=parse_bytes(settings.memfree) if settings.memfree else 0,
@@ -90,10 +65,9 @@ class Submitter:
             # The command uses an inherited descriptor, such as one that `<(...)` creates. Other hosts cannot open that
             # descriptor, so run on this node by default.
             settings.on = settings.on or (self._job_env.node,)
-        self._name = " ".join(command)
-        self._options = {"generator_backpressure": AHEAD_MAX} if has_backpressure else {}
-        self._function = job_function(self._job_env, self._name, live=self.live).options(**self._options)
-        self.placement: Placement | None = None  # None as long as the origin is the only node in use
+        self._function = job_function(self._job_env, " ".join(command), live=self.live)
+        if has_backpressure:
+            self._function = self._function.options(generator_backpressure=AHEAD_MAX)
         # Submit an empty batch, so that a worker starts while this process finishes its imports and lists the nodes.
         self._warm_up = None if settings.jobs or settings.on else self._function.remote([])
 
@@ -103,75 +77,29 @@ class Submitter:
 
     @functools.cached_property
     def _cpus(self) -> float:
-        return _cpus_of(self._nodes)
+        return sum(node["Resources"].get("CPU", 0) for node in self._nodes)
 
     @functools.cached_property
     def slots(self) -> int:
         """The number of jobs that run concurrently."""
         return parse_slots(self._settings.jobs, self._cpus)
 
-    @property
-    def usable_slots(self) -> int:
-        """The number of jobs that run concurrently, now that some hosts may have been left out."""
-        remaining = self.placement.remaining if self.placement else ()
-        return min(self.slots, parse_slots(self._settings.jobs, _cpus_of(remaining))) if remaining else self.slots
-
-    def submit(self, tasks: Sequence[Task]) -> "zmesh.ObjectRefGenerator":
-        """Submit a batch."""
-        if self.placement is None and not self.on_origin:
-            self.use_other_hosts()
-        node = self._next_node(tasks[0].slot)
-        remaining = self.placement.remaining if self.placement else ()
+    @functools.cached_property
+    def submit(self) -> Submit:
+        """The function that submits a batch."""
         # A nested run with --on reserves no CPUs, because the waiting outer job may hold the target node's last CPU.
         is_nested = self._settings.on and INSIDE in os.environb
-        num_cpus = 0 if is_nested else cpus_per_job(self.usable_slots, _cpus_of(remaining) or self._cpus)
-        if (function := self._variants.get((node, num_cpus))) is None:
-            function = self._function if num_cpus == 1 else self._function.options(num_cpus=num_cpus)
-            function = self._variants[node, num_cpus] = function if node is None else pinned(function, node)
-        if self.placement is None:
-            return cast("zmesh.ObjectRefGenerator", function.remote(tasks))
-        return cast("zmesh.ObjectRefGenerator", function.remote(tasks, self.placement.request(tasks[0], node)))
-
-    def _next_node(self, slot: int) -> str | None:
-        """Return the ID of the node for a batch, or None if the scheduler chooses it."""
-        if self._settings.on:
-            return next(node for node in self._turns if node not in self._dead)
-        return None if self.placement is None else self.placement.node_for(slot)
-
-    @functools.cached_property
-    def _turns(self) -> Iterator[str]:
-        return itertools.cycle([node["NodeID"] for node in self._nodes])
-
-    def use_other_hosts(self) -> "Placement":
-        """Prepare for jobs on nodes other than the origin. A run on a single node is spared this work."""
-        if self.placement is None:
-            from .jobs.other_hosts import identity_of
-            from .placement import Placement
-
-            changed = {"origin_only": False, "identity": identity_of(self._job_env.directory)}
-            job_env = JobEnvironment(**vars(self._job_env) | changed)
-            function = job_function(job_env, self._name, live=self.live, anywhere=True).options(**self._options)
-            self._function, self._variants = function, {}
-            self.placement = Placement(
-                job_env,
-                self._settings,
-                self._candidates,
-                lambda node, request: pinned(function.options(num_cpus=0), node).remote([], request),
-            )
-        return self.placement
-
-    def _candidates(self) -> list[dict[str, Any]]:
-        """Return the live nodes that could run jobs."""
-        if self._settings.on:
-            return self._nodes
-        nodes = select_nodes(())
-        return [node for node in nodes if _cpus_of([node]) >= min(1, self._cpus)] or nodes
+        function, num_cpus = self._function, 0 if is_nested else cpus_per_job(self.slots, self._cpus)
+        if num_cpus != 1:
+            function = function.options(num_cpus=num_cpus)
+        if not self._settings.on:
+            return lambda tasks: function.remote(tasks)
+        targets = itertools.cycle([(node["NodeID"], pinned(function, node["NodeID"])) for node in self._nodes])
+        return lambda tasks: next(target for node, target in targets if node not in self._dead).remote(tasks)
 
     def exclude_dead_nodes(self) -> bool:
-        """Stop submitting to dead nodes. Return True if jobs were pinned to some, and other nodes remain."""
-        if not self._settings.on:
-            return self.placement is not None and self.placement.exclude_dead_nodes()
-        chosen = {node["NodeID"] for node in self._nodes}
+        """Stop submitting to dead --on nodes. Return True if some, but not all, of the --on nodes have died."""
+        chosen = {node["NodeID"] for node in self._nodes} if self._settings.on else set()
         alive = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
         self._dead = chosen - alive if chosen & alive else set()
         return bool(self._dead)
@@ -186,14 +114,10 @@ class Submitter:
         if (self.on_origin or not self._settings.on) and (reason := process.overload_reason(self._job_env)):
             print(f"zmesh: no job will start {reason}", file=sys.stderr)
 
-    @functools.cached_property
+    @property
     def on_origin(self) -> bool:
         """Whether jobs run only on the node on which `zmesh map` was started."""
         return [node["NodeID"] for node in self._nodes] == [self._job_env.node]
-
-
-def _cpus_of(nodes: Sequence[dict[str, Any]]) -> float:
-    return float(sum(node["Resources"].get("CPU", 0) for node in nodes))
 
 
 def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
@@ -264,42 +188,20 @@ def _calling_shell() -> str | None:
     return None
 
 
-def job_function(job_env: JobEnvironment, command: str, *, live: bool, anywhere: bool = False) -> Any:
+def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
     """Return the remote function that runs jobs. The job environment is sent with the function, once per worker.
 
     Args:
         job_env: The environment of the jobs.
         command: The name under which `zmesh top` and similar commands show the function.
         live: Stream output as it is written.
-        anywhere: The jobs may run on other nodes. The function then takes a `Request` after the jobs.
     """
 
     # Use module-level functions, which workers import by name. Pickling a closure would delay the first job.
-    run = worker.stream if live else worker.run
-    work = functools.partial(run, job_env)
-    if anywhere:
-        from .jobs import other_hosts
-
-        work = functools.partial(_ByValue(other_hosts.run), run, job_env)
+    work = functools.partial(worker.stream if live else worker.run, job_env)
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."
-    return zmesh.remote(work).options(max_retries=0, num_returns="streaming", name=name or "job")
-
-
-class _ByValue:
-    """A function that is pickled together with its module's code, for nodes whose release lacks that module."""
-
-    def __init__(self, function: Callable[..., Any]) -> None:
-        import cloudpickle
-
-        cloudpickle.register_pickle_by_value(sys.modules[function.__module__])
-        self._function, self._pickle = function, cloudpickle.dumps(function)
-
-    def __call__(self, *arguments: Any) -> Any:
-        return self._function(*arguments)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (self._pickle,)
+    return zmesh.remote(work).options(max_retries=0, name=name or "job")
 
 
 def pinned(function: Any, node: str) -> Any:

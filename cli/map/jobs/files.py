@@ -157,11 +157,6 @@ def _differs(name: str, copy: FileCopy) -> bool:
     return (size, mtime_ns) != (copy_size, copy_mtime_ns)
 
 
-def is_unchanged(name: str, copy: FileCopy) -> bool:
-    """Return whether a file is still the one from which a copy was made."""
-    return _stamp(name) == copy.stamp
-
-
 def _stamp(name: str) -> FileStamp:
     try:
         stat = os.stat(name)

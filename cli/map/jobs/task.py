@@ -94,9 +94,8 @@ class Outcome(NamedTuple):
 
 OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
 # What a worker yields: the outcomes of finished jobs, a chunk of live output, or an integer n. The integer asks the
-# `zmesh map` process to requeue the last n jobs of the batch, which have not started. A dict is about the worker's
-# host; see other_hosts.py.
-WorkerReport = list[Outcome] | OutputChunk | int | dict[str, Any]
+# `zmesh map` process to requeue the last n jobs of the batch, which have not started.
+WorkerReport = list[Outcome] | OutputChunk | int
 
 
 class BatchJournal:
@@ -140,10 +139,6 @@ class JobEnvironment:
     environment: Mapping[bytes, bytes]
     inherited: InheritedState
     carried: frozenset[bytes] = frozenset()  # the environment variables that are also set on other nodes
-    carried_by_default: frozenset[bytes] = frozenset()  # those that other_hosts.py may add to `carried`
-    finds_own_python: bool = False  # whether the origin's PATH includes the directory of its Python interpreter
-    identity: tuple[int, int] | None = None  # the directory's inode number and ctime at the start of the run
-    origin_only: bool = False  # the mesh had one node when the run began, so any other node must return its jobs
     shell: str = "/bin/sh"
     nice: int | None = None
     load: float | None = None  # no job starts while the host's load is above this value
