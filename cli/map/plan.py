@@ -148,7 +148,7 @@ class Plan:
         if self._settings.shuf:
             commands = iter(shuffled(commands))
         if self._completed is not None and self._is_grouped:
-            commands = self._refusing_other_groups(commands)
+            commands = self._reporting_other_groups(commands)
         for number, arguments in commands:
             text = self.template.fill(arguments, number)
             if "\0" in text:
@@ -172,8 +172,8 @@ class Plan:
         counts = (settings.max_args, settings.max_replace_args, settings.max_lines)
         return settings.context or settings.several or settings.xargs or any((count or 0) > 1 for count in counts)
 
-    def _refusing_other_groups(self, commands: Iterator[Command]) -> Iterator[Command]:
-        """Yield the commands of a resumed run, unless one would repeat arguments that were done in another group."""
+    def _reporting_other_groups(self, commands: Iterator[Command]) -> Iterator[Command]:
+        """Yield the commands of a resumed run, and warn if one repeats arguments that another group has done."""
         from .reporting import joblog
 
         assert self._settings.joblog is not None
@@ -188,10 +188,13 @@ class Plan:
                 for later in rest:
                     earlier = done.get(later.number, "")
                     if earlier in gone and not self._is_done(later) and self._overlaps(later, earlier):
-                        raise ConfigError(
-                            f"cannot resume, because job {later.number} would repeat arguments that the job log has in "
-                            "another group: give the same input and -n, -N, -L or -X as before"
+                        # This is no error, because groups may share an argument on purpose, such as a directory.
+                        print(
+                            f"zmesh: job {later.number} repeats arguments that the job log has in another group. To "
+                            "avoid that, resume with the same input and -n, -N, -L or -X as before",
+                            file=sys.stderr,
                         )
+                        break
                 yield from rest
             else:
                 yield command

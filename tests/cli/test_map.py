@@ -277,14 +277,20 @@ def test_resume_groups_arguments_as_the_earlier_run_did(tmp_path: Path, slots: s
 
 
 @pytest.mark.parametrize(
-    ("arguments", "out"),
-    [("new a 1 b 1 c", None), ("a 1 b 1 c d", None), ("new 1 a 1 b 1 c", "new 1\n"), ("x y", "x y\n"), ("b 1 c", "")],
+    ("arguments", "out", "warns"),
+    [
+        ("new a 1 b 1 c", "new a\n1 b\n1 c\n", True),
+        ("a 1 b 1 c d", "c d\n", True),
+        ("new 1 a 1 b 1 c", "new 1\n", False),
+        ("x y", "x y\n", False),
+        ("b 1 c", "", False),
+    ],
 )
-def test_resume_refuses_to_repeat_arguments_in_other_groups(tmp_path: Path, arguments: str, out: str | None) -> None:
+def test_resume_reports_arguments_that_it_repeats_in_other_groups(tmp_path, arguments, out, warns):
     words = ["map", "-k", "-n2", "--joblog", "log", "--resume", "echo", ":::"]
     zmesh(*words, *"a1b1c", cwd=tmp_path)
     result = zmesh(*words, *arguments.split(), cwd=tmp_path)
-    assert (result.stdout, "cannot resume" in result.stderr) == (out or "", out is None)
+    assert (result.stdout, result.stderr.count("repeats arguments")) == (out, warns)
 
 
 def test_resume_runs_the_jobs_that_have_no_result_of_their_own(tmp_path: Path) -> None:
