@@ -7,6 +7,7 @@ import itertools
 import operator
 import os
 import random
+import re
 from dataclasses import dataclass, replace
 
 import pytest
@@ -498,10 +499,14 @@ def test_untouched_columns_keep_their_values_and_types(step, is_tiny, monkeypatc
     result = (IDENTITIES | MOVES)[step](source).take_batch(40, batch_format="pyarrow")
     assert result.column_names == table.column_names
     fields = zip(canonical_schema(table.schema), canonical_schema(result.schema), strict=True)
-    assert {before.name: after.type for before, after in fields if before != after} == {
-        "view 0": pa.list_(pa.int8()),
-        "runs 0": pa.int64(),
-    }
+    changed = {"view 0": pa.list_(pa.int8()), "runs 0": pa.int64()}
+    for before, after in fields:
+        expected = before.with_type(changed.get(before.name, before.type))
+        if step in ("map", "flat_map") and not str(before.type).startswith(("map", "extension")):
+            # These steps widen narrow integers, apart from the indices of categories.
+            assert str(after.type) == re.sub(r"(?<!indices=)\bu?int(8|16|32)\b", "int64", str(expected.type))
+            expected = expected.with_type(after.type)
+        assert after == expected
     assert [
         name
         for name in columns

@@ -71,7 +71,7 @@ def test_the_gradient_of_choices_and_of_numbers_is_that_of_their_probabilities()
 
 
 def test_rewards_after_an_end_do_not_count_before_it_and_a_cut_is_bootstrapped() -> None:
-    options = PPOConfig().training(gamma=0.5, lambda_=1.0).to_dict()
+    options = PPOConfig().training(gamma=0.5, lambda_=1.0).to_dict() | {"observation_filter": "NoFilter"}
     learner = PPO(options, 1, 2, True, np.random.SeedSequence(0))
     for part in learner._nets.critic.layers[-1]:
         part[:] = 0
@@ -181,7 +181,7 @@ def test_rewards_of_several_steps_end_before_an_action_that_was_not_the_best() -
 def test_steps_of_the_present_policy_are_judged_as_by_ppo_and_unlikely_ones_count_less() -> None:
     rng = np.random.default_rng(0)
     shape = (6, 2)
-    options = APPOConfig().to_dict()
+    options = APPOConfig().to_dict() | {"observation_filter": "NoFilter"}
     ours, ppo = (kind(options, 3, 2, True, np.random.SeedSequence(0)) for kind in (APPO, PPO))
     seen = rng.standard_normal((7, 2, 3)).astype(np.float32)
     none = np.zeros(shape, bool)
