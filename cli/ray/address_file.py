@@ -13,7 +13,7 @@ NAME = "ray_current_cluster"
 
 
 def _default_directory() -> str:
-    system = sys.platform == "linux" and os.environ.get("TMPDIR")
+    system = os.environ.get("TMPDIR") if sys.platform == "linux" else None
     return os.path.join(os.environ.get("RAY_TMPDIR") or system or "/tmp", "ray")
 
 
