@@ -106,7 +106,7 @@ def largest_layer_input(module: nn.Module, call: Callable[[], object]) -> float:
     sizes = [0.0]
     hooks = [
         layer.register_forward_pre_hook(
-            lambda _, inputs: sizes.extend(float(x.abs().max()) for x in inputs if x.numel())
+            lambda _, inputs: sizes.extend(float(x.abs().max()) for x in inputs if isinstance(x, Tensor) and x.numel())
         )
         for layer in module.modules()
         if isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d)
