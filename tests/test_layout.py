@@ -45,6 +45,7 @@ RANKS = (
     "zmesh._runtime",
     "zmesh._runtime.host",
     "zmesh._runtime.program",
+    "zmesh._runtime.files",
     "zmesh._runtime.values",
     "zmesh.stored",
     "zmesh._runtime.store",

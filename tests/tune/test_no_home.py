@@ -5,7 +5,7 @@ import pwd
 
 import pytest
 
-from zmesh._runtime.worker.environments import cache_root
+from zmesh._runtime.files.cache import cache_root
 from zmesh.exceptions import ConfigError
 from zmesh.tune import RunConfig
 

@@ -124,7 +124,8 @@ def with_local_stand_in(variables: dict[str, str]) -> dict[str, str]:
 def install_packages(runtime_env: dict[str, Any], python_path: str) -> str:
     """Return the virtual environment for the key "pip" of a job with this PYTHONPATH. Its workers use the same one."""
     from zmesh._options.environments import requirements
-    from zmesh._runtime.worker.environments import Cache, cache_root, virtual_environment
+    from zmesh._runtime.files.cache import Cache, cache_root
+    from zmesh._runtime.worker.environments import virtual_environment
 
     if ray_mode.STAND_IN in python_path:
         ray_mode.stand_in()

@@ -4,8 +4,8 @@ import re
 from pathlib import Path
 
 from zmesh._options.archives import digest_of
+from zmesh._runtime.files.cache import Cache, cache_root
 from zmesh._runtime.program import ray_mode
-from zmesh._runtime.worker.environments import Cache, cache_root
 from zmesh.exceptions import ConfigError
 
 

@@ -18,8 +18,10 @@ import pytest
 from tests.wheels import wheel
 from zmesh._options import archives
 from zmesh._options import environments as envs
+from zmesh._runtime.files import cache as caches
+from zmesh._runtime.files.cache import Cache
 from zmesh._runtime.worker import environments
-from zmesh._runtime.worker.environments import Cache, Environment
+from zmesh._runtime.worker.environments import Environment
 from zmesh.exceptions import NodeDiedError, RuntimeEnvError
 
 
@@ -97,7 +99,7 @@ def test_a_failed_build_is_cleaned_up_and_retried_by_the_next_request(root: path
 def test_partial_cache_entry_of_a_killed_builder_is_rebuilt(root: pathlib.Path) -> None:
     code = f"""
 import os, time
-from zmesh._runtime.worker.environments import Cache
+from zmesh._runtime.files.cache import Cache
 def make(path):
     os.mkdir(path)
     open(os.path.join(path, "half"), "w").close()
@@ -169,7 +171,7 @@ def test_a_disk_error_is_reported_with_advice(root: pathlib.Path) -> None:
 def test_a_lock_file_that_is_deleted_during_the_wait_is_recreated(root: pathlib.Path) -> None:
     cache = Cache(str(root))
     cache._open_root()
-    fd = cache._lock("a.making", environments.fcntl.LOCK_EX)
+    fd = cache._lock("a.making", caches.fcntl.LOCK_EX)
     waiter = threading.Thread(target=lambda: cache.get("a", writes("x")))
     waiter.start()
     time.sleep(0.02)  # the thread may or may not have opened the file yet; both cases must work
@@ -198,10 +200,10 @@ def test_concurrent_requests_for_a_new_cache_entry_do_not_deadlock_on_its_lock(r
 def test_environment_variables_select_the_cache_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ZMESH_CACHE_DIR", raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", "/x")
-    assert environments.cache_root() == "/x/zmesh"
+    assert caches.cache_root() == "/x/zmesh"
     monkeypatch.setenv("XDG_CACHE_HOME", "")
     monkeypatch.setenv("HOME", "/h")
-    assert environments.cache_root() == "/h/.cache/zmesh"
+    assert caches.cache_root() == "/h/.cache/zmesh"
 
 
 # Setting up an environment.
@@ -359,7 +361,7 @@ def any_file_system(request, monkeypatch):
         raise OSError(request.param, os.strerror(request.param))
 
     if request.param:
-        monkeypatch.setattr(environments.fcntl, "flock", unsupported)
+        monkeypatch.setattr(caches.fcntl, "flock", unsupported)
         monkeypatch.setattr(os, "link", unsupported)
 
 
@@ -402,7 +404,7 @@ def test_working_dir_copy_is_complete_and_adding_files_to_it_leaves_the_original
     monkeypatch.setattr(os, "access", lambda path, mode: is_root)
     (tmp_path / "a").mkdir()
     writes("x")(str(tmp_path / "a/sub"))
-    environments._copy_tree(str(tmp_path / "a"), str(tmp_path / "b"))
+    caches.copy_tree(str(tmp_path / "a"), str(tmp_path / "b"))
     (tmp_path / "b/sub/new").touch()
     assert (tmp_path / "b/sub/file").read_text() == "x"
     assert os.listdir(tmp_path / "a/sub") == ["file"]
@@ -410,9 +412,9 @@ def test_working_dir_copy_is_complete_and_adding_files_to_it_leaves_the_original
 
 def test_unused_working_copies_do_not_accumulate(root):
     Cache(str(root)).get("work-in-use", writes("x"))
-    for number in range(2 * environments.WORKING_COPIES_MAX):
+    for number in range(2 * caches.WORKING_COPIES_MAX):
         cache = Cache(str(root))
         cache.get(f"work-{number}", writes("x"))
         release(cache)
-    assert len(list(root.glob("*/file"))) == environments.WORKING_COPIES_MAX + 1
+    assert len(list(root.glob("*/file"))) == caches.WORKING_COPIES_MAX + 1
     assert (root / "work-in-use/file").exists()
