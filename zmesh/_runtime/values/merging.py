@@ -175,9 +175,9 @@ class _Merge:
 
 def warn_once(name: str, message: str, *details: str) -> None:
     """Log a warning about a variable or class, unless this process has done so before."""
-    if message + name not in PROCESS.reported_variables:
-        PROCESS.reported_variables.add(message + name)
-        Log("zmesh").warning(message, name, *details)
+    if (text := message % (name, *details)) not in PROCESS.reported_variables:
+        PROCESS.reported_variables.add(text)
+        Log("zmesh").warning("%s", text)
 
 
 def _entry(scope: Scope, name: str) -> tuple[str, Any, Variable]:
