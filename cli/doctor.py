@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from zmesh import lifecycle, pools
+from zmesh._api import internal
 from zmesh._version import __version__
 from zmesh.exceptions import MeshError
 
@@ -90,7 +91,32 @@ def _check_mesh(node: str) -> list[Check]:
     if pythons := describe_pythons(members):
         found = f"members with different minor versions cannot share tasks, actors or jobs: {pythons}"
         checks.append(_check("python", "warning", found, "start all nodes with one minor version of Python"))
+    checks += _check_packages(replies)
     return checks + [check for pool in listed for check in _check_pool(pool)]
+
+
+def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) -> list[Check]:
+    """Compare the distributions of this command and of the members that can run tasks."""
+    workers = [(member["address"], reply) for member, reply in replies if reply and member.get("total")]
+    installed = {"this command": internal.installed_versions()}
+    installed |= {host: reply["packages"] for host, reply in workers if "packages" in reply}
+    differing: list[str] = []
+    missing: dict[tuple[str, ...], list[str]] = {}  # the distributions, by the places that lack them
+    for name in sorted({name for versions in installed.values() for name in versions} - {"zmesh"}):
+        places: dict[str, list[str]] = {}
+        for place, versions in installed.items():
+            places.setdefault(versions.get(name, ""), []).append(place)
+        if lacking := places.pop("", None):
+            missing.setdefault(tuple(lacking), []).append(name)
+        if len(places) > 1:
+            differing.append(f"{name} " + "; ".join(f"{version} ({', '.join(at)})" for version, at in places.items()))
+    advice = "tasks that import these may give other results on each host: install the same versions everywhere, for "
+    advice += "example with `zmesh up --hosts HOSTS --install`"
+    notes = [f"not installed for {', '.join(at)}: {', '.join(names)}" for at, names in missing.items()]
+    if older := [host for host, reply in workers if "packages" not in reply]:
+        notes.append(f"not listed by the earlier zmesh of {', '.join(older)}")
+    checks = [_check("packages", "warning", "\n".join(differing), advice)] if differing else []
+    return checks + ([_check("packages", "ok", "\n".join(notes))] if notes else [])
 
 
 def _check_pool(pool: dict[str, Any]) -> list[Check]:

@@ -312,6 +312,7 @@ def ask_all(name: str, timeout: float) -> list[tuple[dict[str, Any], dict[str, A
 
     Returns:
         One pair per member: its row in the node's status, and its own status or None if it did not respond.
+        From zmesh 0.4 on, that status also has the key `packages`: the version of each distribution by name.
 
     Raises:
         NotRunningError: No node of this name is running.
@@ -320,13 +321,13 @@ def ask_all(name: str, timeout: float) -> list[tuple[dict[str, Any], dict[str, A
 
     session = connect.observe(name)
     try:
-        own = session.status()
+        own = session.status(packages=True)
         found: list[tuple[dict[str, Any], dict[str, Any] | None]] = []
         for member in own["members"]:
             reply: dict[str, Any] | None = own if member["node"] == own["node"] else None
             if reply is None and member["state"] in ACTIVE_STATES:
                 with contextlib.suppress(GetTimeoutError):
-                    reply = session.status(timeout, member["node"])
+                    reply = session.status(timeout, member["node"], packages=True)
             found.append((member, reply))
         return found
     finally:

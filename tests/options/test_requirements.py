@@ -7,7 +7,7 @@ import pytest
 
 from tests.saved_as import saved_in_every_way
 from zmesh._options import environments as envs
-from zmesh._runtime.worker.environments import install, site_packages
+from zmesh._runtime.worker.virtual_environments import install, site_packages
 from zmesh.exceptions import ConfigError
 
 

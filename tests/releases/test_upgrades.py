@@ -254,37 +254,6 @@ def test_rl_actors_avoid_the_hosts_that_cannot_run_them(host, commit, tmp_path):
     assert done.returncode == 0, done.stderr
 
 
-NEWER_NUMPY = """
-import sys, zmesh
-
-class Array:
-    def __reduce__(self):  # as an array of a NumPy that has moved its modules
-        return __import__, ("numpy._moved",)
-
-zmesh.init(sys.argv[1])
-for ref in zmesh.remote(len).remote(Array()), zmesh.remote(lambda: Array()).remote():
-    try:
-        zmesh.get(ref)
-    except ImportError as error:
-        print(*error.__notes__)
-"""
-
-
-def test_an_error_of_unpickling_names_both_versions_of_numpy(host, tmp_path):
-    import numpy
-
-    (tmp_path / "numpy").mkdir()  # without __init__.py, so the real package is still imported
-    (tmp_path / "numpy-99.1.0.dist-info").mkdir()
-    address = host.up(CURRENT, "default")
-    in_task = host.python(tmp_path, "-c", NEWER_NUMPY, address).stdout.splitlines()[0]
-    assert f"NumPy has version {numpy.__version__} in this process" in in_task
-    assert "99.1.0 in the program" in in_task
-    newer = host.up(tmp_path, "newer", "--join", "default")
-    in_program = host.python(CURRENT, "-c", NEWER_NUMPY, "default").stdout.splitlines()[1]
-    assert f"NumPy has version {numpy.__version__} in this process" in in_program
-    assert f"99.1.0 on {newer}" in in_program
-
-
 def test_jobs_can_be_submitted_from_a_machine_with_another_python(host, tmp_path):
     shutil.copytree(ROOT / "zmesh", tmp_path / "zmesh")
     shutil.copytree(ROOT / "cli", tmp_path / "zmesh_cli")

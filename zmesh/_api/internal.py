@@ -58,6 +58,13 @@ def node_variables() -> dict[str, str]:
     return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
+def installed_versions() -> dict[str, str]:
+    """Return the version of each distribution of this process, by canonical name. Needs no session."""
+    from zmesh._runtime.host import packages
+
+    return packages.versions()
+
+
 def node_status() -> dict[str, Any]:
     """Ask this process's node for its resources and its view of the members."""
     return auto_init().status(brief=True)
@@ -125,7 +132,7 @@ def install_packages(runtime_env: dict[str, Any], python_path: str) -> str:
     """Return the virtual environment for the key "pip" of a job with this PYTHONPATH. Its workers use the same one."""
     from zmesh._options.environments import requirements
     from zmesh._runtime.files.cache import Cache, cache_root
-    from zmesh._runtime.worker.environments import virtual_environment
+    from zmesh._runtime.worker.virtual_environments import virtual_environment
 
     if ray_mode.STAND_IN in python_path:
         ray_mode.stand_in()

@@ -187,6 +187,14 @@ class Warn:
 
 
 @dataclass(slots=True)
+class CompareVersions:
+    """Warn if these distributions matter to the program. The fields are those of the message PackageVersions."""
+
+    host: str
+    differences: list[tuple[str, str, bool]]
+
+
+@dataclass(slots=True)
 class UnhandledError:
     """Report a task error that user code in this process never retrieved."""
 
@@ -388,6 +396,7 @@ Effect = (
     | ReadOutput
     | FlushOutput
     | Warn
+    | CompareVersions
     | UnhandledError
     | Publish
     | Subscribe

@@ -26,6 +26,7 @@ class HostCalls:
         address: Returns the address at which remote drivers can connect to this node, or None.
         announce: Called with (load, now, urgent) to gossip this node's load to all members.
         members: Returns a description of each member, for the node's status report.
+        packages: Returns the version of each installed distribution, for the node's status report.
         tables: Returns the size of each internal table, for the node's status report.
         guests: Returns, by node ID, the load of each guest node whose traffic this node relays. No other member
             receives those load reports.
@@ -50,6 +51,7 @@ class HostCalls:
     address: Callable[[], Address | None] = lambda: None
     announce: Callable[[dict[str, Any], float, bool], None] = lambda load, now, urgent: None
     members: Callable[[], list[Any]] = list
+    packages: Callable[[], dict[str, str]] = dict
     tables: Callable[[], dict[str, int]] = dict
     guests: Callable[[], dict[NodeID, dict[str, Any]]] = dict
     clock: Callable[[], float] = float

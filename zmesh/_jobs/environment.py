@@ -19,6 +19,11 @@ _OF_THE_COMMAND = ("env_vars", "excludes", "working_dir")
 
 def check_supported(runtime_env: Mapping[str, Any]) -> None:
     """Raise ConfigError if the job could run on a host that would ignore a part of its environment."""
+    if isinstance(runtime_env.get("pip"), str):
+        raise ConfigError(
+            "the runtime_env of a job cannot install a uv.lock: use the command `uv run main.py`, and pass the lock "
+            "file to zmesh.init in the program"
+        )
     keys = [key for key in runtime_env if key not in _OF_THE_COMMAND]
     for member in internal.node_status().get("members", ()) if keys else ():
         if member["state"] in ("alive", "suspect") and member["total"] and member["version"].startswith("0.2."):

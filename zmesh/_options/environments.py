@@ -31,6 +31,9 @@ _OTHER_RAY_KEYS = (  # of current and earlier versions of Ray
     *("_inject_current_ray", "_nsight", "_ray_commit", "_ray_release", "_rocprof_sys"),
 )
 _PACKAGE_KEYS = ("packages", "pip_check", "pip_version", "uv_check", "uv_version")  # only the first has an effect
+UV_LOCK = "uv.lock"
+# The first line of Requirements that are options of `uv sync`. An older node gives it to pip, which refuses it.
+UV_SYNC = "--uv-lock-requires-zmesh-0.4-on-this-host"
 _PICKLED = "pickle:"  # precedes a setup hook that is a function, in hexadecimal
 START_VARIABLES_BYTES_MAX = 32 << 10  # they must fit into one message to the forkserver
 
@@ -81,6 +84,8 @@ def without_none(given: Mapping[str, Any]) -> dict[str, Any]:
 def check(given: Any) -> dict[str, Any]:
     """Validate a `runtime_env` and normalize it: absolute paths, modules as paths, and requirements as lines.
 
+    The key "uv" becomes "pip". Its value remains a path only if it is the lock file of a uv project.
+
     Raises:
         ConfigError: A key is unknown or a value is invalid.
     """
@@ -93,7 +98,7 @@ def check(given: Any) -> dict[str, Any]:
     given = without_none(given)
     if given.pop("config", None):
         _warn_ignored("config", "an environment is set up when it is first needed")
-    if "uv" in given:  # the same packages, installed by pip
+    if "uv" in given:
         if "pip" in given:
             raise ConfigError("runtime_env must not have both pip and uv")
         given["pip"] = given.pop("uv")
@@ -206,6 +211,8 @@ def _requirements(value: Any) -> Any:
         value = value["packages"]
     if isinstance(value, str | os.PathLike):
         path = os.path.expanduser(os.fspath(value))
+        if os.path.basename(path) == UV_LOCK:
+            return _lock_file(os.path.abspath(path))
         try:
             return read_requirements(path)
         except (OSError, UnicodeDecodeError) as error:
@@ -218,6 +225,13 @@ def _requirements(value: Any) -> Any:
             f"runtime_env: pip must be a list of requirements, or the path of a requirements file; got {value!r}"
         )
     return list(resolve(value))
+
+
+def _lock_file(path: str) -> str:
+    for needed in (path, os.path.join(os.path.dirname(path), "pyproject.toml")):
+        if not os.path.isfile(needed):
+            raise ConfigError(f"runtime_env: {needed} does not exist: give the path of a uv project's {UV_LOCK}")
+    return path
 
 
 def _hook(value: Any) -> str:
@@ -252,7 +266,8 @@ def expand(variables: Mapping[str, str]) -> dict[str, str]:
 
 def merge(base: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return `base` overridden by `given`. Environment variables are merged; other keys are replaced."""
-    merged = {key: given.get(key, base.get(key)) for key in (*KEYS, "job_directory") if key in given or key in base}
+    keys = (*KEYS, "job_directory", "uv_project")
+    merged = {key: given.get(key, base.get(key)) for key in keys if key in given or key in base}
     if "env_vars" in merged:
         merged["env_vars"] = {**base.get("env_vars", {}), **given.get("env_vars", {})}
     return merged
@@ -266,12 +281,13 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
         "pip": [lines, digest]}, without the keys that are unset. Variables that a process reads at startup are appended
         to the digest in "id", because the ID is all that a node knows of an environment when it starts a worker.
         "job_directory": [digest, file view, path] says where a submitted job has the original of that `working_dir`.
+        "uv_project": [digest, ObjectID] holds the lock file and the local packages of a uv project.
     """
     from zmesh._options import archives
 
     merged = merge(base or {}, packed)
     named = dict(merged)
-    for key in ("working_dir", "py_modules"):
+    for key in ("working_dir", "py_modules", "uv_project"):
         if key in named:
             named[key] = [package[0] for package in packages_of({key: named[key]})]
     name = archives.digest_of(json.dumps(named, sort_keys=True).encode())
@@ -312,7 +328,8 @@ def python_path(variables: Mapping[str, str]) -> list[str]:
 def packages_of(described: Mapping[str, Any]) -> list[Any]:
     """Return the packages of an environment, each as [digest, ObjectID]."""
     first = [described["working_dir"]] if "working_dir" in described else []
-    return [*first, *described.get("py_modules", ())]
+    last = [described["uv_project"]] if "uv_project" in described else []
+    return [*first, *described.get("py_modules", ()), *last]
 
 
 def packages_in(options: Mapping[str, Any]) -> list[Any]:

@@ -20,7 +20,7 @@ from zmesh._options import archives
 from zmesh._options import environments as envs
 from zmesh._runtime.files import cache as caches
 from zmesh._runtime.files.cache import Cache
-from zmesh._runtime.worker import environments
+from zmesh._runtime.worker import environments, virtual_environments
 from zmesh._runtime.worker.environments import Environment
 from zmesh.exceptions import NodeDiedError, RuntimeEnvError
 
@@ -267,7 +267,7 @@ def test_pip_installs_only_the_missing_packages(root: pathlib.Path, tmp_path: pa
     environment.enter({"id": "1", "pip": list(envs.requirements(lines))})
     assert __import__("tiny_of_env").VALUE == 7
     (venv,) = [name for name in os.listdir(root) if name.startswith("venv-") and "." not in name]
-    assert sys.path[0] == environments.site_packages(str(root / venv))
+    assert sys.path[0] == virtual_environments.site_packages(str(root / venv))
     assert not any(name.startswith("numpy") for name in os.listdir(sys.path[0]))
     assert os.environ["PATH"].startswith(str(root / venv / "bin"))
 
@@ -301,9 +301,18 @@ def test_env_vars_select_the_source_of_pip_packages(tmp_path):
         assert value_in_subprocess() == source
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("process", "root")
+def test_a_version_that_cannot_replace_an_imported_one_causes_a_warning(tmp_path, capsys):
+    enter_pip([wheel(tmp_path, "pluggy", "0.1"), wheel(tmp_path, "lz4", "0.1"), wheel(tmp_path, "ruff", "0.1")])
+    (warning,) = [line for line in capsys.readouterr().err.splitlines() if "already imported" in line]
+    assert "instead of the runtime_env's 0.1" in warning
+    assert "pluggy" in warning
+
+
 def test_only_env_vars_that_affect_pip_require_a_separate_installation():
     def name(**variables):
-        key, _ = environments.virtual_environment(["tiny==${WANTED}"], "", variables)
+        key, _ = virtual_environments.virtual_environment(["tiny==${WANTED}"], "", variables)
         return key
 
     assert name() == name(SEED="1")
@@ -327,7 +336,7 @@ def test_settings_of_pip_cannot_redirect_the_installation(tmp_path, in_file):
 
 
 def test_packages_are_installed_where_this_python_build_looks_for_them():
-    assert environments.site_packages(sys.prefix) == sysconfig.get_path("purelib", "venv")
+    assert virtual_environments.site_packages(sys.prefix) == sysconfig.get_path("purelib", "venv")
 
 
 @pytest.mark.parametrize("is_large", [False, True])

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
-from zmesh._core.effects import Effect, Recycle, Send, UnmapSegments, Warn
+from zmesh._core.effects import CompareVersions, Effect, Recycle, Send, UnmapSegments, Warn
 from zmesh._core.groups.client_side import ClientGroups
 from zmesh._core.links.direct_links import DirectLinks
 from zmesh._core.links.reliable_link import Links
@@ -58,6 +58,7 @@ from zmesh._wire.messages import (
     Fetched,
     MembersChanged,
     NodeGone,
+    PackageVersions,
     RecycleSegments,
     StatusRequest,
     Trim,
@@ -252,10 +253,11 @@ class ClientCore:
         self.specs.add(spec)
         return spec
 
-    def ask_status(self, node: NodeID | None = None, *, brief: bool = False) -> Entry:
+    def ask_status(self, node: NodeID | None = None, *, brief: bool = False, packages: bool = False) -> Entry:
         """Request the status of the local node or another member. The returned future resolves to a dict."""
         ticket = self.tickets.ask()
-        self.effects.append(Send(self.node if node is None else node_peer(node), StatusRequest(ticket.seq, brief)))
+        request = StatusRequest(ticket.seq, brief, packages)
+        self.effects.append(Send(self.node if node is None else node_peer(node), request))
         return ticket
 
     def fetch(self, entry: Entry) -> None:
@@ -458,5 +460,6 @@ class ClientCore:
         Trim: ("", _trim),
         RecycleSegments: ("", lambda self, _, message, now: self.effects.append(Recycle(list(message.segments)))),
         Unmap: ("", lambda self, _, message, now: self.effects.append(UnmapSegments(list(message.segments)))),
+        PackageVersions: ("", lambda self, _, m, now: self.effects.append(CompareVersions(m.host, m.differences))),
         Expelled: ("", lambda self, _, m, now: self.node_lost(f"the node dropped this process: {m.why}", now)),
     }

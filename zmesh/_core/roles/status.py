@@ -269,6 +269,8 @@ class NodeStatus:
 
     def _ask_status(self, peer: PeerID, m: StatusRequest, now: float) -> None:
         status = self.brief() | {"accepts_work": self._accepts_work(now)} if m.brief else self.all()
+        if m.packages:
+            status["packages"] = self._host.packages()
         self._effects.append(Send(peer, StatusReply(m.request, status)))
 
     def brief(self) -> dict[str, Any]:

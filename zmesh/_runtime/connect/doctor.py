@@ -11,7 +11,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.scheduling.memory_monitor import STEADY_AT
-from zmesh._runtime.host import addresses, capacity, descriptors, gpus, machine, rundir
+from zmesh._runtime.host import addresses, capacity, descriptors, gpus, packages, rundir
 from zmesh._runtime.monitoring.recorder import RECORDER_BYTES
 from zmesh._runtime.network.keyring import Keyring, keyring_path
 from zmesh._system import cgroups
@@ -64,7 +64,8 @@ def _split(error: ConfigError) -> tuple[str, str]:
 
 def _versions() -> Check:
     system, kernel = _system.name_and_version()
-    details = f"zmesh {__version__}, Python {platform.python_version()}, NumPy {machine.numpy_version()}, "
+    numpy = packages.versions().get("numpy", "")
+    details = f"zmesh {__version__}, Python {platform.python_version()}, NumPy {numpy}, "
     details += f"{system} {kernel}".strip()
     if system == "Linux" and _numbers(kernel) < _numbers(LINUX_MIN):
         return Check("versions", PROBLEM, details, f"upgrade to Linux {LINUX_MIN} or later")

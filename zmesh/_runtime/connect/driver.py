@@ -15,6 +15,7 @@ from zmesh._runtime.connect.node_link import NodeLink
 from zmesh._runtime.connect.shutdown import end_work
 from zmesh._runtime.host import descriptors, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
+from zmesh._runtime.program.package_versions import VersionWarnings
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session, unset_current
@@ -74,6 +75,7 @@ class DriverSession(Session):
         self._node = node
         self._keyring: str | None = record.get("keyring")  # path of the key file, or None if the node is not in a mesh
         self._pidfd = link.pidfd
+        self._version_warnings = VersionWarnings()
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
         handlers: dict[type[Any], Callable[[Any], None]] = {
@@ -81,6 +83,7 @@ class DriverSession(Session):
             fx.UnmapSegments: self.unmap,
             fx.Show: lambda effect: self.output.show(effect),
             fx.Warn: lambda effect: _log.warning("%s", effect.text),
+            fx.CompareVersions: self._compare_versions,
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
             fx.DialNode: self._dial_node,
         }
@@ -104,6 +107,10 @@ class DriverSession(Session):
             remote_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
             log_to_driver=log_to_driver,
         )
+
+    def _compare_versions(self, effect: fx.CompareVersions) -> None:
+        if warning := self._version_warnings.warning(effect.host, effect.differences):
+            _log.warning("%s", warning)
 
     def _dial_node(self, effect: fx.DialNode) -> None:
         """Open the driver's first direct connection to a remote node.
@@ -143,9 +150,11 @@ class DriverSession(Session):
         if core.welcome.refused:
             raise MeshError(f"the node refused this program: {core.welcome.refused}")
 
-    def status(self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False) -> dict[str, Any]:
+    def status(
+        self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False, packages: bool = False
+    ) -> dict[str, Any]:
         """See Session.status. By default, an observer of a remote mesh queries the member that it connected to."""
-        return super().status(timeout, node or self._observed_node, brief=brief)
+        return super().status(timeout, node or self._observed_node, brief=brief, packages=packages)
 
     def shutdown(self) -> None:
         """Stop the job's actors and workers, print their output, disconnect, and stop a private node."""

@@ -1,7 +1,5 @@
 """Detects this machine's software versions and free ports, and validates addresses."""
 
-import contextlib
-import os
 import re
 import sys
 from typing import TYPE_CHECKING, Any
@@ -25,16 +23,6 @@ _NAME = r"[A-Za-z0-9._-]{1,255}"
 def python_minor() -> str:
     """Return the minor version of this Python, e.g. "3.11". Pickled code works only within one minor version."""
     return f"{sys.version_info.major}.{sys.version_info.minor}"
-
-
-def numpy_version() -> str:
-    """Return the installed NumPy version, or "" if it is unknown. NumPy is not imported, because that is slow."""
-    with contextlib.suppress(OSError, StopIteration):
-        folder = next(path for path in sys.path if os.path.isdir(os.path.join(path, "numpy")))
-        name = next(name for name in os.listdir(folder or ".") if name.startswith("numpy-") and name.endswith("-info"))
-        _, version, *_ = name.rpartition(".")[0].split("-")
-        return version
-    return ""
 
 
 def listen_address(settings: dict[str, Any]) -> tuple[str, int]:

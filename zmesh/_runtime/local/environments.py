@@ -42,7 +42,7 @@ class LocalEnvironments(Environments):
     def _refuse_pip(runtime_env: Mapping[str, Any]) -> None:
         if "py_executable" in runtime_env:
             raise ConfigError("runtime_env: py_executable does not work with init(local=True), which has no workers")
-        if "pip" in runtime_env:
+        if isinstance(runtime_env.get("pip"), list):  # a uv project's packages are those of this process
             text = "pip does not work with init(local=True), as tasks run in this process: install them first"
             raise ConfigError(f"runtime_env: {text}")
 

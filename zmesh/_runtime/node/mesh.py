@@ -21,7 +21,7 @@ from zmesh._core.roles.node import NodeCore
 from zmesh._core.roles.status import labels, natural
 from zmesh._core.timers import Timers
 from zmesh._options.archives import digest_of
-from zmesh._runtime.host import machine
+from zmesh._runtime.host import machine, packages
 from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, check_library, curve_keys
 from zmesh._runtime.network.first_release import Probe
 from zmesh._runtime.network.guest_sockets import NO_RELAY, GuestSockets
@@ -121,7 +121,7 @@ class Mesh:
             "version": __version__,
             "protocol": PROTOCOL_MAJOR,
             "python": platform.python_version() if core.host.python else "",
-            "numpy": machine.numpy_version(),
+            "numpy": packages.versions().get("numpy", ""),
             "pid": os.getpid(),
             "files": digest_of(f"{_system.file_view_id()} {os.getuid()}".encode())[:8],
             "key": self._key.id,

@@ -13,7 +13,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._options.limits import is_text
-from zmesh._runtime.host.machine import numpy_version, python_minor
+from zmesh._runtime.host.machine import python_minor
 from zmesh._runtime.host.processes import current_directory, import_path
 from zmesh._runtime.program import extensions, ray_mode, state
 
@@ -22,7 +22,7 @@ _INTERPRETER_PATH = r"/(site|dist)-packages(/|$)|/lib(64)?/python3[.\dt]+(zip|/l
 
 def job_config() -> dict[str, Any]:
     """Return the settings that workers inherit from this driver, and the Python version that they must match."""
-    return program_context() | {"python": python_minor(), "numpy": numpy_version()}
+    return program_context() | {"python": python_minor()}
 
 
 def program_context() -> dict[str, Any]:

@@ -114,7 +114,20 @@ class Environments:
             packed["py_modules"] = [self._package(path, excludes, module=True) for path in packed["py_modules"]]
         if isinstance(packed.get("pip"), list):
             packed["pip"] = envs.requirements(packed["pip"])
+        elif isinstance(packed.get("pip"), str):
+            packed |= self._uv_project(packed["pip"], has_working_dir="working_dir" in {**self.here, **packed})
         return packed
+
+    def _uv_project(self, lock_path: str, *, has_working_dir: bool) -> dict[str, Any]:
+        from zmesh._options import archives, uv_projects
+        from zmesh._runtime.program.local_packages import paths_to_send
+
+        requirements, local_names = uv_projects.read(lock_path)
+        root = "" if has_working_dir else program_root()
+        paths = [*uv_projects.settings(lock_path), *paths_to_send(local_names, root)]
+        with _packing:
+            files = [file for path in paths for file in archives.files_of(path, module=True, as_ray=False)]
+            return {"pip": requirements, "uv_project": self._packed(lock_path, files)}
 
     def _package(self, path: Any, excludes: Sequence[str], *, module: bool) -> "Package":
         from zmesh._options import archives
@@ -158,18 +171,20 @@ class Environments:
 
         The "program" option is the (digest, ObjectID, path) of the zipped directory, and "fingerprint" summarizes its
         files. Both are omitted if no other hosts run the job's tasks, or the directory is empty. The "modules" option
-        lets a worker detect that its copy of a module differs from the driver's; see outdated_modules.py.
+        lets a worker detect that its copy of a module differs from the driver's; see outdated_modules.py. "versions"
+        does the same for distributions; see package_versions.py.
         """
         if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
             return self._program
         from zmesh._options import archives
-        from zmesh._runtime.program import outdated_files, outdated_modules
+        from zmesh._runtime.program import outdated_files, outdated_modules, package_versions
 
         paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         with _packing:
             root = program_root()
             files = archives.files_beside(root, filter(None, paths), as_ray=ray_mode.has_semantics()) if root else []
-            others = {"modules": outdated_modules.summary(root)}
+            versions = (self._session.job, package_versions.summary())
+            others = {"modules": outdated_modules.summary(root), "versions": versions}
             if not files:
                 return others
             summary = outdated_files.fingerprint(root, [file.name for file in files])

@@ -21,7 +21,7 @@ from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
-from zmesh._runtime.session import active, numpy_versions
+from zmesh._runtime.session import active
 from zmesh._runtime.session.environments import Environments
 from zmesh._runtime.session.futures import Futures
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -221,9 +221,8 @@ class Session:
             if not self._task_thread:
                 return [value(entry) for entry in entries]
             return retry_while_full(lambda: [value(entry) for entry in entries])
-        except Exception as error:
+        except Exception:
             self._mark_retrieved(entries)
-            numpy_versions.add_note(error, self)
             raise
 
     def _mark_retrieved(self, entries: list[Entry]) -> None:
@@ -380,14 +379,17 @@ class Session:
         with self.reactor.turn() as now:
             self.core.unresolved.cancel_all(now)
 
-    def status(self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False) -> dict[str, Any]:
+    def status(
+        self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False, packages: bool = False
+    ) -> dict[str, Any]:
         """Return the status of the local node, or of the node with hex ID `node`.
 
-        If `brief` is true, the node sends the shorter report of `NodeStatus.brief`.
+        If `brief` is true, the node sends the shorter report of `NodeStatus.brief`. `packages` adds the node's
+        distributions.
         """
         self.reactor.check_usable()
         with self.reactor.lock:
-            ticket = self.core.ask_status(bytes.fromhex(node) if node else None, brief=brief)
+            ticket = self.core.ask_status(bytes.fromhex(node) if node else None, brief=brief, packages=packages)
         reply: dict[str, Any] = self.redeem(ticket, timeout)
         return reply
 

@@ -20,10 +20,12 @@ from zmesh._runtime.host import stacks
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.program.files import is_trusted
 from zmesh._runtime.worker.blackbox import BlackBoxes
-from zmesh._runtime.worker.environments import TAIL_CHARS, Environment
+from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart, run_and_exit
 from zmesh._runtime.worker.main import Worker, make_worker
-from zmesh.exceptions import MeshError, RuntimeEnvError
+from zmesh._runtime.worker.package_fetch import fetch_in_child
+from zmesh._runtime.worker.virtual_environments import TAIL_CHARS
+from zmesh.exceptions import MeshError
 
 PROBE_TIMEOUT_S = 60.0
 LAUNCHER_TIMEOUT_S = 1800.0  # long, because a launcher such as `uv run` may install packages
@@ -31,15 +33,6 @@ READY = "zmesh: the worker can start"
 
 # Import zmesh and its dependencies from the node's import path, regardless of PYTHONPATH.
 _IMPORT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.worker.interpreter import main"
-_FETCH = """
-import sys; sys.path[:] = {path!a}
-from zmesh._runtime.connect.connect import connect
-from zmesh._runtime.session.object_ref import ObjectRef
-session = connect("auto", {{}}, log_to_driver=False, parent_node={node!a})
-ref = ObjectRef(session.values.borrow({oid!a}), session)
-sys.stdout.buffer.write(session.get([ref._entry], None)[0])
-session.shutdown()
-"""
 
 
 def run(worker: Worker, start: WorkerStart) -> None:
@@ -84,7 +77,11 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
     try:
         if launcher.working_dir:
             digest, oid = launcher.working_dir
-            os.chdir(Environment(lambda oid: _fetch(worker, oid)).launch_directory(digest, bytes.fromhex(oid)))
+            os.chdir(
+                Environment(lambda oid: fetch_in_child(worker.directory, oid)).launch_directory(
+                    digest, bytes.fromhex(oid)
+                )
+            )
         elif is_trusted(launcher.directory, -1):
             os.chdir(launcher.directory)
         probe = subprocess.run(
@@ -107,18 +104,6 @@ def _with_python(command: str) -> str:
     """
     arguments = re.search(r"\buv\b.*?\srun(\s.*|$)", re.sub(r"\s(-p|--python)[\s=]+\S+", "", command), re.DOTALL)
     return f"{command} python" if arguments and not re.search(r"[\s/]python[\d.]*(\s|$)", arguments[1]) else command
-
-
-def _fetch(worker: Worker, oid: bytes) -> bytes:
-    """Fetch the zip archive of a runtime_env package.
-
-    A child process does the fetching, because a worker can connect to its node only once.
-    """
-    code = _FETCH.format(path=sys.path, node=worker.directory, oid=oid)
-    child = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, timeout=LAUNCHER_TIMEOUT_S)
-    if child.returncode:
-        raise RuntimeEnvError(f"its working_dir is unavailable:\n{child.stderr[-TAIL_CHARS:].decode(errors='replace')}")
-    return child.stdout
 
 
 def _prepare_exec(worker: Worker, start: WorkerStart) -> str:

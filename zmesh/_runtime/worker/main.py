@@ -29,6 +29,7 @@ from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.shapes import outside_group
 from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._core.timers import Timers
+from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.host import gpus, trace
 from zmesh._runtime.host.interrupts import defer_if_entering
 from zmesh._runtime.host.processes import describe_status
@@ -42,9 +43,10 @@ from zmesh._runtime.output.worker_streams import WorkerOutput
 
 # Some of these are also imported only so that the forkserver loads them for all workers.
 from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode  # noqa: F401
+from zmesh._runtime.program.package_versions import Difference, ImportWatch
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
-from zmesh._runtime.session import numpy_versions, session
+from zmesh._runtime.session import session
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._runtime.store.client import Store
@@ -58,10 +60,12 @@ from zmesh._runtime.worker.actor import ActorProcess, Outcome, stream_ended
 from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart
 from zmesh._runtime.worker.loaded_functions import Loaded, LoadedFunctions
+from zmesh._runtime.worker.package_fetch import fetch_in_child
 from zmesh._runtime.worker.task_arguments import ArgumentLost, TaskArguments
 from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
+from zmesh._wire.messages.nodes import PackageVersions
 
 # A cancellation waits for a running import or finalizer to finish. It waits at most this long, because importing a
 # module may run a whole program, and a finalizer may block.
@@ -96,7 +100,7 @@ class Worker:
         self._must_raise = False  # whether the signal handler has yet to raise the exception for `_interrupt`
         self._defer_until = 0.0  # until this time, a cancellation waits for an import or a finalizer to finish
         self._exiting = False
-        self._numpy_of_program = ""
+        self._imports: ImportWatch | None = None  # only on another host than the driver's
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
         self._gpu_indexes: list[int] | None = None  # as in the last Attach message
         self.running: Running | None = None
@@ -323,6 +327,8 @@ class Worker:
 
     def packed(self, running: Running, spec: WorkSpec, value: Any) -> Outcome:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
+        if self._imports is not None:
+            self._imports.check()
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
             if plain is not None:
@@ -381,12 +387,30 @@ class Worker:
             if is_new and (conflict := self.gpus.conflict(self.environment.variables)):
                 print(f"zmesh: {conflict}", file=sys.stderr)
         self.gpus.restore(self.environment.variables)
+        if versions := spec.options.get("versions"):
+            self._watch_imports(*versions)
+            program = {**(program or {}), "versions": versions}
         self.session.environments.inherit(config, program, description, self.environment.here)
         if self._changes.expired:
             self.environment.restore_directory()
         self._entered_spec, self._changes = spec, change_detection.changes()
 
+    def _watch_imports(self, driver: PeerID, of_program: bytes) -> None:
+        """Tell the driver about distributions that differ from its own, unless it has chosen another interpreter."""
+
+        def report(differences: list[Difference]) -> None:
+            with self.reactor.turn():
+                self.core.effects.append(fx.Send(driver, PackageVersions(socket.gethostname(), differences)))
+
+        program = self.environment.program
+        is_current = self._imports is not None and self._imports.is_for(of_program)
+        if program.elsewhere and not (program.has_own_interpreter or is_current):
+            self._imports = ImportWatch(of_program, cache_root(), report)
+
     def _fetch_package(self, oid: bytes) -> bytes:
+        installs_packages = self.running is not None and "pip" in self.running.spec.options.get("env", ())
+        if installs_packages and "numpy" not in sys.modules:
+            return fetch_in_child(self.directory, oid)
         ref: ObjectRef[bytes] = ObjectRef(self.session.values.borrow(oid), self.session)
         data: bytes = self.session.get([ref._entry], None)[0]
         return data
@@ -453,6 +477,8 @@ class Worker:
 
     def send_item(self, running: Running, value: Any) -> None:
         """Serialize an item that a generator task has yielded, and send it to the task's owner."""
+        if self._imports is not None:
+            self._imports.check()
         status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn(poll=False) as now:
@@ -467,9 +493,11 @@ class Worker:
         if isinstance(error, ImportError) and self.environment.program.elsewhere:
             error.add_note(
                 f"The task ran on the host {socket.gethostname()}, not on the program's own. Install the module there, "
-                'or let zmesh send it: zmesh.init(runtime_env={"py_modules": [...], "pip": [...]})'
+                'or let zmesh send it: zmesh.init(runtime_env={"py_modules": [...], "pip": [...]}), '
+                'or in a uv project runtime_env={"uv": "uv.lock"}'
             )
-        numpy_versions.add_note(error, self.session, self._numpy_of_program)
+        if self._imports is not None:
+            self._imports.check()
         error = as_bdb_quit(error)
         if type(error).__name__ == "BdbQuit":  # compare the class name, to avoid importing bdb
             trim_bdb_frames(error)
@@ -543,7 +571,6 @@ class Worker:
             self._entered_spec = None
             self.environment.join(config, message.job)
             self.session.environments.job_config = config
-            self._numpy_of_program = config.get("numpy", "")
         self.session.join(message.job, config.get("namespace"))
         self.recorder.set_job(message.job)
         self.debugger.set_job(message.job)

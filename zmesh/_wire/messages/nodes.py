@@ -24,8 +24,8 @@ class Hello:
     """Client to node: the first message. `kind` is "driver", "worker" or "observer" (which only reads status).
 
     `config` contains a driver's settings, which workers apply before they run the driver's code. Its keys are `{"cwd",
-    "sys_path", "owners", "files", "argv", "environment", "inherited", "logging", "python", "numpy", "namespace",
-    "preload"}`. `major` is the protocol version, and `version` is the zmesh version.
+    "sys_path", "owners", "files", "argv", "environment", "inherited", "logging", "python", "namespace", "preload"}`.
+    `major` is the protocol version, and `version` is the zmesh version.
     """
 
     kind: str
@@ -57,6 +57,17 @@ class Goodbye:
     """
 
     metrics: list[Annotated[Any, is_metric_row]] = field(default_factory=list)
+
+
+@message(146)
+class PackageVersions:
+    """Worker to driver: distributions whose versions on the worker's host differ from the driver's.
+
+    Each item of `differences` is `[name, version, imported]`, where `imported` says whether a task has imported it.
+    """
+
+    host: str
+    differences: list[tuple[str, str, bool]]
 
 
 @message(98)
@@ -250,11 +261,13 @@ class Followed:
 class StatusRequest:
     """Client to node: request the node's status.
 
-    If `brief` is true, the reply contains only the members and the node's own resources.
+    If `brief` is true, the reply contains only the members and the node's own resources. If `packages` is true, the
+    reply also has the key "packages", with the version of each distribution that the node has.
     """
 
     request: int
     brief: bool = False
+    packages: bool = False
 
 
 @message(14)

@@ -1,0 +1,135 @@
+"""Warns if a host has another version of a distribution that the program or its tasks import.
+
+The driver sends the versions of its distributions with each function. A worker on another host reports those that
+differ there, and later which of them its tasks have imported. A host with the program's environment reports nothing.
+"""
+
+import contextlib
+import functools
+import os
+import re
+import sys
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+
+import msgpack
+
+from zmesh._runtime.host import packages
+
+HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cause no further warnings
+# Every process imports these, and their versions do not affect the results of tasks.
+_OF_ZMESH = ("click", "cloudpickle", "lz4", "msgpack", "pyzmq", "zmesh")
+_ACCELERATOR = r"\+(cpu|cu\d+|cuda[\d.]+|rocm[\d.]+|xpu)\b.*"  # a laptop and a GPU host need different builds
+
+Difference = tuple[str, str, bool]  # a distribution, its version on the host, and whether a task has imported it
+
+
+def summary() -> bytes:
+    """Return this process's versions, for `ImportWatch`."""
+    return _summary(len(sys.modules))
+
+
+@functools.lru_cache(1)  # a notebook may install a package, which matters once it is imported
+def _summary(_module_count: int) -> bytes:
+    return zlib.compress(msgpack.packb(packages.versions()))
+
+
+def _release(version: str) -> str:
+    return re.sub(_ACCELERATOR, "", version)
+
+
+class ImportWatch:
+    """In a worker, reports the distributions whose versions differ from the program's, or which the program lacks.
+
+    Args:
+        of_program: The driver's `summary()`.
+        cache: The directory that holds all that the program has sent or requested, which is never reported.
+        report: Sends differences to the driver.
+    """
+
+    def __init__(self, of_program: bytes, cache: str, report: Callable[[list[Difference]], None]) -> None:
+        theirs = msgpack.unpackb(zlib.decompress(of_program))
+        sent = [path for path in sys.path if str(path).startswith(os.path.join(cache, ""))]
+        self._inputs = of_program, list(sys.path)
+        self._report = report
+        self._module_count = 0
+        self._unreported = {
+            name: own
+            for name, own in packages.installed().items()
+            if name not in _OF_ZMESH
+            and _release(own.version) != _release(theirs.get(name, ""))
+            and not any(_provides(directory, own) for directory in sent)
+        }
+        if differing := [(name, own.version, False) for name, own in self._unreported.items() if name in theirs]:
+            report(differing)
+
+    def is_for(self, of_program: bytes) -> bool:
+        """Return whether this watch has compared that summary with the current import path."""
+        return self._inputs == (of_program, sys.path)
+
+    def check(self) -> None:
+        """Report the distributions that were imported since the last call. Thread-safe."""
+        if self._unreported and self._module_count != len(sys.modules):
+            self._module_count = len(sys.modules)
+            imported = {name: own for name, own in self._unreported.items() if packages.is_imported(own)}
+            if imported:
+                self._unreported = {name: own for name, own in self._unreported.items() if name not in imported}
+                self._report([(name, own.version, True) for name, own in imported.items()])
+
+
+def _provides(directory: str, distribution: packages.Distribution) -> bool:
+    """Return whether a directory on the import path contains a distribution, or a module that takes its place."""
+    paths = [os.path.join(directory, *name.split(".")) for name in packages.modules_of(distribution.path)]
+    has_module = any(os.path.exists(path + suffix) for path in paths for suffix in (".py", "/__init__.py"))
+    return has_module or os.path.dirname(distribution.path) == directory
+
+
+@contextlib.contextmanager
+def warning_if_imported() -> Iterator[None]:
+    """Warn if the block puts another version of a distribution on the import path after it has been imported."""
+    before = packages.installed()
+    yield
+    for name, new in packages.installed().items():
+        old = before.get(name, new)
+        if old.version != new.version and name not in _OF_ZMESH and packages.is_imported(old):
+            print(
+                f"zmesh: tasks use {name} {old.version} instead of the runtime_env's {new.version}, because their node "
+                "has already imported it. Start the node with `zmesh up`, or install that version for the program",
+                file=sys.stderr,
+            )
+
+
+class VersionWarnings:
+    """In a driver, turns the reports of workers into one warning for each host and distribution."""
+
+    def __init__(self) -> None:
+        self._first_seen: dict[str, tuple[str, str]] = {}  # (host, version) of distributions that the program lacks
+        self._named: dict[tuple[str, str], set[str]] = {}  # the hosts of past warnings, by (distribution, version)
+
+    def warning(self, host: str, differences: Sequence[Difference]) -> str:
+        """Return the warning for a worker's report, or "" if it has nothing new."""
+        own, described, pins = packages.installed(), [], []
+        for name, version, is_imported in sorted(differences):
+            if not (is_imported or (name in own and packages.is_imported(own[name]))):
+                continue
+            other, expected = (
+                ("the program", own[name].version)
+                if name in own
+                else self._first_seen.setdefault(name, (f"host {host}", version))
+            )
+            named = self._named.setdefault((name, version), set())
+            if _release(version) != _release(expected) and host not in named and len(named) < HOSTS_NAMED_MAX:
+                named.add(host)
+                described.append(f"{name} {version} ({other} has {expected})")
+                pins.append(f"{name}=={_release(expected)}")
+        if not pins:
+            return ""
+        remedy = f"Run `pip install {' '.join(pins)}` there and restart its node"
+        if "UV" in os.environ and os.path.isfile("uv.lock"):  # `uv run` sets this variable
+            remedy = 'To give tasks the packages of this project, call zmesh.init(runtime_env={"uv": "uv.lock"})'
+        elif all(pin.partition("=")[0] in own for pin in pins):
+            remedy += ", or copy this environment with `zmesh up --hosts HOSTS --install`"
+        return (
+            f"host {host} has {', '.join(described)}, so tasks there may give other results. {remedy}. "
+            "`zmesh doctor` lists the differences of all hosts"
+        )
