@@ -84,6 +84,26 @@ zmesh.wait([Saved.options(name="exited", num_cpus=0).remote().end.remote()])
             zmesh.get_actor(name)
 
 
+def test_actors_and_groups_that_a_task_has_created_outlive_its_node(nodes, programs):
+    server, creator = nodes.start(resources={"disk": 1}), nodes.start(resources={"creator": 1})
+    code = """
+@zmesh.remote(resources={"creator": 1}, num_cpus=0)
+def create():
+    assert zmesh.util.placement_group([{"CPU": 1}], name="places", lifetime="detached").wait(60)
+    options = {"lifetime": "detached", "max_restarts": -1, "num_cpus": 0}
+    actors = [Counter.options(name="moves", **options), Counter.options(name="stays", resources={"disk": 1}, **options)]
+    return zmesh.get([actor.remote().add.remote() for actor in actors])
+assert zmesh.get(create.remote()) == [1, 1]
+"""
+    programs.run(server, code)
+    nodes.start()
+    zmesh.init(server.name)
+    kill(nodes, creator, 2)
+    add = zmesh.remote(num_cpus=0)(lambda name: zmesh.get(zmesh.get_actor(name).add.remote()))
+    assert get([add.remote("moves"), add.remote("stays")]) == [1, 2]
+    assert get_placement_group("places").wait(60)
+
+
 def test_a_placement_group_keeps_its_id_and_surviving_bundles_after_failover(nodes, programs):
     server, creator = nodes.start(resources={"disk": 1}), nodes.start()
     code = """

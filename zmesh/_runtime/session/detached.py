@@ -11,6 +11,7 @@ restart on another node is called *durable*. zmesh/_detached/ replicates the cre
 actor on several hosts, and passes the request to a new owner if the first owner is lost.
 """
 
+import functools
 import os
 import threading
 import time
@@ -25,6 +26,7 @@ from zmesh._core.records import QUEUED, Actor, Entry, Handle, Inputs, Spec
 from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.shapes import group_of, host_of, without_environment
 from zmesh._options.limits import STREAMING
+from zmesh._runtime.host import rundir
 from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
@@ -217,10 +219,12 @@ class Detached:
         """Start finding out whether any member can run an actor whose calls have waited for a long time."""
         threading.Thread(target=lambda: records_of(self._session).fail_if_stranded(actor), daemon=True).start()
 
-    @property
+    @functools.cached_property
     def is_in_mesh(self) -> bool:
         """Whether the cluster can have other hosts, as opposed to being a single node private to this driver."""
         information = self._session.information
+        if "private" not in information and information.get("run_dir"):  # only a driver knows this from the start
+            information = rundir.running(information["run_dir"]) or {}
         return bool(information.get("relay") or not information.get("private", True))
 
     def await_move(self, namespace: str, name: str) -> bool:
