@@ -162,7 +162,7 @@ class Matchmaking:
             and not lease
             and not (self._remote_nodes.can_run(demand.needs) or self._context.pool_for_shape(demand.needs))
         ):
-            demand.waits_for = self._remote_nodes.explain(demand.needs, missing)
+            demand.waits_for = self._remote_nodes.explain(demand.needs, self._resources.missing)
             demand.workers = 0
             self._effects.append(Send(client, Infeasible(dict(shape), demand.waits_for)))
         self._forget_empty(demand)

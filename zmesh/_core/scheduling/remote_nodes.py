@@ -102,8 +102,8 @@ class RemoteNodes:
         """Whether some other member has enough total resources to run a task of this resource shape."""
         return any(provides(total, shape) and node not in self.foreign for node, total in self.totals.items())
 
-    def explain(self, shape: Shape, missing: str) -> str:
-        """Return why a resource shape is infeasible on every member. `missing` describes what this node lacks."""
+    def explain(self, shape: Shape, missing: Callable[[Shape], str | None]) -> str:
+        """Return why a resource shape is infeasible on every member. `missing` says what this node lacks of one."""
         for node, python in self.foreign.items():
             if provides(self.totals[node], shape):
                 return (
@@ -114,7 +114,14 @@ class RemoteNodes:
             own = name == f"{NODE}{self._node.hex()}"
             if name.startswith(NODE) and not (own or any(name in total for total in self.totals.values())):
                 return f"it is for {name}, which is not a member of the mesh: `zmesh status` lists the members"
-        return missing
+        if not self.hosts:
+            return missing(shape) or ""
+        # This node may lack resources that others have, as a laptop without CPUs does.
+        if lacked_by_all := missing(
+            {name: amount for name, amount in shape.items() if not self.can_run({name: amount})}
+        ):
+            return f"{lacked_by_all}. No other member can provide it either"
+        return f"no member has all of its resources together. On this node, {missing(shape)}"
 
     def check(self) -> None:
         """Assert that the internal state is consistent. Used by tests and the simulator."""
