@@ -12,6 +12,7 @@ from tests.processes import gone
 from tests.until import until
 from zmesh import lifecycle
 from zmesh._core.tasks import unschedulable
+from zmesh._runtime.session import active
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError
 from zmesh.util import get_placement_group, placement_group_table, remove_placement_group
 
@@ -280,7 +281,7 @@ def test_calls_wait_only_a_limited_time_for_the_only_suitable_host_but_the_actor
     with pytest.raises(ActorDiedError, match="only when a suitable node joins"):
         get(kept.add.remote())
     nodes.start()
-    until(lambda: zmesh.cluster_resources().get("CPU"))
+    until(lambda: any("CPU" in total for total in active.require().core.victim.totals))  # this lags behind the status
     assert get(kept.add.remote()) == 3
 
 
