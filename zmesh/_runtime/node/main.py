@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 # copy the objects that are stored only on this node.
 LEAVE_S = 62.0
 GOODBYE_S = 1.1  # how long a leaving node keeps running, so that it can announce its departure three times
+FIRST_GOODBYE_S = 0.35  # long enough to send the first of these announcements
 END_S = GOODBYE_S + 0.9
 # After a remote client has exited, its workers on other hosts have this long to drop their refs.
 WORKERS_END_S = 0.5
@@ -440,8 +441,16 @@ class Node:
         self._run_dir.write_leave_report(
             {"moved": leave_report.moved, "lost": leave_report.lost, "notes": notes + leave_report.notes}
         )
-        self._mesh.leave(monotonic())
+        self._say_goodbye(self._mesh)
+
+    def _say_goodbye(self, mesh: "Mesh") -> None:
+        """Announce that this node has left. After another signal, announce it only once."""
+        mesh.leave(monotonic())
+        first_s = monotonic() + FIRST_GOODBYE_S
         self._serve_until(lambda: False, GOODBYE_S)
+        while monotonic() < first_s and not self._forks.died:  # or the others would take it for a silent member
+            self._running = True
+            self._serve_until(lambda: False, first_s - monotonic())
 
     def _held_objects(self) -> list[bytes]:
         """Return the local objects that are referenced by other hosts. Handles of live actors are excluded."""
