@@ -13,6 +13,13 @@ from .options import NODE, Duration, Size
 if TYPE_CHECKING:
     from zmesh.lifecycle import StoppedNode
 
+_SETTING_NAMES = {  # {option of `zmesh up`: its setting}, where the names differ
+    "store_memory": "store_bytes",
+    "spill_dir": "spill_directory",
+    "spill_max": "spill_bytes_max",
+    "dashboard_port": "dashboard",
+}
+
 
 def _label(text: str) -> tuple[str, str]:
     key, equals, value = text.partition("=")
@@ -32,6 +39,11 @@ def _name_on_hosts(name: str) -> str:
 @click.option("--host", metavar="ADDR", help="Local address to listen on, or auto to detect one. Default: 127.0.0.1.")
 @click.option(
     "--hosts", metavar="A,B|FILE", help="Start a node on each of these hosts over SSH, instead of on this host."
+)
+@click.option(
+    "--install",
+    is_flag=True,
+    help="With --hosts, first give each host this Python environment, and restart its node if that has changed.",
 )
 @click.option(
     "--port",
@@ -118,7 +130,7 @@ def _name_on_hosts(name: str) -> str:
     help="Stop trying to reach the --join members after TIME. Default: 10s.",
 )
 @click.option("--foreground", is_flag=True, help="Run in the foreground until Ctrl-C.")
-def up(name: str, join: tuple[str, ...], hosts: str | None, foreground: bool, **options: Any) -> None:
+def up(name: str, join: tuple[str, ...], hosts: str | None, install: bool, foreground: bool, **options: Any) -> None:
     """Start a node on this host.
 
     The node forms a new mesh, or joins an existing one with --join. With --hosts, a node is started on each of the
@@ -129,8 +141,11 @@ def up(name: str, join: tuple[str, ...], hosts: str | None, foreground: bool, **
     if hosts is not None:
         from .hosts import up_on
 
-        up_on(hosts, _name_on_hosts(name), join, foreground=foreground)
+        changes = _given_settings(options) if install else None
+        up_on(hosts, _name_on_hosts(name), join, foreground=foreground, install=changes)
         return
+    if install:
+        raise ConfigError("--install needs --hosts: it gives other hosts the environment of this one")
     settings = _settings(join=[lifecycle.parse_address(seed, name) for seed in join], **options)
 
     def announce(node: lifecycle.RunningNode) -> None:
@@ -151,37 +166,30 @@ def up(name: str, join: tuple[str, ...], hosts: str | None, foreground: bool, **
         announce(lifecycle.start(name, settings))
 
 
-def _settings(
-    *,
-    labels: tuple[str, ...],
-    resources: str,
-    store_memory: int | None,
-    spill_dir: str | None,
-    spill_max: int | None,
-    memory_limit: int | None,
-    dashboard_port: int | None,
-    **others: Any,
-) -> dict[str, Any]:
-    """Convert the options of `zmesh up` to node settings. Those in `others` already have their settings' names."""
+def _given_settings(options: dict[str, Any]) -> dict[str, Any]:
+    """Return only the node settings whose options the user has given."""
+    context = click.get_current_context()
+    source = context.get_parameter_source
+    given = {
+        _SETTING_NAMES.get(name, name) for name in options if source(name) is click.core.ParameterSource.COMMANDLINE
+    }
+    return {name: value for name, value in _settings(**options).items() if name in given}
+
+
+def _settings(*, labels: tuple[str, ...], resources: str, **others: Any) -> dict[str, Any]:
+    """Convert the options of `zmesh up` to node settings."""
     try:
         custom = json.loads(resources)
     except ValueError as error:
         raise ConfigError(f"--resources is not valid JSON: {error}") from None
     if not isinstance(custom, dict):
         raise ConfigError('--resources must be a JSON object, e.g. {"disk": 2}')
-    if dashboard_port is not None:
+    if others["dashboard_port"] is not None:
         from zmesh._dashboard import check_installed
 
         check_installed()
-    return others | {
-        "labels": dict(_label(text) for text in labels),
-        "resources": custom,
-        "store_bytes": store_memory,
-        "spill_directory": spill_dir,
-        "spill_bytes_max": spill_max,
-        "memory_limit": memory_limit,
-        "dashboard": dashboard_port,
-    }
+    settings = {_SETTING_NAMES.get(name, name): value for name, value in others.items()}
+    return settings | {"labels": dict(_label(text) for text in labels), "resources": custom}
 
 
 def _report_stopped(node: "StoppedNode") -> None:

@@ -82,10 +82,12 @@ def parse(text: str) -> list[str]:
     return found
 
 
-def _run(hosts: list[str], script: str, stdin: str, timeout_s: float) -> "Iterator[ScriptResult]":
+def _run(
+    hosts: list[str], script: str, stdin: str, timeout_s: float, name: str = "default"
+) -> "Iterator[ScriptResult]":
     from zmesh._runtime.host import ssh
 
-    return ssh.run_on_all(hosts, script, stdin, timeout_s)
+    return ssh.run_on_all(hosts, script, stdin, timeout_s, name)
 
 
 def _address_in(output: str) -> str:
@@ -124,6 +126,19 @@ def start(
     Raises:
         ConfigError: The key cannot be read or created.
     """
+    return _start(hosts, options, tell, name, key_file, join, {})
+
+
+def _start(
+    hosts: list[str],
+    options: list[str],
+    tell: Tell,
+    name: str,
+    key_file: str | None,
+    join: tuple[str, ...],
+    errors: dict[str, str],
+) -> list[HostResult]:
+    """Like `start`, but start no node on the hosts in `errors`. If one is running there, the others still join it."""
     line = keys.export(key_file, make=True) + "\n"
     ring = f" --key-file {shlex.quote(key_file)}" if key_file else ""
     take_key = f'"$zmesh" key import{ring} >/dev/null || exit\n'
@@ -135,7 +150,7 @@ def start(
 
     def up(some: list[str], seeds: list[str]) -> None:
         words = ["--host", "auto", *options, "--name", name, *(word for seed in seeds for word in ("--join", seed))]
-        for reply in _run(some, f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)}', "", START_TIMEOUT_S):
+        for reply in _run(some, f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)}', "", START_TIMEOUT_S, name):
             match = re.search(r"address (\S+)\.$", reply.output, re.MULTILINE)
             if reply.error or match is None:
                 note(HostResult(reply.host, reply.error or "the node did not report its address", failed=True))
@@ -146,10 +161,13 @@ def start(
     running: dict[str, str] = {}  # {host: address of its node}
     ready: list[str] = []
     look = f'{take_key}"$zmesh" status --json --node {shlex.quote(name)} 2>/dev/null || true'
-    for reply in _run(hosts, look, line, LOOK_TIMEOUT_S):
-        if reply.error:
+    for reply in _run(hosts, look, line, LOOK_TIMEOUT_S, name):
+        address = "" if reply.error else _address_in(reply.output)
+        if reply.host in errors and not address:
+            results.append(HostResult(reply.host, errors[reply.host], failed=True))
+        elif reply.error:
             note(HostResult(reply.host, reply.error, failed=True))
-        elif not (address := _address_in(reply.output)):
+        elif not address:
             ready.append(reply.host)
         elif address.startswith(("127.", "[::1]")):
             why = (

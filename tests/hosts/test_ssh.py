@@ -76,6 +76,40 @@ def test_an_autoscaling_pool_starts_and_stops_nodes_over_ssh(three: pathlib.Path
     assert command("down").returncode == 0
 
 
+@pytest.mark.slow
+def test_down_now_does_not_warn_about_the_nodes_that_it_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    with tempfile.TemporaryDirectory(prefix="zt-") as folder:
+        for variable in ("XDG_RUNTIME_DIR", "XDG_CONFIG_HOME"):
+            monkeypatch.setenv(variable, folder)
+        try:
+            assert command("up", "--name", "a", "--num-cpus", "0").returncode == 0
+            assert command("up", "--name", "b", "--num-cpus", "0", "--join", "a").returncode == 0
+            until(lambda: len(lifecycle.status("a")["members"]) == 2)
+            assert command("down", "--now", "--node", "b").returncode == 0
+            until(lambda: lifecycle.status("a")["members"][1]["state"] in ("left", "dead"))
+            assert lifecycle.status("a")["members"][1]["state"] == "left"
+        finally:
+            last = command("down", "--all", "--now")
+        assert (last.stdout, last.stderr) == ("node a is down\n", "")
+
+
+def test_a_node_finds_the_commands_in_the_home_directory(tmp_path, monkeypatch):
+    (tmp_path / ".local/bin").mkdir(parents=True)
+    scripts = {
+        "ssh": f'for last; do :; done; HOME={tmp_path} PATH={os.defpath} sh -c "$last"',
+        ".local/bin/zmesh": "[ $1 != up ] || uv",
+        ".local/bin/uv": "echo node default is up: address 192.0.2.1:27700.",
+    }
+    for name, text in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    assert hosts.start(["h"], [], lambda result: None)[0].address == "192.0.2.1:27700"
+
+
 @pytest.mark.parametrize(
     ("text", "message"), [("a,a", "twice"), (",", "no host"), ("-oProxyCommand=x", "not a valid host")]
 )

@@ -128,11 +128,8 @@ class RunDir:
             AlreadyRunningError: a node with this name is already running.
             ConfigError: the name is invalid, or the directory cannot be created.
         """
-        if name is not None and is_address(name):
-            raise ConfigError(f"{name!r} is an address, not a name for a node: --host sets the address")
-        if name is not None and (not _NAME.fullmatch(name) or name.startswith((_PRIVATE, "."))):
-            text = "use 1 to 32 letters, digits, dots, dashes or underscores, and do not begin with a dot or `p-`"
-            raise ConfigError(f"{name!r} is not a valid name for a node: {text}")
+        if name is not None:
+            check_name(name)
         top, private = _for_private_nodes() if name is None else (base(), _PRIVATE)
         _sweep(top, private)
         path = os.path.join(top, name if name is not None else f"{private}{os.urandom(4).hex()}")
@@ -312,6 +309,15 @@ def _record(path: str) -> dict[str, Any] | None:
             return record
     except (OSError, ValueError):
         return None
+
+
+def check_name(name: str) -> None:
+    """Raise ConfigError if a string is not a valid name for a node."""
+    if is_address(name):
+        raise ConfigError(f"{name!r} is an address, not a name for a node: --host sets the address")
+    if not _NAME.fullmatch(name) or name.startswith((_PRIVATE, ".")):
+        text = "use 1 to 32 letters, digits, dots, dashes or underscores, and do not begin with a dot or `p-`"
+        raise ConfigError(f"{name!r} is not a valid name for a node: {text}")
 
 
 def is_address(text: str) -> bool:

@@ -1,0 +1,219 @@
+"""Directs an installation: builds the environment on all hosts in parallel, then switches one node at a time."""
+
+import gzip
+import inspect
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from zmesh._base.urls import redact
+from zmesh._install import build, fetch_uv, indexes, packages, wheels
+from zmesh._runtime.host import rundir, ssh
+from zmesh.exceptions import ConfigError
+
+STEP_TIMEOUT_S = 7200.0  # a large environment on a slow link; ssh itself notices a dead host within a minute
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}{'t' * ('t' in sys.abiflags)}"
+# Runs the function `main` of a module whose source is in the request. Neither appears in a command line.
+_RUN = "import json, sys; r = json.loads(sys.stdin.buffer.readline().decode()); exec(r['source']); main(r)"
+_FIND_UV = """case $(./uv --version 2>/dev/null) in "uv {version}" | "uv {version} "*) UV=$PWD/uv ;;
+*) UV=$(PATH=$PATH:$HOME/.local/bin:$HOME/.cargo/bin; command -v uv) ;; esac
+"""
+_RECEIVE_UV = "gzip -d >uv.$$ && chmod +x uv.$$ && ./uv.$$ --version && mv uv.$$ uv; rm -f uv.$$"
+_FETCH_UV = f"""command -v python3 >/dev/null || {{ echo 'it has neither python3 nor uv: install one' >&2; exit 1; }}
+python3 -I -c {shlex.quote(_RUN)}"""
+# Like pip, trust the certificates of the system, if it has any. They include those of a company's proxy.
+_BUILD = f"""export UV
+[ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] && export UV_SYSTEM_CERTS=1
+python=$("$UV" run --quiet --no-project --python {_PYTHON} python -c 'import sys; print(sys.executable)' \\
+  </dev/null 2>log) ||
+{{ echo "it has no Python {_PYTHON}, and uv could not download it: install it there." \\
+  "$(tr -s '\\n ' ' ' <log)" >&2; exit 1; }}
+"$python" -I -c {shlex.quote(_RUN)}"""
+
+Report = Callable[[str, str], None]  # takes a host, or "" for this machine, and a message
+
+
+class _HostError(Exception):
+    """The installation failed on one host."""
+
+
+def install(hosts: list[str], name: str, settings: dict[str, Any], progress: Report, warn: Report) -> dict[str, str]:
+    """Give each host this environment, and restart its node if that runs in another. No other node is started.
+
+    Args:
+        hosts: The hosts, as names that ssh accepts.
+        name: The name of each node.
+        settings: Settings as for `lifecycle.start`, which replace those of a node that is restarted.
+        progress: Called, from any thread, when a host begins a step.
+        warn: Called with what could not be reproduced, and with errors.
+
+    Returns:
+        The error of each host on which the installation failed.
+
+    Raises:
+        ConfigError: uv is missing, the name is invalid, or an editable package cannot be built. No host was changed.
+    """
+    rundir.check_name(name)
+    uv, errors = _find_uv(), {}
+
+    def attempt(step: Callable[[str], None], host: str) -> None:
+        try:
+            step(host)
+        except (_HostError, ConfigError) as error:
+            errors[host] = redact(str(error))
+            warn(host, f"the installation failed: {errors[host]}")
+
+    with tempfile.TemporaryDirectory(prefix="zmesh-install-") as scratch:
+        rollout = _Rollout(uv, name, settings, Path(scratch), progress, warn)
+        with ThreadPoolExecutor(min(ssh.PARALLEL_HOSTS_MAX, len(hosts))) as pool:
+            try:
+                list(pool.map(lambda host: attempt(rollout.build, host), hosts))
+            finally:
+                rollout.cancelled.set()
+        for host in hosts:
+            if host not in errors:
+                attempt(rollout.switch, host)
+    return errors
+
+
+def _find_uv() -> str:
+    path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
+    try:
+        from uv import find_uv_bin
+
+        return str(find_uv_bin())
+    except (ImportError, FileNotFoundError):
+        if uv := shutil.which("uv", path=path):
+            return uv
+    raise ConfigError('--install needs uv: run `pip install uv`, or install zmesh with the extra "lab"')
+
+
+class _Rollout:
+    def __init__(
+        self, uv: str, name: str, settings: dict[str, Any], scratch: Path, progress: Report, warn: Report
+    ) -> None:
+        self.cancelled = threading.Event()  # after Ctrl-C, builds take no further step
+        self._uv, self._name, self._settings, self._scratch = uv, name, settings, scratch
+        self._progress, self._warn = progress, warn
+        self._uv_version = subprocess.run([uv, "--version"], capture_output=True, text=True, check=True).stdout.split()[
+            1
+        ]
+        self._find_uv = _FIND_UV.format(version=self._uv_version)
+        self._indexes = indexes.read()
+        self._inventory = packages.take_inventory(uv, self._indexes, scratch)
+        self._environments: dict[str, str] = {}  # {host: the directory of its new environment}
+        self._packing = threading.Lock()
+        for note in self._inventory.notes:
+            warn("", note)
+
+    def build(self, host: str) -> None:
+        """Build the environment on a host, unless it has it."""
+        is_same_platform = self._provide_uv(host)
+        wanted = self._inventory.same_platform if is_same_platform else self._inventory.other_platform
+        # Only the first source identifies a package: the others are copies or approximations of it.
+        identity = [_PYTHON, *([package["name"], package["version"], package["sources"][:1]] for package in wanted)]
+        self._environments[host] = f"env-{wheels.digest([json.dumps(identity).encode()])}"
+        request = {
+            "source": inspect.getsource(build),
+            "environment": self._environments[host],
+            "packages": wanted,
+            "is_same_platform": is_same_platform,
+            "variables": self._indexes.for_hosts(),
+            "no_index": self._indexes.no_index,
+        }
+        self._progress(host, f"preparing Python {_PYTHON} with {len(wanted)} packages")
+        files: dict[str, Path] = {}
+        while not self.cancelled.is_set():
+            sizes = {key: path.stat().st_size for key, path in files.items()}
+            if files:
+                names = ", ".join(path.name.partition("-")[0] for path in files.values())
+                self._progress(host, f"sending {names} ({sum(sizes.values()) / 1e6:.1f} MB) and installing")
+            reply = self._call(host, self._find_uv + _BUILD, request | {"archives": sizes}, list(files.values()))
+            if "error" in reply:
+                raise _HostError(reply["error"])
+            if "needed" not in reply:
+                for note in _differences(wanted, reply["versions"]):
+                    self._warn(host, note)
+                return
+            files = {key: self._pack(key, self._inventory.archives[key].write) for key in reply["needed"]}
+
+    def switch(self, host: str) -> None:
+        """Make the new environment the current one, and restart the host's node if it runs in another."""
+        self._progress(host, "switching to the environment")
+        request = {"source": "from zmesh._install.switch import main", "name": self._name, "settings": self._settings}
+        python = f'"$PWD/{self._environments[host]}/bin/python"'
+        reply = self._call(host, f"{ssh.USE_INSTALLED}{python} -I -c {shlex.quote(_RUN)}", request)
+        for note in reply.get("notes", ()):
+            self._warn(host, note)
+        if "error" in reply:
+            raise _HostError(reply["error"])
+        self._progress(host, "its node was restarted" if reply.get("restarted") else "up to date")
+
+    def _provide_uv(self, host: str) -> bool:
+        """Make sure that a host has uv. Return whether the host has this machine's platform."""
+        probe = f'{self._find_uv}uname -sm; echo "$UV"'
+        platform, uv = self._run(host, probe).splitlines()
+        is_same_platform = platform == f"{os.uname().sysname} {os.uname().machine}"
+        if not uv and is_same_platform:
+            self._progress(host, "sending uv")
+            binary = self._pack("uv.gz", lambda path: path.write_bytes(gzip.compress(Path(self._uv).read_bytes(), 1)))
+            uv = self._run(host, _RECEIVE_UV, files=[binary])  # it may need libraries that the host lacks
+        if not uv:
+            self._progress(host, "downloading uv")
+            variables = self._indexes.for_hosts()
+            default = variables.get("UV_DEFAULT_INDEX") or variables.get("UV_INDEX_URL") or "https://pypi.org/simple"
+            locations = [*variables.get("UV_INDEX", "").split(), *variables.get("UV_EXTRA_INDEX_URL", "").split()]
+            urls = " ".join(map(indexes.url_of, [] if self._indexes.no_index else [default, *locations]))
+            self._run(
+                host, _FETCH_UV, {"source": inspect.getsource(fetch_uv), "version": self._uv_version, "indexes": urls}
+            )
+        return is_same_platform
+
+    def _pack(self, key: str, write: Callable[[Path], object]) -> Path:
+        """Return the path of a file to send, which the first host that needs it writes."""
+        path = self._scratch / key
+        with self._packing:
+            if not path.exists():
+                path.parent.mkdir(exist_ok=True)
+                write(path)
+        return path
+
+    def _call(self, host: str, script: str, request: dict[str, Any], files: Sequence[Path] = ()) -> dict[str, Any]:
+        reply: dict[str, Any] = json.loads(self._run(host, script, request, files).splitlines()[-1])
+        return reply
+
+    def _run(self, host: str, script: str, request: dict[str, Any] | None = None, files: Sequence[Path] = ()) -> str:
+        """Run a script in the node's directory, with the request and the files as its input. Return its output."""
+        enter = f'{ssh.locate(self._name)}mkdir -p "$installed" && cd -P "$installed" || exit\n'
+        stdin = [json.dumps(request).encode() + b"\n"] if request else []
+        result = ssh.run(host, enter + script, [*stdin, *files], STEP_TIMEOUT_S)
+        if result.error:
+            raise _HostError(result.error)
+        return result.output
+
+
+def _differences(wanted: list[build.Package], versions: dict[str, str]) -> list[str]:
+    """Describe how the packages of a host differ from those of this machine."""
+    groups: dict[str, list[str]] = {}
+    for package in wanted:
+        name, version, manager = package["name"], package["version"], package["manager"]
+        if name not in versions:
+            heading = f"not installed, as no index has these packages of {manager}"
+            heading = heading if manager else "not installed, as they are not available for its platform"
+            groups.setdefault(heading, []).append(f"{name} {version}")
+        elif versions[name] != version:
+            groups.setdefault("another build", []).append(f"{name} {versions[name]} instead of {version}")
+        elif manager:
+            groups.setdefault(f"the same versions from the index, instead of from {manager}", []).append(name)
+    for name in sorted(versions.keys() - {package["name"] for package in wanted}):
+        groups.setdefault("also installed, for its platform", []).append(f"{name} {versions[name]}")
+    return [f"{heading}: {', '.join(names)}" for heading, names in groups.items()]
