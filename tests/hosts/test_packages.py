@@ -25,6 +25,7 @@ LAYOUTS = {
     "debian": ("debian-{}-py3.11.egg-info", "packaged", {"top_level.txt": "packaged\n"}),
     "editable": ("editable-{}.dist-info", "editable", {"RECORD": "_editable.pth,,\n"}),
 }
+METADATA = "Metadata-Version: 2.1\nName: same\nVersion: {}\n"
 CALLS = {
     "task": "zmesh.get(on_host(load).remote(names))",
     "failure": "zmesh.wait([on_host(lambda: (load(names), 1 / 0)).remote()])",
@@ -140,6 +141,16 @@ def test_a_module_that_the_program_sends_is_not_compared(lab):
     assert "pip install debian==1.0" in stderr
 
 
+def test_a_version_that_the_program_has_requested_is_not_reported(lab):
+    cluster, address = lab
+    for host, version in enumerate(["1.0", "2.0", "2.0"]):
+        install(cluster, host, {"same": version})
+        write(private(cluster, host, "site")[0], {f"same-{version}.dist-info/METADATA": METADATA.format(version)})
+    code = PROGRAM.format(in_program=["same"], in_tasks=["same"], call=CALLS["task"])
+    code = code.replace("log_to_driver=False", "runtime_env={'pip': ['same==2.0']}")
+    assert not warned(on_laptop(cluster, sys.executable, "-c", code, address).stderr)
+
+
 def test_doctor_lists_all_differences(lab):
     cluster, address = lab
     install(cluster, 0, {"same": "1.0", "debian": "1.0", "editable": "3"})
@@ -174,7 +185,7 @@ build-backend = "uv_build"
 """
 UV_PROGRAM = """
 import importlib.metadata, importlib.util, json, subprocess, sys, zmesh
-import neighbour, study
+import nextdoor, study
 
 zmesh.init(sys.argv[1], runtime_env={"uv": "uv.lock"})
 
@@ -182,10 +193,11 @@ def look():
     import optional, same
     child = subprocess.check_output([sys.executable, "-E", "-c", "import same, zmesh; print(same.VALUE)"], text=True)
     version, has_unused = importlib.metadata.version("study"), bool(importlib.util.find_spec("unused"))
-    return [same.VALUE, int(child), study.VALUE, neighbour.VALUE, optional.VALUE, version, has_unused]
+    return [same.VALUE, int(child), study.VALUE, nextdoor.VALUE, optional.VALUE, version, has_unused]
 
 on_hosts = [zmesh.remote(resources={name: 0.1})(look) for name in ("host1", "host2")]
-nested = zmesh.remote(lambda: zmesh.get(zmesh.remote(look).remote()))
+inner = zmesh.remote(runtime_env={"uv": "uv.lock"})(look)
+nested = zmesh.remote(lambda: zmesh.get(inner.options(max_retries=1).remote()))
 print(json.dumps(zmesh.get([function.remote() for function in (*on_hosts, nested)])))
 """
 
@@ -206,14 +218,17 @@ def test_a_uv_project_runs_with_its_lock_file_which_alone_decides_on_a_new_envir
     (fake, fake_path) = private(cluster, 0, "zmesh")  # stands for a clone that only the laptop has
     for root, name in (neighbour, "neighbour"), (fake, "zmesh"):
         write(root, {"pyproject.toml": PYPROJECT.format(name=name, dependencies=[])})
-    write(neighbour, {"src/neighbour/__init__.py": "VALUE = 'next door'"})
+    with (neighbour / "pyproject.toml").open("a") as file:
+        file.write("[tool.uv.build-backend]\nmodule-name = 'nextdoor'\n")
+    write(neighbour, {"src/nextdoor/__init__.py": "VALUE = 'next door'"})
     settings = f"[tool.uv]\nno-index = true\nfind-links = ['{index}']\n[tool.uv.sources]\n"
     settings += f"neighbour = {{ path = '{neighbour_path}', editable = true }}\nzmesh = {{ path = '{fake_path}' }}\n"
 
     def run(version, value, comment=""):
         dependencies = [f"same=={version}.0", "neighbour", "zmesh"]
         pyproject = PYPROJECT.format(name="study", dependencies=dependencies) + settings + comment
-        write(project, {"pyproject.toml": pyproject, "src/study/__init__.py": f"VALUE = {value!r}"})
+        write(project, {"pyproject.toml": pyproject, "src/study/__init__.py": "from .value import VALUE"})
+        write(project, {"src/study/value.py": f"VALUE = {value!r}", ".gitignore": "value.py" * (version - 1)})
         write(project, {"main.py": UV_PROGRAM})
         on_laptop(cluster, uv, "sync", "-p", sys.executable, "--extra=wanted", "--no-install-package=zmesh")
         (site,) = project.glob(".venv/lib/*/site-packages")
@@ -222,7 +237,7 @@ def test_a_uv_project_runs_with_its_lock_file_which_alone_decides_on_a_new_envir
         assert json.loads(done.stdout) == [[version, version, value, "next door", 7, "0.5", False]] * 3
         assert not warned(done.stderr)
         homes = [pathlib.Path(cluster.hosts.home(host)) for host in (1, 2)]
-        return [len(list(home.glob(".cache/zmesh/venv-*/pyvenv.cfg"))) for home in homes]
+        return [len(list(home.glob(".cache/zmesh/venv-*/lib/*/*/optional.py"))) for home in homes]
 
     assert run(1, "first") == [1, 1]
     assert run(1, "edited", "# a setting of another tool") == [1, 1]

@@ -102,7 +102,8 @@ def check(given: Any) -> dict[str, Any]:
         if "pip" in given:
             raise ConfigError("runtime_env must not have both pip and uv")
         given["pip"] = given.pop("uv")
-    checked = {}
+    # A function that was pickled with its environment has the packed project.
+    checked = {"uv_project": given.pop("uv_project")} if isinstance(given.get("uv_project"), Package) else {}
     for key, value in given.items():
         if key not in checks:
             instead = f": {_ALTERNATIVES[key]}" if key in _ALTERNATIVES else f"; valid keys are: {', '.join(checks)}"

@@ -278,6 +278,8 @@ def _digest(blobs: list[bytes], plans: list[DeploymentPlan]) -> str:
         environment = plan.options.ray_actor_options.get("runtime_env") or {}
         if environment.get("working_dir") is not None:
             data.update(repr(files_of(environment["working_dir"], module=False)).encode())
+        if str(lock := environment.get("uv") or environment.get("pip")).endswith("uv.lock"):
+            data.update(repr(files_of(os.fspath(lock or ""), module=True)).encode())
     known = tuple(sysconfig.get_paths()[one] for one in ("stdlib", "platstdlib", "purelib", "platlib"))
     own = os.path.dirname(os.path.dirname(__file__))
     for module in sorted(filter(None, (getattr(one, "__file__", None) for one in sys.modules.copy().values()))):

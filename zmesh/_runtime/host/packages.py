@@ -54,6 +54,13 @@ def modules_of(path: str) -> tuple[str, ...]:
     return tuple(sorted(name.replace("/", ".") for name in public))
 
 
+def added_paths(path: str) -> list[str]:
+    """Return the directories in the .pth files of the distribution with this metadata directory."""
+    names = re.findall(r"^([^/,\n]+\.pth),", _read(os.path.join(path, "RECORD")), re.MULTILINE)
+    lines = [line for name in names for line in _read(os.path.join(os.path.dirname(path), name)).splitlines()]
+    return [line for line in lines if os.path.isabs(line)]
+
+
 def is_imported(distribution: Distribution) -> bool:
     """Return whether this process has imported a module of a distribution."""
     return any(sys.modules.get(name) is not None for name in modules_of(distribution.path))

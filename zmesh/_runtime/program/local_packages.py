@@ -1,29 +1,43 @@
 """Finds the files of distributions that the program has installed from paths which other hosts lack."""
 
+import glob
 import importlib.util
 import os
 import sys
 
+from zmesh._options import archives
 from zmesh._runtime.host import packages
-from zmesh._runtime.program.files import is_below, is_installed
+from zmesh._runtime.program.files import is_installed
+
+_NOT_PACKAGES = ("docs", "examples", "test", "tests")  # beside the packages, if a project has no `src` directory
 
 
 def paths_to_send(names: list[str], root: str) -> list[str]:
     """Return the metadata directories and top-level modules of these distributions, if they are installed.
 
     Args:
-        root: The directory that hosts get anyway, or "". Modules that tasks can import from its copy are left out, so
-            that they find the files around them.
+        root: The directory of which hosts get a copy anyway, or "". Modules that are complete in that copy are left
+            out, so that they find the files around them.
     """
-    installed, paths = packages.installed(), []
-    for distribution in (installed[name] for name in names if name in installed):
-        paths.append(distribution.path)
-        for module in sorted({name.partition(".")[0] for name in packages.modules_of(distribution.path)}):
-            spec = importlib.util.find_spec(module)
-            found = [] if spec is None else spec.submodule_search_locations or [spec.origin or ""]
-            paths += [path for path in found if os.path.exists(path) and not _is_in_copy(path, root)]
-    return list(dict.fromkeys(paths))
+    installed = packages.installed()
+    distributions = [installed[name] for name in names if name in installed]
+    copied = {file.path for file in archives.files_beside(root, (), as_ray=False)} if root and distributions else set()
+
+    def is_in_copy(path: str) -> bool:
+        is_importable = not is_installed(path) and os.path.dirname(path) in (root, *sys.path)
+        return is_importable and all(file.path in copied for file in archives.files_of(path, module=True, as_ray=False))
+
+    modules = [path for distribution in distributions for path in _modules(distribution) if not is_in_copy(path)]
+    return list(dict.fromkeys([*(distribution.path for distribution in distributions), *modules]))
 
 
-def _is_in_copy(path: str, root: str) -> bool:
-    return bool(root) and is_below(path, root) and not is_installed(path) and os.path.dirname(path) in (root, *sys.path)
+def _modules(distribution: packages.Distribution) -> list[str]:
+    paths: list[str] = []
+    for name in sorted({module.partition(".")[0] for module in packages.modules_of(distribution.path)}):
+        if (spec := importlib.util.find_spec(name)) is not None:
+            paths += filter(os.path.exists, spec.submodule_search_locations or [spec.origin or ""])
+    # An editable installation may name only the directory that it adds to the import path.
+    for directory in () if paths else packages.added_paths(distribution.path):
+        found = map(os.path.dirname, glob.glob(os.path.join(glob.escape(directory), "*", "__init__.py")))
+        paths += sorted(path for path in found if os.path.basename(path) not in _NOT_PACKAGES)
+    return paths

@@ -1,7 +1,7 @@
 """Warns if a host has another version of a distribution that the program or its tasks import.
 
-The driver sends the versions of its distributions with each function. A worker on another host reports those that
-differ there, and later which of them its tasks have imported. A host with the program's environment reports nothing.
+The driver sends the versions of its distributions with each function. A worker reports those that differ on its
+host, and later which of them its tasks have imported. A host with the program's environment reports nothing.
 """
 
 import contextlib
@@ -20,6 +20,7 @@ HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cau
 # Every process imports these, and their versions do not affect the results of tasks.
 _OF_ZMESH = ("click", "cloudpickle", "lz4", "msgpack", "pyzmq", "zmesh")
 _ACCELERATOR = r"\+(cpu|cu\d+|cuda[\d.]+|rocm[\d.]+|xpu)\b.*"  # a laptop and a GPU host need different builds
+_PINNED = r"\s*([\w.-]+)\s*(\[.*?\])?\s*(==|~=|<|@)"
 
 Difference = tuple[str, str, bool]  # a distribution, its version on the host, and whether a task has imported it
 
@@ -44,19 +45,24 @@ class ImportWatch:
     Args:
         of_program: The driver's `summary()`.
         cache: The directory that holds all that the program has sent or requested, which is never reported.
+        requirements: The lines that pip has installed for the worker. Versions that they choose are not reported.
         report: Sends differences to the driver.
     """
 
-    def __init__(self, of_program: bytes, cache: str, report: Callable[[list[Difference]], None]) -> None:
+    def __init__(
+        self, of_program: bytes, cache: str, requirements: Sequence[str], report: Callable[[list[Difference]], None]
+    ) -> None:
         theirs = msgpack.unpackb(zlib.decompress(of_program))
-        sent = [path for path in sys.path if str(path).startswith(os.path.join(cache, ""))]
-        self._inputs = of_program, list(sys.path)
+        inside = os.path.join(os.path.realpath(cache), "")  # a copy of the project may link to the host's own `.venv`
+        sent = [path for path in sys.path if os.path.realpath(path).startswith(inside)]
+        pinned = {packages.normalize(found[1]) for line in requirements if (found := re.match(_PINNED, line))}
+        self._inputs = of_program, set(sys.path)
         self._report = report
         self._module_count = 0
         self._unreported = {
             name: own
             for name, own in packages.installed().items()
-            if name not in _OF_ZMESH
+            if name not in (*_OF_ZMESH, *pinned)
             and _release(own.version) != _release(theirs.get(name, ""))
             and not any(_provides(directory, own) for directory in sent)
         }
@@ -65,7 +71,7 @@ class ImportWatch:
 
     def is_for(self, of_program: bytes) -> bool:
         """Return whether this watch has compared that summary with the current import path."""
-        return self._inputs == (of_program, sys.path)
+        return self._inputs == (of_program, set(sys.path))
 
     def check(self) -> None:
         """Report the distributions that were imported since the last call. Thread-safe."""
@@ -108,8 +114,9 @@ class VersionWarnings:
 
     def warning(self, host: str, differences: Sequence[Difference]) -> str:
         """Return the warning for a worker's report, or "" if it has nothing new."""
-        own, described, pins = packages.installed(), [], []
-        for name, version, is_imported in sorted(differences):
+        new = sorted(one for one in differences if host not in self._named.get((one[0], one[1]), ()))
+        own, described, pins = packages.installed() if new else {}, [], []
+        for name, version, is_imported in new:
             if not (is_imported or (name in own and packages.is_imported(own[name]))):
                 continue
             other, expected = (
@@ -118,7 +125,7 @@ class VersionWarnings:
                 else self._first_seen.setdefault(name, (f"host {host}", version))
             )
             named = self._named.setdefault((name, version), set())
-            if _release(version) != _release(expected) and host not in named and len(named) < HOSTS_NAMED_MAX:
+            if _release(version) != _release(expected) and len(named) < HOSTS_NAMED_MAX:
                 named.add(host)
                 described.append(f"{name} {version} ({other} has {expected})")
                 pins.append(f"{name}=={_release(expected)}")

@@ -14,7 +14,7 @@ import socket
 import sys
 import threading
 from _thread import get_ident  # imported by name, so gevent's monkey-patching cannot replace it
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
 from types import FrameType
 from typing import Any
@@ -100,7 +100,7 @@ class Worker:
         self._must_raise = False  # whether the signal handler has yet to raise the exception for `_interrupt`
         self._defer_until = 0.0  # until this time, a cancellation waits for an import or a finalizer to finish
         self._exiting = False
-        self._imports: ImportWatch | None = None  # only on another host than the driver's
+        self._imports: ImportWatch | None = None  # only if the mesh has several hosts
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
         self._gpu_indexes: list[int] | None = None  # as in the last Attach message
         self.running: Running | None = None
@@ -388,24 +388,24 @@ class Worker:
                 print(f"zmesh: {conflict}", file=sys.stderr)
         self.gpus.restore(self.environment.variables)
         if versions := spec.options.get("versions"):
-            self._watch_imports(*versions)
+            requirements, _ = (description or {}).get("pip", ((), ""))
+            self._watch_imports(versions[0], versions[1], requirements)
             program = {**(program or {}), "versions": versions}
         self.session.environments.inherit(config, program, description, self.environment.here)
         if self._changes.expired:
             self.environment.restore_directory()
         self._entered_spec, self._changes = spec, change_detection.changes()
 
-    def _watch_imports(self, driver: PeerID, of_program: bytes) -> None:
+    def _watch_imports(self, driver: PeerID, of_program: bytes, requirements: Sequence[str]) -> None:
         """Tell the driver about distributions that differ from its own, unless it has chosen another interpreter."""
 
         def report(differences: list[Difference]) -> None:
             with self.reactor.turn():
                 self.core.effects.append(fx.Send(driver, PackageVersions(socket.gethostname(), differences)))
 
-        program = self.environment.program
         is_current = self._imports is not None and self._imports.is_for(of_program)
-        if program.elsewhere and not (program.has_own_interpreter or is_current):
-            self._imports = ImportWatch(of_program, cache_root(), report)
+        if not (is_current or self.environment.program.has_own_interpreter):
+            self._imports = ImportWatch(of_program, cache_root(), requirements, report)
 
     def _fetch_package(self, oid: bytes) -> bytes:
         installs_packages = self.running is not None and "pip" in self.running.spec.options.get("env", ())
