@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-pytest_plugins = ["tests.suites"]
+pytest_plugins = ["tests.suites", "tests.separate.plugin"]
 
 SEEDS = 2  # of each test that has a `seed` run by default; the others are marked slow
 

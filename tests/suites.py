@@ -69,6 +69,7 @@ SUITES = LIBRARIES | {
 SHARED = ("tests/test_docs.py", "tests/examples/test_examples.py")
 
 GUIDE = "tests/test_docs.py::test_a_guide_prints_what_it_shows"
+COMPARED_GUIDE = "tests/separate/test_programs.py::test_guide"
 # {sample: how the IDs of its tests begin}. Slow tests count only where they are named, after `::`.
 SAMPLES = {
     # The README's test line: something of every area, in about a minute.
@@ -158,6 +159,12 @@ SAMPLES = {
         "tests/mesh/cluster/test_hosts.py::test_queued_tasks_are_spread_over_all_nodes",
         "tests/cli/test_cli.py::test_map_runs_a_command_for_each_line",
         f"{GUIDE}[docs/start/quickstart.md]",
+    ),
+    # What plain `.ci/run` runs with `--separate-hosts`.
+    "separate-sample": (
+        "tests/separate/",
+        *(f"{COMPARED_GUIDE}[{page}]" for page in ("README.md", "docs/libraries/data-files.md")),
+        *(f"tests/mesh/{file}.py" for file in ("tasks/test_map", "util/test_multiprocessing_pool")),
     ),
     # What assumes no particular system. It runs in the emulation of macOS, in gVisor, and on a Mac.
     "posix": ("tests/portable/test_laptop.py", "tests/portable/test_system.py"),

@@ -42,10 +42,8 @@ def pixels(width: int, height: int) -> bytes:
     return bytes(itertools.chain.from_iterable(sky))
 
 
-@pytest.fixture(scope="module")
-def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A directory with the files that the page names, and a node."""
-    directory = tmp_path_factory.mktemp("guide")
+def write_files(directory: Path) -> None:
+    """Create the files that the page names."""
     for name, text in FILES.items():
         (directory / name).parent.mkdir(exist_ok=True)
         (directory / name).write_text(text)
@@ -56,6 +54,13 @@ def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     (directory / "photos").mkdir()
     for name, size in PHOTOS.items():
         (directory / "photos" / f"{name}.ppm").write_bytes(b"P6\n%d %d\n255\n" % size + pixels(*size))
+
+
+@pytest.fixture(scope="module")
+def workdir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A directory with those files, and a node."""
+    directory = tmp_path_factory.mktemp("guide")
+    write_files(directory)
     with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(prefix="zg") as runtime:
         patch.setenv("XDG_RUNTIME_DIR", runtime)
         patch.setenv("SHELL", "/bin/bash")

@@ -80,6 +80,7 @@ class Hosts:
         rate: float | None = None,
         config_home: str | os.PathLike[str] | None = None,
         disk_bytes: int | None = None,
+        installed: Sequence[str] = (),
     ) -> None:
         """Create the hosts.
 
@@ -89,6 +90,7 @@ class Hosts:
             config_home: XDG_CONFIG_HOME of all programs; None: an empty directory that they share.
             disk_bytes: size of each host's disk (in memory), with all its directories, which can then be full; None:
                 they are on the disk of this machine.
+            installed: directories below /tmp that every host sees, as it sees the checkout and its Python.
 
         Raises:
             OSError, RuntimeError: it is not permitted here (see `why_not`); nothing is left.
@@ -105,6 +107,7 @@ class Hosts:
         self._losses: dict[int, int] = {}  # {host: fd of the bpf_link}; only hosts that lose packets
         self._throttled: set[int] = set()
         self._disk_bytes = disk_bytes
+        self._installed = installed
         with contextlib.ExitStack() as undo:
             sweep()
             self.directory = tempfile.mkdtemp(prefix=f"{self.name}-", dir="/tmp")
@@ -349,7 +352,7 @@ class Hosts:
         if self._disk_bytes is not None:
             lines.append(f"mount -t tmpfs -o size={self._disk_bytes},mode=700 tmpfs {own}")
             lines.append(f"mkdir -m 700 {self.home(i)} {self.runtime(i)}")
-        shown = {own, self.config_home, _CHECKOUT, sys.prefix, sys.base_prefix}
+        shown = {own, self.config_home, _CHECKOUT, sys.prefix, sys.base_prefix, *self._installed}
         for mount_point in ("/tmp", "/var/tmp"):
             lines.append(f"mkdir -p {own}{mount_point} && chmod 1777 {own}{mount_point}")
             paths = map(shlex.quote, sorted(path for path in shown if path.startswith(f"{mount_point}/")))

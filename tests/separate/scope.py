@@ -1,0 +1,60 @@
+"""The tests that run with `--separate-hosts`, and those that need one host by their nature.
+
+A test that fails there because of a fault in zmesh does not belong in this file.
+"""
+
+import functools
+import inspect
+import re
+
+OWN_TESTS = "tests/separate/"  # these run only with the option
+EXAMPLE = "tests/separate/test_programs.py::test_example"
+# How the paths of the test files begin.
+AREAS = (
+    OWN_TESTS,
+    *(f"tests/mesh/{area}/" for area in ("tasks", "util", "integrations")),
+    *(f"tests/{area}/" for area in ("compat", "data", "tune", "train", "serve", "rl", "memo", "jobs")),
+    "tests/cli/test_map.py",
+    "tests/cli/test_like_parallel.py",
+)
+
+# How the IDs of tests begin that signal to their tasks, or observe them, through files. All hosts see their `tmp_path`.
+SIDE_CHANNELS = ("tests/mesh/", "tests/compat/")
+
+# {reason: a pattern in the source of the test or of one of its fixtures}
+ONE_HOST_BY_SOURCE = {
+    "they run tasks in the process of the test": r"testing\.mesh\(|local=True",
+    "they start and stop the nodes of their own mesh": r"\b(nodes_in|Nodes|Cluster|Hosts|lifecycle\.start)\(",
+}
+# {reason: how the IDs of the tests begin}
+ONE_HOST = {
+    "a task needs all CPUs of the mesh, which are divided between two hosts": (
+        "tests/mesh/tasks/test_task_errors.py::test_a_cancellation_is_a_task_error_only_if_the_task_had_started[task]",
+    ),
+    "tasks use a Unix socket of the program": (
+        "tests/mesh/util/test_executor.py::test_workers_can_use_the_queues_of_a_multiprocessing_manager",
+    ),
+    "they download a model, and the hosts have no internet": tuple(
+        f"{EXAMPLE}[{name}]" for name in ("data_llm", "serve_chat", "serve_words")
+    ),
+    "they start and stop the nodes of their own mesh": tuple(
+        f"{EXAMPLE}[{name}]" for name in ("growing_mesh", "rl_sb3", "spot_sweep")
+    ),
+}
+# {reason: how the IDs of the tests begin that run only with `--separate-hosts=member`}
+NOT_AS_CLIENT = {"they connect to Serve's port on the program's host": ("tests/serve/",)}
+
+
+def why_one_host(item):
+    """Return the reason why a test needs one host, or None."""
+    fixtures = [definitions[-1].func for definitions in item._fixtureinfo.name2fixturedefs.values()]
+    source = "".join(_source(function) for function in (item.function, *fixtures))
+    reasons = [reason for reason, pattern in ONE_HOST_BY_SOURCE.items() if re.search(pattern, source)]
+    listed = ONE_HOST | (NOT_AS_CLIENT if item.config.option.separate_hosts == "client" else {})
+    reasons += [reason for reason, prefixes in listed.items() if item.nodeid.startswith(prefixes)]
+    return next(iter(reasons), None)
+
+
+@functools.cache
+def _source(function):
+    return "" if function.__module__.startswith("tests.separate.") else inspect.getsource(function)
