@@ -52,6 +52,12 @@ def node_info() -> NodeInfo:
     return NodeInfo(info["node"], info.get("run_dir", ""), info.get("relay") or None, is_private, is_in_process)
 
 
+def may_use_other_hosts() -> bool:
+    """Return whether tasks may run, now or later, where this host's files are missing. Sends no message."""
+    session = auto_init()
+    return not node_info().is_in_process and (session.environments._remote_workers or session.core.others_lack_files)
+
+
 def node_variables() -> dict[str, str]:
     """Return the environment with which this process's node started. A worker's own also has that of its program."""
     variables = _system.initial_environment(node_status()["pid"])

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
+from zmesh._api import internal
 from zmesh._base.extras import require
 from zmesh._base.urls import redacted_errors
 from zmesh.data._engine import categories, exchange
@@ -188,6 +189,9 @@ def write_files(
         if waits:
             space.create_dir(waiting)
             sink = replace(sink, staging_dir=f"{STAGING_PREFIX}{sink.run}")
+        if isinstance(space, fs.LocalFileSystem) and internal.may_use_other_hosts():
+            sink = replace(sink, marker=f"{folder.path}/.{sink.run}")  # removed below, or by the rollback
+            space.open_output_stream(sink.marker).close()
         made = _run_sink(dataset, sink, least, resources)
         there = {*folder.files(sink.run)}
         if waits and not there >= made:
@@ -249,7 +253,11 @@ def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: 
         takes_frames=True,
         converts_objects=True,
     )
-    made = [one | {"where": block.origin} for block in written._run_for(dataset) for one in block.table().to_pylist()]
+    made: list[dict[str, Any]] = [
+        sink.receive(row) | {"where": block.origin}
+        for block in written._run_for(dataset)
+        for row in block.table().to_pylist()
+    ]
     paths = {one["path"] for one in made}
     if len(paths) < len(made):
         raise ValueError(

@@ -887,8 +887,8 @@ class Dataset:
         removed, and a note on the exception names the files that remain.
 
         With `mode="overwrite"` or a `filename_provider`, files are staged in a hidden directory, `.zmesh-<id>`, until
-        all are complete, so all hosts must share the target directory. An overwrite then replaces everything there,
-        including what a killed overwrite left behind.
+        all are complete. An overwrite then replaces everything in the target directory, including what a killed
+        overwrite left behind.
 
         Args:
             path: A local directory or a URL.

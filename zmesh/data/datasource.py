@@ -13,6 +13,7 @@ from zmesh.data._engine.formats.files import read_files
 from zmesh.data._engine.formats.paths import File, as_endings, list_files, shuffle_files
 from zmesh.data._engine.formats.paths import Partitioning as Partitioning
 from zmesh.data._engine.formats.paths import PathPartitionFilter as PathPartitionFilter
+from zmesh.data._engine.formats.sent_files import for_other_hosts, openable_path
 from zmesh.data._types import (
     Batch,
     FileSystem,
@@ -134,10 +135,11 @@ class FileBasedDatasource(Datasource):
         """Return up to `parallelism` tasks, each for consecutive files."""
         reader = copy.copy(self)
         reader.__files = []  # a task carries only its own
-        total, tasks = len(self.__files), []
+        sent = for_other_hosts(self.__files)
+        total, tasks = len(sent), []
         count = min(parallelism, total)
         for number in range(count):
-            files = self.__files[total * number // count : total * (number + 1) // count]
+            files = sent[total * number // count : total * (number + 1) // count]
             metadata = BlockMetadata(None, sum(file.size for file in files), [file.path for file in files])
             read = partial(read_files, partial(_read_file, reader), files)
             tasks.append(ReadTask(read, metadata, None, per_task_row_limit))
@@ -155,7 +157,10 @@ class FileBasedDatasource(Datasource):
 
 
 def _read_file(source: FileBasedDatasource, file: File) -> Iterator[pa.Table]:
-    with source._open_input_source(file.filesystem, file.path, **source._open_stream_args) as stream:
+    with (
+        openable_path(file) as path,
+        source._open_input_source(file.filesystem, path, **source._open_stream_args) as stream,
+    ):
         for batch in source._read_stream(stream, file.path):
             yield from_batch(batch, "_read_stream")
 

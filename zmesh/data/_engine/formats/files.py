@@ -18,6 +18,7 @@ from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import COMPRESSED, File, is_connection_lost, refresh_files
+from zmesh.data._engine.formats.sent_files import for_other_hosts
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.task_context import record_skipped, track_file
 from zmesh.exceptions import ConfigError
@@ -58,7 +59,7 @@ def whole_file_pieces(read: Reader, kind: str, files: Sequence[File], wanted: in
     each = piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION.get(kind, 1))
     together: list[list[File]] = []
     size = 0.0
-    for file in files:
+    for file in for_other_hosts(files):
         if not together or size + file.size > each:
             together.append([])
             size = 0.0
@@ -144,7 +145,7 @@ def spans(
     each = max(1, piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION[kind]))
     groups: list[list[tuple[File, Span]]] = []
     size = each
-    for file in files:
+    for file in for_other_hosts(files):
         count = round(file.size / each)
         cuts = cut(file, count) if count > 1 else None
         if cuts is not None:

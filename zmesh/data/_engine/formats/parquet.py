@@ -28,6 +28,7 @@ from zmesh.data._engine.formats.files import (
 from zmesh.data._engine.formats.parquet_footers import Columns, Footer, read_footer
 from zmesh.data._engine.formats.parquet_reader import ParquetReader
 from zmesh.data._engine.formats.paths import File
+from zmesh.data._engine.formats.sent_files import for_other_hosts
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.queries import Query, failures
@@ -161,12 +162,13 @@ class ParquetSource:
 
     def pieces(self, sizes: SizeHints) -> list[Piece]:
         """Return pieces of row groups, as their sizes in memory ask for."""
+        files = for_other_hosts(self.files)
         groups: list[tuple[File, int, int, int, int]] = []
         small: dict[str, tuple[pa.Schema, int]] = {}
         bundled_schema = lru_cache(maxsize=1)(self._bundled_schema)
 
         def footers() -> Iterator[tuple[File, Any]]:
-            for file, footer in _footers(self.files):
+            for file, footer in _footers(files):
                 own = [(file, *group) for group in self._groups(file, footer)]
                 groups.extend(own)
                 is_small = footer and file.size <= bundles.FILE_BYTES_MAX and file.is_local
@@ -176,7 +178,7 @@ class ParquetSource:
 
         unit = self._choose_unit()
         schema = self._schema(self._distinct_schemas(footers(), unit))
-        groups = groups or [(file, NO_GROUP, 0, 0, 0) for file in self.files[:1]]  # the result still has columns
+        groups = groups or [(file, NO_GROUP, 0, 0, 0) for file in files[:1]]  # the result still has columns
         total = sum(group[3] for group in groups)
         by_group = bool(sizes.batches_bytes) and not self.wanted and total >= PIECE_BYTES_MIN * len(groups)
         each = piece_bytes(total, self.wanted, replace(sizes, target_bytes=sizes.batches_bytes) if by_group else sizes)
@@ -255,7 +257,8 @@ class ParquetSource:
             for start in range(0, len(alike), bundles.FILES_MAX):
                 some = alike[start : start + bundles.FILES_MAX]
                 lengths = [(file, whole[file.path][1]) for file, _, _ in some] if schema else []
-                table = _read_together(lengths, schema) if len(lengths) >= BUNDLED_FILES_MIN else None
+                may_bundle = len(lengths) >= BUNDLED_FILES_MIN and all(file.is_local for file, _ in lengths)
+                table = _read_together(lengths, schema) if may_bundle else None
                 if table is None:
                     yield from self.read(some)
                     continue

@@ -40,6 +40,8 @@ class FileSink:
         names: A `FilenameProvider`. With None, file names begin with `run`.
         run: The ID of the write, which is part of its file names.
         staging_dir: The directory within `path` that holds the files until all are complete; "" to write in place.
+        marker: A file that the driver has created in a local directory, or "". A host that lacks it does not share
+            the directory, so its tasks return the contents of their files, and the driver writes them.
     """
 
     path: str = field(repr=False)  # a URL may have credentials
@@ -51,6 +53,7 @@ class FileSink:
     names: Any = None
     run: str = field(default_factory=lambda: uuid.uuid4().hex)
     staging_dir: str = ""
+    marker: str = ""
 
     def exists(self) -> bool:
         """Return whether the directory is there."""
@@ -77,14 +80,29 @@ class FileSink:
             return pa.table({})
         if self.partition_cols or self.rows_max or self.ending != "parquet":
             table = kernels.as_table(table)
-        written = []
+        written, is_shared = [], not self.marker or os.path.exists(self.marker)
         for folder, part in self._by_folder(table):
             parts = list(rebatch([part], self.rows_max)) if self.rows_max else [part]
             for number, some in enumerate(parts):
-                path = self.write_file(folder, self._name(task, number, len(parts)), some)
+                name = self._name(task, number, len(parts))
+                if is_shared:
+                    path, content = self.write_file(folder, name, some), None
+                else:
+                    path, content = name, self._encode(some)
                 schema = kernels.as_table(some[:0]).schema.serialize().to_pybytes()
-                written.append({"path": path, "folder": folder, "schema": schema})
+                written.append({"path": path, "folder": folder, "schema": schema, "content": content})
         return from_rows(written, "write")
+
+    def _encode(self, table: Table | Frame) -> bytes:
+        with pa.BufferOutputStream() as stream:
+            self.write(table, stream)
+            return bytes(stream.getvalue())
+
+    def receive(self, row: dict[str, Any]) -> dict[str, Any]:
+        """In the driver, write the file of a row that a call has returned, unless its task has. Return the row."""
+        if (content := row.pop("content", None)) is not None:
+            row["path"] = self._create(row["folder"], row["path"], lambda stream: stream.write(content))
+        return row
 
     def _name(self, task: TaskContext, number: int, count: int) -> str:
         """Return the name of the `number`-th of `count` files of a block. Names have the order of the rows."""
@@ -101,6 +119,9 @@ class FileSink:
 
     def write_file(self, folder: str, name: str, table: Table | Frame) -> str:
         """Write one file, and return its path."""
+        return self._create(folder, name, lambda stream: self.write(table, stream))
+
+    def _create(self, folder: str, name: str, write: Callable[[Any], object]) -> str:
         space, path = resolve_path(self.path, self.filesystem)
         path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
         if folder:
@@ -109,7 +130,7 @@ class FileSink:
         begun = "/".join(part for part in (path, folder, f".{name}.{self.run}{uuid.uuid4().hex[:8]}") if part)
         try:
             with space.open_output_stream(begun, compression=None) as stream:
-                self.write(table, stream)
+                write(stream)
             space.move(begun, whole)
         except BaseException:
             if space.get_file_info(begun).type != fs.FileType.NotFound:
