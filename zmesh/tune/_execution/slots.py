@@ -23,6 +23,7 @@ from zmesh._runs.settings import CheckpointConfig
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import TuneError
 from zmesh.runtime_context import get_runtime_context
+from zmesh.tune._execution.host_folder import HostFolder
 from zmesh.tune._execution.invocation import run_function
 from zmesh.tune._execution.log_files import LogFiles
 from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, RETIRED, UNSTOPPABLE, Row, TrialRequest, TrialSession
@@ -77,10 +78,12 @@ class Slot:
         self._has_own_process = driver != (self._host, os.getpid())
         self._changes_directory = self._has_own_process and not keep_cwd
         self._original = api.put(self.function) if isolate and self._has_own_process else None
-        self._scratch = os.path.join(folder, f".work-{self._host}-{os.getpid()}")
+        self._folder = HostFolder(folder)
+        self._scratch = os.path.join(self._folder.path, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
         self._checkpoint_config, self._replicas = checkpoint_config or CheckpointConfig(), replicas
-        self._lend_dir = os.path.join(folder, LENT_DIR) if replicas == 1 and driver[0] == self._host else ""
+        may_lend = replicas == 1 and driver[0] == self._host and self._folder.is_shared
+        self._lend_dir = os.path.join(folder, LENT_DIR) if may_lend else ""
         self._mark: int | None = None  # a file that records which trial of a batch is running
         if self._has_own_process:  # trials change the directory, and may import modules afterwards
             sys.path[:] = [os.path.abspath(path) for path in sys.path]
@@ -191,6 +194,8 @@ class Slot:
             for request in map(TrialRequest._make, trials):
                 if time.time() >= self._deadline:
                     break
+                if not self._folder.is_shared:
+                    request = request._replace(directory=self._folder.locate(request.directory))
                 if self._mark is not None:
                     os.pwrite(self._mark, f"{request.trial_id}\n".encode(), 0)  # it stays when the process is killed
                 facts = (
@@ -217,6 +222,7 @@ class Slot:
                         end = FAILED
                 set_session(None)
                 trial.leave_directory()
+                self._folder.warn_of_files(request.directory)
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
                 self._ended.append((trial, end))
                 self._collect_at = min(self._collect_at, time.monotonic() + HEARTBEAT_S)

@@ -1,0 +1,63 @@
+"""The experiment directory as one slot sees it, on a host that may not share the driver's.
+
+Such a host keeps trial directories at the same path, or among its own results if it cannot write there, as when the
+path is in another user's home directory. Only reports and checkpoints return to the driver, so the first trial that
+leaves other files on a host causes a warning.
+"""
+
+import contextlib
+import logging
+import os
+import socket
+
+from zmesh._runs.settings import RunConfig
+from zmesh.runtime_context import get_runtime_context
+from zmesh.tune._storage.schema import FILE
+
+_log = logging.getLogger("zmesh.tune")
+
+
+class HostFolder:
+    """Locates the trial directories of an experiment on this host.
+
+    Args:
+        folder: The experiment directory on the driver's host.
+
+    Attributes:
+        is_shared: Whether this host sees that very directory.
+        path: The experiment directory on this host.
+    """
+
+    def __init__(self, folder: str) -> None:
+        self._original = self.path = folder
+        self.is_shared = os.path.exists(os.path.join(folder, FILE))
+        self._should_warn = not self.is_shared
+        if not self.is_shared:
+            with contextlib.suppress(OSError):
+                os.makedirs(folder, exist_ok=True)
+            if not os.access(folder, os.W_OK):
+                self.path = RunConfig(name=os.path.basename(folder)).folder("")
+                os.makedirs(self.path, exist_ok=True)
+
+    def locate(self, directory: str) -> str:
+        """Return where this host keeps a trial directory of the driver."""
+        return self.path + directory.removeprefix(self._original)
+
+    def warn_of_files(self, directory: str) -> None:
+        """Warn if a trial has left files that the driver does not see, unless a slot on this host has done so."""
+        if not self._should_warn:
+            return
+        names = sorted(name for _, _, names in os.walk(directory) for name in names)
+        if not names:
+            return
+        self._should_warn = False
+        try:
+            os.mkdir(os.path.join(self.path, f".work-warned-{get_runtime_context().get_job_id()}"))
+        except OSError as error:
+            if isinstance(error, FileExistsError):
+                return
+        _log.warning(
+            "files that trials write to their directories, such as %s, stay in %s on the host %s. To get them, put "
+            "them in a checkpoint, or choose a storage_path that all hosts share",
+            *(names[0], self.path, socket.gethostname()),
+        )
