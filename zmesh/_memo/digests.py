@@ -132,6 +132,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
 
     def save_reduce(self, function: Any, args: Any, state: Any = None, *rest: Any, obj: Any = None) -> None:
         """Add an instance to the digest, given what its `__reduce__` has returned."""
+        if isinstance(state, dict) and (unhashed := getattr(type(obj), "__zmesh_unhashed__", None)):
+            state = {name: value for name, value in state.items() if name not in unhashed}
         if isinstance(state, dict) and (added := getattr(type(obj), "__zmesh_added__", None)):
             self._pass.differing.add(Scheme.SEEDED)
             if self._pass.scheme not in _RECENT:

@@ -5,6 +5,7 @@ each `Scheme`. For most values they are all the same, and a call has a single ke
 
 A class of zmesh lists in `__zmesh_added__` the attributes that it has gained since its release. Only the current scheme
 hashes them. New instances that differ in such an attribute must all have it, or one could find the results of another.
+Attributes that do not affect results, such as the host that created an instance, are listed in `__zmesh_unhashed__`.
 
 A class whose pickle may change between releases, such as `Dataset`, defines `__zmesh_key__(release, cache)` instead. It
 returns what to hash in place of an instance: a stable description if `release` is None, and otherwise what that release

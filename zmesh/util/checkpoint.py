@@ -1,7 +1,11 @@
 """Checkpoints in files, from which a program, task or actor can resume after a crash."""
 
+import contextlib
+import functools
 import logging
 import os
+import pathlib
+import socket
 import urllib.parse
 from typing import Any
 
@@ -19,7 +23,8 @@ class Store:
     Saving is atomic: a checkpoint is either complete or absent, whatever happens while it is being written.
 
     Args:
-        path: A directory or URL that all hosts using the store can reach. It is created on the first save.
+        path: A directory or URL that all hosts using the store can reach. It is created on the first save. A host
+            that does not share the directory uses one of its own at that path, with a warning.
         keep: Number of most recent checkpoints to keep for each name.
 
     Raises:
@@ -36,10 +41,14 @@ class Store:
         (4, 6)
     """
 
+    __zmesh_unhashed__ = ("_origin",)
+    _origin: tuple[str, str, int] | None = None  # see `_origin_of`; earlier releases do not set it
+
     def __init__(self, path: str | os.PathLike[str], keep: int = 2) -> None:
         keep = as_integer("keep", keep, 1, INT32_MAX)
         self._folder = Folder(path)
         self._keep = keep
+        self._origin = None if self._folder.is_url else _origin_of(self._folder.path)
 
     def save(self, name: str, value: Any, step: int | None = None) -> int:
         """Save a checkpoint and return its step. All but the latest `keep` checkpoints of this name are removed.
@@ -90,6 +99,8 @@ class Store:
 
     def steps(self, name: str) -> list[int]:
         """Return the steps of the existing checkpoints of a name, in ascending order."""
+        if self._origin is not None:
+            _warn_unless_shared(self._folder.path, *self._origin)
         return sorted(int(file) for file in self._folder.names(_folder_of(name)) if file.isdecimal())
 
     def delete(self, name: str) -> None:
@@ -107,6 +118,25 @@ class Store:
 
     def __repr__(self) -> str:
         return f"Store({str(self._folder)!r}, keep={self._keep})"
+
+
+def _origin_of(path: str) -> tuple[str, str, int] | None:
+    """Return this host's name, and the path and inode number of a directory or of its nearest existing ancestor."""
+    for directory in (path, *map(str, pathlib.PurePath(path).parents)):
+        with contextlib.suppress(OSError, ValueError):
+            return socket.gethostname(), directory, os.stat(directory).st_ino
+    return None
+
+
+@functools.lru_cache(maxsize=64)  # once for each store
+def _warn_unless_shared(path: str, host: str, directory: str, inode: int) -> None:
+    here = _origin_of(directory)
+    if here is not None and here[0] != host and here[1:] != (directory, inode):
+        _log.warning(
+            "%s on the host %s is not the directory of that name on %s, so each sees only its own checkpoints. Give "
+            "the Store a URL, or a directory that all hosts share",
+            *(path, here[0], host),
+        )
 
 
 def _folder_of(name: str) -> str:
