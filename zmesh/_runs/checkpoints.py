@@ -11,6 +11,7 @@ import os
 import pickle
 import re
 import shutil
+import socket
 import tempfile
 import uuid
 import weakref
@@ -120,6 +121,8 @@ class Checkpoint:
         '1 2 3'
     """
 
+    _was_received = False  # whether it comes from another process, whose host may have other files
+
     def __init__(self, path: str | os.PathLike[str], filesystem: "FileSystem | None" = None) -> None:
         is_remote = filesystem is not None or is_url(path)
         # set if the files are in remote storage
@@ -170,6 +173,7 @@ class Checkpoint:
         Raises:
             ConfigError: The checkpoint was written by a newer release of zmesh.
         """
+        self._check_host()
         parts: dict[str, list[Any]] = {}  # {name of a file: its content}, of files that are not on disk
         for piece in self._pieces() if self._path is None and self._storage is None else ():
             for (name, at), content in piece.items():
@@ -276,6 +280,7 @@ class Checkpoint:
 
     def to_directory(self, path: str | os.PathLike[str] | None = None) -> str:
         """Copy the files to `path`, or to a new temporary directory by default, and return the directory."""
+        self._check_host()
         target = Path(path or tempfile.mkdtemp(prefix="checkpoint-"))
         self._write(target)
         return str(target)
@@ -298,7 +303,15 @@ class Checkpoint:
     @contextlib.contextmanager
     def as_directory(self) -> Iterator[str]:
         """Return a context manager that yields a local directory with the files. Do not modify them."""
+        self._check_host()
         yield self.path
+
+    def _check_host(self) -> None:
+        if self._was_received and self._path is not None and not self._files and not os.path.isdir(self._path):
+            raise FileNotFoundError(
+                f"the checkpoint {self._path} does not exist on the host {socket.gethostname()}. To send its files to "
+                "other hosts, pass checkpoint.shared()"
+            )
 
     def keep(self, path: str) -> None:
         """Write the files to a permanent directory. Readers never see a partially written directory.
@@ -368,7 +381,7 @@ class Checkpoint:
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._path, self._files, self._storage = state["path"], state["files"], state["storage"]
         self._values = state["values"]
-        self.is_kept, self.is_lent = False, state["lent"]
+        self.is_kept, self.is_lent, self._was_received = False, state["lent"], True
         _instances[id(self)] = self
 
 
