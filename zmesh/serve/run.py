@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
+import functools
+import ipaddress
 import logging
 import signal
+import socket
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -101,6 +104,8 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
 def address() -> str:
     """Return the base URL of this host's HTTP server.
 
+    A remote client gets that of the member to which it is connected, and a warning if the URL works only there.
+
     Raises:
         RayServeException: Serve is not running on any host.
     """
@@ -109,7 +114,23 @@ def address() -> str:
     listener = get_or_create_listener(None)
     host, port = api.get(listener.listen.remote())
     scheme = "https" if api.get(listener.settings.remote())[0].ssl_certfile else "http"
-    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+    url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+    if relay := internal.node_info().relay:
+        _warn_if_unreachable(url, host, relay)
+    return url
+
+
+@functools.lru_cache(maxsize=1)  # programs ask for the address before each request
+def _warn_if_unreachable(url: str, host: str, relay: str) -> None:
+    listening = ipaddress.ip_address(host)
+    member = next((node["NodeManagerAddress"] for node in cluster.nodes() if node["NodeID"] == relay), None)
+    if member is None or not (listening.is_loopback or listening.is_unspecified):
+        return
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET6 if ":" in member else socket.AF_INET) as probe:
+        probe.bind((member, 0))
+        return  # the member is on this machine
+    remedy = "set `host` and `token` in http_options" if listening.is_loopback else "use that address"
+    _log.warning("%s works only on the host %s, where Serve runs. To connect from here, %s", url, member, remedy)
 
 
 def run(

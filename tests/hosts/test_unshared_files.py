@@ -1,0 +1,169 @@
+"""The libraries give the results of one host, or say what differs, when the program's host shares no files."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.hosts.cluster import PREAMBLE, Cluster
+from tests.hosts.namespaces import why_not
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+
+# `own` is a directory that only the program's host has, and `shared` one that both have.
+SETUP = """
+import pathlib, tempfile
+own = pathlib.Path(tempfile.mkdtemp())
+shared = pathlib.Path(tempfile.mkdtemp(dir=os.environ["XDG_CONFIG_HOME"]))
+
+@zmesh.remote
+def write_there(path, text):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+
+def error_of(function):
+    try:
+        function()
+    except Exception as error:
+        return str(error)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(2, cpus=2) as cluster:
+        cluster.up(1)
+        yield cluster
+
+
+@pytest.fixture(scope="module", params=["member", "client"])
+def run(request, cluster):
+    """Run a program on a host without CPUs, and return the JSON that it prints last and its standard error."""
+    variables = {"ZMESH_NODE": f"{cluster.hosts.address(1)}:27700"}
+    if request.param == "member":
+        cluster.up(0, 1, "--num-cpus", "0")
+        variables = {}
+
+    def run(code):
+        command = [sys.executable, "-c", PREAMBLE + SETUP + code]
+        options = {"env": variables, "cwd": cluster.hosts.home(0), "stdin": subprocess.DEVNULL}
+        done = cluster.hosts.run(0, command, timeout=200, **options)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout.splitlines()[-1]), done.stderr
+
+    return run
+
+
+def test_datasets_are_written_to_and_read_from_the_programs_host(run):
+    found, _ = run("""
+from zmesh import data
+from zmesh.data.datasource import FileBasedDatasource
+
+class Lines(FileBasedDatasource):
+    def _read_stream(self, f, path):
+        yield {"id": [int(line.split(b",")[0]) for line in f.read().splitlines()[1:]]}
+
+rows = data.range(60_000, override_num_blocks=5).map_batches(lambda batch: batch | {"odd": batch["id"] % 2})
+found = {}
+for top in own, shared:
+    rows.write_parquet(top / "parquet")
+    rows.write_parquet(top / "hive", partition_cols=["odd"])
+    rows.write_csv(top / "csv", mode="overwrite")
+    rows.write_json(top / "json")
+    read = {name: getattr(data, f"read_{name}")(top / name) for name in ("parquet", "csv", "json")}
+    read |= {"hive": data.read_parquet(top / "hive"), "custom": data.read_datasource(Lines(top / "csv"))}
+    found[str(top)] = [dataset.map_batches(lambda batch: batch).sum("id") for dataset in read.values()]
+    found[str(top)] += [data.read_text(top / "json", file_extensions=["json"]).count()]
+    found[str(top)] += [len(data.read_binary_files(top / "csv").take_all())]
+    found[str(top)] += [path.name for path in top.rglob(".*")]
+print(json.dumps(list(found.values())))
+""")
+    assert found == [[sum(range(60_000))] * 5 + [60_000, 5]] * 2
+
+
+def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
+    found, _ = run("""
+from zmesh.data._engine.formats import sent_files
+
+def read(name):
+    return [row["text"] for row in zmesh.data.read_text(own / name, on_error="skip").take_all()]
+
+for name, there in {"same-size": "old", "other-size": "older", "copied": "new", "missing": None}.items():
+    (own / name).write_text("new")
+    if there:
+        zmesh.get(write_there.remote(own / name, there))
+small = [read(name) for name in ("same-size", "other-size", "copied", "missing")]
+sent_files.SENT_BYTES_MAX = 2
+large = [read("copied"), error_of(lambda: read("other-size")), error_of(lambda: read("missing"))]
+print(json.dumps([small, large]))
+""")
+    small, (copied, other_size, missing) = found
+    assert small == [["new"]] * 4
+    assert copied == ["new"]
+    assert "has another size on the host host-1" in other_size
+    assert "is missing on the host host-1" in missing
+
+
+def test_trials_run_where_the_experiment_directory_cannot_be_created(run):
+    found, errors = run("""
+from zmesh import tune
+
+def trial(config):
+    pathlib.Path("notes.txt").write_text("")
+    tune.report({"x": config["x"]}, checkpoint=tune.Checkpoint.from_dict(config))
+
+zmesh.get(write_there.remote(own / "results", "a file is in the way"))
+found = []
+for top in own, shared:
+    run = tune.RunConfig(name="search", storage_path=top / "results")
+    results = tune.Tuner(trial, param_space={"x": tune.grid_search([0, 1, 2, 3])}, run_config=run).fit()
+    found.append([[result.checkpoint.to_dict()["x"] for result in results], len(list(top.rglob("notes.txt")))])
+print(json.dumps(found))
+""")
+    assert found == [[[0, 1, 2, 3], 0], [[0, 1, 2, 3], 4]]
+    assert errors.count("such as notes.txt, stay in") == 1
+    assert "/home/zmesh_results/search on the host host-1" in errors
+
+
+def test_a_store_warns_on_a_host_that_does_not_share_it(run):
+    (own, shared), errors = run("""
+from zmesh.util.checkpoint import Store
+
+@zmesh.remote
+def save(store):
+    return [store.save("state", step) for step in range(2)]
+
+zmesh.get([save.remote(Store(top / "states")) for top in (own, shared)])
+print(json.dumps([str(own), str(shared)]))
+""")
+    assert errors.count(f"{own}/states on the host host-1 is not the directory of that name on host-0") == 1
+    assert shared not in errors
+
+
+def test_a_checkpoint_directory_that_a_host_lacks_is_explained(run):
+    (errors, value), _ = run("""
+from zmesh.tune import Checkpoint
+
+checkpoint = Checkpoint(Checkpoint.from_dict({"x": 1}).to_directory(own))
+uses = [Checkpoint.to_dict, Checkpoint.to_directory, lambda checkpoint: checkpoint.as_directory().__enter__()]
+call = zmesh.remote(lambda use, checkpoint: use(checkpoint))
+errors = [error_of(lambda: zmesh.get(call.remote(use, checkpoint))) for use in uses]
+print(json.dumps([errors, zmesh.get(call.remote(uses[0], checkpoint.shared()))]))
+""")
+    assert all("does not exist on the host host-1" in error and "checkpoint.shared()" in error for error in errors)
+    assert value == {"x": 1}
+
+
+@pytest.mark.parametrize(("host", "remedy"), [("127.0.0.1", "set `host`"), ("0.0.0.0", "use that address")])
+def test_a_remote_client_is_told_where_serve_listens(run, cluster, host, remedy):
+    is_client, errors = run(f"""
+from zmesh import serve
+
+serve.start(http_options={{"host": {host!r}, "token": "secret"}})
+serve.address(), serve.address()
+serve.shutdown()
+print(json.dumps("ZMESH_NODE" in os.environ))
+""")
+    warning = f"works only on the host {cluster.hosts.address(1)}, where Serve runs. To connect from here, {remedy}"
+    assert errors.count(warning) == is_client
