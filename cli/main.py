@@ -60,6 +60,7 @@ SECTIONS = {
         "get": Subcommand("files", "get", "Save a stored file to disk."),
         "cat": Subcommand("files", "cat", "Write stored files to standard output."),
         "drop": Subcommand("files", "drop", "Delete stored files."),
+        "leftovers": Subcommand("leftovers", "leftovers", "List the files of tasks that stayed on their hosts."),
         "memo": Subcommand("memo", "memo", "Inspect and prune cached task results."),
     },
 }

@@ -376,7 +376,8 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
     2. Unfinished tasks are dropped. If the program never waited for some of them, a line on stderr gives their number
        and function, unless an exception or Ctrl-C is ending the program.
     3. Workers get up to 5 s to run `atexit` handlers and flush open files, and are then killed.
-    4. A private node is stopped, and is killed if it has not exited after 5 s.
+    4. Files that tasks wrote in other hosts' copies of the program's directory are fetched; see docs/guides/files.md.
+    5. A private node is stopped, and is killed if it has not exited after 5 s.
 
     After Ctrl-C, actors get only 0.5 s for their calls. KeyboardInterrupt is then raised in running methods
     (CancelledError in `async` ones), and their `finally` blocks get 5 s. Methods that run in threads are killed rather

@@ -195,6 +195,17 @@ class CompareVersions:
 
 
 @dataclass(slots=True)
+class CopyReported:
+    """Take note of a worker's CopyReport message."""
+
+    worker: PeerID
+    event: int
+    host: str
+    path: bytes
+    detail: bytes
+
+
+@dataclass(slots=True)
 class UnhandledError:
     """Report a task error that user code in this process never retrieved."""
 
@@ -397,6 +408,7 @@ Effect = (
     | FlushOutput
     | Warn
     | CompareVersions
+    | CopyReported
     | UnhandledError
     | Publish
     | Subscribe

@@ -7,9 +7,10 @@ import itertools
 import math
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
 from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE, Exclusions
 from zmesh.exceptions import ConfigError
@@ -20,6 +21,11 @@ _ALWAYS_IGNORED = ("__pycache__/", "*.pyc")
 _IGNORED_BESIDE = (".*", "venv/", "env/", "node_modules/")
 BESIDE_BYTES_MAX = 16 << 20  # read and copied once in a program, in some 20 ms
 BESIDE_FILES_MAX = 1000
+_WALKS_MAX = 4  # a walk that finds this many times BESIDE_FILES_MAX is abandoned
+_OMITTED_MAX = 1000  # how many names of ignored files workers are told
+# The reasons why a file is not sent. Workers of other releases receive these strings.
+HIDDEN, IGNORED, TOO_LARGE, UNREADABLE = "hidden", "ignored", "too large", "unreadable"
+NOT_A_PROJECT, PERHAPS_IGNORED = "not a project", "perhaps ignored"
 _NAMED_FILES = 5  # number of files listed in the error for an oversized package
 _DIGEST_BYTES = 16
 _EXECUTABLE = 0o111  # the execute bits of a file's mode
@@ -35,6 +41,42 @@ class File(NamedTuple):
     nbytes: int
     changed_ns: int
     mode: int
+
+
+@dataclass(slots=True)
+class Selection:
+    """What is sent of a script's directory.
+
+    Attributes:
+        directories: The empty directories, into which tasks may expect to write.
+        omitted: Why each name or group of files is left out, except for hidden ones. The key "" stands for all others.
+    """
+
+    files: list[File] = field(default_factory=list)
+    directories: list[str] = field(default_factory=list)
+    omitted: dict[str, str] = field(default_factory=dict)
+
+    def omit(self, name: str, reason: str) -> None:
+        """Record that a name is left out."""
+        if len(self.omitted) < _OMITTED_MAX:
+            self.omitted[name] = reason
+        else:
+            self.omitted.setdefault("", PERHAPS_IGNORED)
+
+    def is_too_large(self, name: str) -> bool:
+        """Return whether the group of a file is left out because of the limits."""
+        return TOO_LARGE in (self.omitted.get(_group_of(name)), self.omitted.get(""))
+
+    def note(self, root: str, name: str, *, is_directory: bool, is_kept: bool) -> None:
+        """Record an entry of the directory if it is ignored or an empty directory."""
+        if os.path.basename(name).startswith((".", "__pycache__")):
+            return
+        room = BESIDE_FILES_MAX - len(self.directories)
+        is_new = is_directory and room > 0 and name not in self.directories
+        if is_new and (empty := _empty_directories(root, name, room)):
+            self.directories += empty
+        elif not is_kept:
+            self.omit(name, IGNORED)
 
 
 def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: bool = True) -> list[File]:
@@ -71,30 +113,104 @@ def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: b
 
 
 def files_beside(root: str, loaded: Iterable[str], *, as_ray: bool = True) -> list[File]:
-    """List the files in a script's directory that are sent to other hosts automatically: all, if they are small.
+    """Return the files of `select_beside`."""
+    return select_beside(root, loaded, as_ray=as_ray).files
+
+
+def select_beside(root: str, loaded: Iterable[str], *, as_ray: bool = True) -> Selection:
+    """Select the files in a script's directory that are sent to other hosts automatically: all, if they are small.
+
+    From a large directory, the largest groups of files are left out. A group is a subdirectory of `root`, or the files
+    in `root` with one suffix. A task that lists a subdirectory or matches `*.csv` thus never gets only some of them.
 
     Args:
         root: The directory.
-        loaded: Paths of the modules that the program has imported. Only these are sent if the directory is large, is
-            "/" or a home directory, or is world-writable.
+        loaded: Paths of the modules that the program has imported. These are sent even if their group is left out, and
+            only these if the directory is "/" or a home directory, or is world-writable.
         as_ray: As for `files_of`.
     """
+    selection = Selection()
 
-    def walk(rayignores: list[str] | None) -> Iterator[File]:
-        return filter(_is_readable, _walk(root, "", (*_ALWAYS_IGNORED, *_IGNORED_BESIDE), (), rayignores))
+    def walk(rayignores: list[str] | None, noted: Selection) -> Iterator[File]:
+        for file in _walk(root, "", (*_ALWAYS_IGNORED, *_IGNORED_BESIDE), (), rayignores, noted):
+            if _is_readable(file):
+                yield file
+            else:
+                noted.omit(file.name, UNREADABLE)
 
-    found: list[File] = []
+    def walk_all(rayignores: list[str] | None) -> Iterator[File]:
+        return walk(rayignores, Selection() if rayignores is None else selection)
+
     try:
-        if root not in (os.sep, os.path.expanduser("~")) and not os.stat(root).st_mode & stat.S_IWOTH:
-            found = [] if as_ray else _despite_rayignore(walk, BESIDE_BYTES_MAX, BESIDE_FILES_MAX)
-            found = found or list(itertools.islice(walk(None), BESIDE_FILES_MAX + 1))
-        if not found or len(found) > BESIDE_FILES_MAX or sum(file.nbytes for file in found) > BESIDE_BYTES_MAX:
+        if root in (os.sep, os.path.expanduser("~")) or os.stat(root).st_mode & stat.S_IWOTH:
+            selection.omitted[""] = NOT_A_PROJECT
+        elif not as_ray and (files := _despite_rayignore(walk_all, BESIDE_BYTES_MAX, BESIDE_FILES_MAX)):
+            selection.files = files
+        else:
+            selection = Selection()
+            _select_small_groups(walk(None, selection), selection)
+        if not selection.files or TOO_LARGE in selection.omitted.values():
             inside = {os.path.relpath(path, root): path for path in loaded if path.startswith(os.path.join(root, ""))}
-            excluded = Exclusions(root, rayignore=as_ray).excludes
-            found = [_file(name, path) for name, path in inside.items() if not (name.startswith(".") or excluded(name))]
+            excluded, known = Exclusions(root, rayignore=as_ray).excludes, {file.name for file in selection.files}
+            names = [name for name in inside.keys() - known if not (name.startswith(".") or excluded(name))]
+            selection.files += [_file(name, inside[name]) for name in names if os.path.isfile(inside[name])]
     except (OSError, ConfigError):
+        return Selection(omitted={"": UNREADABLE})
+    selection.files.sort()
+    selection.directories = sorted(name for name in selection.directories if not selection.is_too_large(name + os.sep))
+    return selection
+
+
+def _group_of(name: str) -> str:
+    top, separator, _ = name.partition(os.sep)
+    suffix = os.path.splitext(name)[1]
+    return top if separator or not suffix else f"*{suffix}"
+
+
+def _select_small_groups(files: Iterator[File], selection: Selection) -> None:
+    """Select as many whole groups of files as fit within the limits, the smallest first."""
+    groups: dict[str, list[File]] = {}
+    sizes: dict[str, int] = {}
+    for count, file in enumerate(files):
+        if count == _WALKS_MAX * BESIDE_FILES_MAX:
+            selection.omitted[""] = TOO_LARGE
+            return
+        group = _group_of(file.name)
+        groups.setdefault(group, []).append(file)
+        sizes[group] = sizes.get(group, 0) + file.nbytes
+        if len(groups[group]) > BESIDE_FILES_MAX or sizes[group] > BESIDE_BYTES_MAX:
+            selection.omitted[group] = TOO_LARGE  # which makes the walk skip the rest of the group
+    room = BESIDE_BYTES_MAX
+    for group in sorted(groups, key=lambda g: (sizes[g] / BESIDE_BYTES_MAX + len(groups[g]) / BESIDE_FILES_MAX, g)):
+        if sizes[group] <= room and len(selection.files) + len(groups[group]) <= BESIDE_FILES_MAX:
+            selection.files += groups[group]
+            room -= sizes[group]
+        else:
+            selection.omitted[group] = TOO_LARGE
+
+
+def why_omitted(name: str, omitted: Mapping[str, str]) -> tuple[str, str]:
+    """Return the name, directory or pattern with which a file was left out, and the reason, or "" if there is none."""
+    names = list(itertools.accumulate(name.split(os.sep), os.path.join))
+    if hidden := [one for one in names if os.path.basename(one).startswith(".")]:
+        return hidden[0], HIDDEN
+    key = next((key for key in (*names, _group_of(name)) if key in omitted), "")
+    return key or name, omitted.get(key, "")
+
+
+def _empty_directories(root: str, name: str, limit: int) -> list[str]:
+    """Return a directory and those below it, if they contain only hidden entries such as `.gitkeep`."""
+    found = [name]
+    try:
+        for folder in found:
+            with os.scandir(os.path.join(root, folder)) as entries:
+                for entry in (entry for entry in entries if not entry.name.startswith(".")):
+                    if len(found) >= limit or not entry.is_dir(follow_symlinks=False):
+                        return []
+                    found.append(os.path.join(folder, entry.name))
+    except OSError:
         return []
-    return sorted(found)
+    return found
 
 
 def _despite_rayignore(
@@ -137,17 +253,32 @@ def _file(name: str, path: str) -> File:
 
 
 def _walk(
-    root: str, prefix: str, ignored: Iterable[str], excludes: Sequence[str], rayignores: list[str] | None
+    root: str,
+    prefix: str,
+    ignored: Iterable[str],
+    excludes: Sequence[str],
+    rayignores: list[str] | None,
+    selection: Selection | None = None,
 ) -> Iterator[File]:
     """Yield the files that neither an ignore file nor a pattern in `ignored` or `excludes` excludes.
 
-    If `rayignores` is a list, `.rayignore` files do not apply, and their paths are appended to it.
+    If `rayignores` is a list, `.rayignore` files do not apply, and their paths are appended to it. If there is a
+    `selection`, it records what is left out, and the groups of files that it has found too large are skipped.
     """
     rules = Exclusions(root, ignored, excludes, rayignore=rayignores is None)
     own_rules = Exclusions(root, forced=excludes, rayignore=rayignores is None)
     real_root = os.path.realpath(root)
 
     def is_kept(name: str, *, is_directory: bool, is_linked: bool) -> bool:
+        kept = is_allowed(name, is_directory=is_directory, is_linked=is_linked)
+        if selection is not None and (is_directory or not kept):
+            selection.note(root, name, is_directory=is_directory, is_kept=kept)
+        return kept
+
+    def is_skipped(name: str) -> bool:
+        return selection is not None and bool(selection.omitted) and selection.is_too_large(name)
+
+    def is_allowed(name: str, *, is_directory: bool, is_linked: bool) -> bool:
         is_repository = is_directory and os.path.basename(name) == ".git"  # as in git, `!*/` does not bring it back
         if is_repository or rules.matches(name, is_directory=is_directory):
             return False
@@ -162,7 +293,7 @@ def _walk(
         inside = os.path.relpath(here, root)
         inside = "" if inside == os.curdir else f"{inside}{os.sep}"
         real = os.path.realpath(here)
-        if real in seen:
+        if real in seen or is_skipped(inside):
             directories.clear()
             continue
         seen[real] = True
@@ -171,6 +302,8 @@ def _walk(
         is_linked = real != os.path.normpath(os.path.join(real_root, inside))
         directories[:] = [one for one in directories if is_kept(inside + one, is_directory=True, is_linked=is_linked)]
         for name in names:
+            if is_skipped(inside + name):
+                continue
             path = os.path.join(here, name)
             if os.path.isfile(path) and is_kept(inside + name, is_directory=False, is_linked=is_linked):
                 with contextlib.suppress(FileNotFoundError):  # it was deleted since it was listed

@@ -46,8 +46,10 @@ def _run_chunk(function: Callable[..., Any], items: Sequence[Any]) -> tuple[floa
         import os
         import reprlib
 
+        from zmesh._runtime.files import missing
         from zmesh._runtime.values import task_errors
 
+        missing.add_note(error)
         failed = task_errors.pack_error(error, _name_of(function), os.getpid()), reprlib.repr(items[len(results)])
         return perf_counter() - started, results, failed
     return perf_counter() - started, results, None

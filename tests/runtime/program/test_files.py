@@ -44,15 +44,15 @@ def test_files_beside_a_script_are_packaged_unless_hidden(project: pathlib.Path)
     assert names(archives.files_beside(str(project), [])) == ["data.csv", "helper.py", "package/__init__.py"]
 
 
-def test_only_loaded_modules_are_packaged_from_a_large_directory(
+def test_loaded_modules_are_packaged_even_from_a_large_directory(
     project: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = [str(project / "helper.py"), os.__file__]
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 5)
-    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
+    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 3)
+    assert names(archives.files_beside(str(project), loaded)) == ["helper.py", "package/__init__.py"]
     monkeypatch.undo()
-    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 2)
-    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
+    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 1)
+    assert names(archives.files_beside(str(project), loaded)) == ["helper.py", "package/__init__.py"]
 
 
 def test_only_loaded_modules_are_packaged_from_a_home_or_world_writable_directory(

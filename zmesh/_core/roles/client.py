@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
-from zmesh._core.effects import CompareVersions, Effect, Recycle, Send, UnmapSegments, Warn
+from zmesh._core.effects import CompareVersions, CopyReported, Effect, Recycle, Send, UnmapSegments, Warn
 from zmesh._core.groups.client_side import ClientGroups
 from zmesh._core.links.direct_links import DirectLinks
 from zmesh._core.links.reliable_link import Links
@@ -54,6 +54,7 @@ from zmesh._core.waiting.stalls import Stalls
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
 from zmesh._wire.messages import (
     ERROR,
+    CopyReport,
     Failure,
     Fetched,
     MembersChanged,
@@ -363,6 +364,10 @@ class ClientCore:
         if task is not None and type(task) is not Creation:
             self.unresolved.cancel(task, now, force=message.force and type(task) is Task, recursive=message.recursive)
 
+    def _copy_report(self, peer: PeerID, m: CopyReport, now: float) -> None:
+        del now
+        self.effects.append(CopyReported(peer, m.event, m.host, m.path, m.detail))
+
     def _trim(self, peer: PeerID, message: Trim, now: float) -> None:
         del peer, message, now
         self.lineage.free_space()
@@ -457,6 +462,7 @@ class ClientCore:
         Fetched: ("", _fetched),
         Uncounted: ("", _uncounted),
         CancelObject: ("", _cancel_object),
+        CopyReport: ("", _copy_report),
         Trim: ("", _trim),
         RecycleSegments: ("", lambda self, _, message, now: self.effects.append(Recycle(list(message.segments)))),
         Unmap: ("", lambda self, _, message, now: self.effects.append(UnmapSegments(list(message.segments)))),

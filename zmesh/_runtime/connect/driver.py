@@ -12,7 +12,8 @@ from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
 from zmesh._runtime.connect.node_link import NodeLink
-from zmesh._runtime.connect.shutdown import end_work
+from zmesh._runtime.connect.shutdown import end_work, end_work_and_fetch
+from zmesh._runtime.connect.written_files import WrittenFiles
 from zmesh._runtime.host import descriptors, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.program.package_versions import VersionWarnings
@@ -78,6 +79,7 @@ class DriverSession(Session):
         self._version_warnings = VersionWarnings()
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
+        self._written = WrittenFiles()
         handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Recycle: self.recycle,
             fx.UnmapSegments: self.unmap,
@@ -85,6 +87,7 @@ class DriverSession(Session):
             fx.Warn: lambda effect: _log.warning("%s", effect.text),
             fx.CompareVersions: self._compare_versions,
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
+            fx.CopyReported: self._written.reported,
             fx.DialNode: self._dial_node,
         }
         if kind == "driver":
@@ -157,9 +160,12 @@ class DriverSession(Session):
         return super().status(timeout, node or self._observed_node, brief=brief, packages=packages)
 
     def shutdown(self) -> None:
-        """Stop the job's actors and workers, print their output, disconnect, and stop a private node."""
+        """Stop the job's actors and workers, fetch their output and files, disconnect, and stop a private node."""
         try:
-            end_work(self)
+            if self.environments.roots or self._written.hosts:
+                end_work_and_fetch(self, self._written)
+            else:
+                end_work(self)
         finally:
             self._disconnect()
 

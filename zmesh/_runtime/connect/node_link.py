@@ -46,7 +46,7 @@ class NodeLink:
         if kind == "driver" and not is_private:
             state.compare_with(record["pid"])
         self.began = job_config()
-        config = {**self.began, "namespace": namespace, "preload": list(preload)}
+        config = {**self.began, "namespace": namespace, "preload": list(preload), "driver": self.me}
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config, rundir.protocol_of(record), __version__)
         self.pidfd = processes.open_pidfd(record["pid"])
         if self.pidfd is None:

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic
 from typing import TypeVar
 
@@ -10,9 +10,13 @@ from zmesh._base.log import Log
 from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
 from zmesh._core.effects import Send
 from zmesh._core.records import END_S, Creation, Entry, Task
+from zmesh._core.shapes import host_of
+from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
+from zmesh._runtime.connect.written_files import WrittenFiles
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session
-from zmesh._wire.messages import PENDING, EndJob
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, node_peer
+from zmesh._wire.messages import INLINE, PENDING, EndJob
 from zmesh.exceptions import MeshError
 
 ACTORS_END_S = 5.0  # actors get this long to finish their calls, and the same time again to exit
@@ -25,11 +29,14 @@ _log = Log("zmesh.session")
 T = TypeVar("T", bound=Entry)
 
 
-def end_work(session: Session) -> None:
+def end_work(session: Session, other_nodes: Collection[NodeID] = ()) -> None:
     """Stop the actors, tasks and workers of a job, and print their output.
 
     Wait up to ACTORS_END_S for actor calls to finish, up to ACTORS_END_S for actors to exit, and up to END_S for
     workers to exit. Processes that take longer are killed.
+
+    Args:
+        other_nodes: The other nodes whose workers must have exited on return. Elsewhere they exit after the driver.
     """
     try:
         if session.core.welcome is not None and session.core.specs.next_index:
@@ -37,9 +44,38 @@ def end_work(session: Session) -> None:
                 session.end_calls()
                 _end_actors(session)
                 _drop_tasks(session)
-                _end_workers(session)
+                _end_workers(session, other_nodes)
     finally:
         session.output.flush_at_exit()
+
+
+def end_work_and_fetch(session: Session, written: WrittenFiles) -> None:
+    """Call `end_work`, and then fetch the files that tasks wrote on other hosts."""
+    with session.reactor.lock:
+        written.is_ending = True
+        used_nodes = session.core.output.flush(session.core.node, [])  # lists those that may have workers of the job
+    is_ended = False
+    try:
+        end_work(session, written.hosts)
+        is_ended = True
+    finally:
+        with session.reactor.lock:
+            hosts = written.unsettled()
+            silent = {peer[:NODE_ID_BYTES] for peer in used_nodes.value} if used_nodes.status == INLINE else set()
+            silent -= written.hosts.keys()
+        if hosts:
+            from zmesh._runtime.connect import returning_files  # most programs do not need it
+
+            if is_ended:
+                returning_files.fetch(PinnedTasks(session), hosts, was_announced=written.has_announced)
+            else:
+                returning_files.abandon(hosts)
+    with contextlib.suppress(MeshError):  # the node has died
+        members = session.status(REPLY_TIMEOUT_S, brief=True)["members"] if silent else []
+        if old := [member for member in members if is_old(member) and bytes.fromhex(member["node"]) in silent]:
+            from zmesh._runtime.connect import returning_files
+
+            returning_files.report_old_hosts(session, old)
 
 
 def _end_actors(session: Session) -> None:
@@ -100,12 +136,14 @@ def _warn_dropped(dropped: list[Task], what: str) -> None:
         _log.warning("zmesh: the program exited, and %s dropped: %s. %s", what, names, advice)
 
 
-def _end_workers(session: Session) -> None:
+def _end_workers(session: Session, other_nodes: Collection[NodeID]) -> None:
     core = session.core
 
-    def send_request() -> list[Entry]:
-        ticket = core.tickets.ask()
-        core.effects.append(Send(core.node, EndJob(ticket.seq)))
-        return [ticket]
+    def send_requests() -> list[Entry]:
+        members = map(host_of, core.victim.totals) if other_nodes else ()
+        nodes = {core.node, *(node_peer(node) for node in members if node in other_nodes)}
+        tickets = {node: core.tickets.ask() for node in nodes}
+        core.effects.extend(Send(node, EndJob(ticket.seq)) for node, ticket in tickets.items())
+        return list(tickets.values())
 
-    _wait_until(session, monotonic() + END_S + REPLY_TIMEOUT_S, send_request)
+    _wait_until(session, monotonic() + END_S + REPLY_TIMEOUT_S, send_requests)

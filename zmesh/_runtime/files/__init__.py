@@ -1,1 +1,1 @@
-"""A host's cached packages, and the files that tasks write in copies of them. See docs/internals/worker.md."""
+"""A host's cached packages, and the files that tasks write in copies of them. See docs/internals/files.md."""

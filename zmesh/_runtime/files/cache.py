@@ -3,10 +3,13 @@
 $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, owned by the user
     files-<digest>/     an unpacked package
     venv-<digest>/      a virtual environment
-    work-<digest>-<job>/  one job's copy of a package; the job's tasks run here and may create files
+    work-<digest>-<job>/  one job's copy of a `working_dir`; the job's tasks run here and may create files
+    work-<digest>-<job>-project/  one job's copy of the program's directory, with a record in <same name>.sent
     <any>.making        locked while the cache entry is built or validated; lists the files that must exist
     <any>.lock          locked by every worker that uses the entry; contains the entry's size once the build is done
     unlocked/           contains the entries if the file system does not support locks
+
+A copy in which tasks have written files is never evicted; see copies.py.
 """
 
 import contextlib
@@ -19,14 +22,14 @@ import stat
 from collections.abc import Callable, Iterator
 
 from zmesh._base.dataclass import dataclass
+from zmesh._runtime.files.copies import MAKING, RECORD, WORK, holds_data
 from zmesh.exceptions import MeshError, RuntimeEnvError
 
 # Above this cache size, unused entries are evicted, least recently used first. Ray has the same limit.
 CACHE_BYTES_MAX = 10 << 30
 WORKING_COPIES_MAX = 32  # if there are more copies of working directories, the oldest unused copies are deleted
-WORK = "work-"  # starts the name of a copy in which tasks run
 
-_LOCK, _MAKING = ".lock", ".making"
+_LOCK = ".lock"
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP)
 
 
@@ -144,13 +147,13 @@ class Cache:
         """
         # There is one lock for building a cache entry and another for using it. Workers that use the entry hold their
         # lock until they exit, and a builder must not wait for them.
-        build_lock = self._lock(name + _MAKING, fcntl.LOCK_EX)
+        build_lock = self._lock(name + MAKING, fcntl.LOCK_EX)
         try:
             fd = self._lock(name + _LOCK, fcntl.LOCK_SH)
             is_complete = os.fstat(fd).st_size > 0
             try:
                 if os.fstat(build_lock).st_size:
-                    is_complete = is_complete and _is_complete(path, path + _MAKING)
+                    is_complete = is_complete and _is_complete(path, path + MAKING)
                 else:  # the cache entry is from zmesh 0.2 and has no file list, so rebuild it unless it is in use
                     is_complete = is_complete and os.path.isdir(path) and _is_shared(fd)
                 if is_complete:
@@ -160,7 +163,7 @@ class Cache:
                 _delete(path)
                 self._evict()
                 build(path)
-                _write_manifest(path, path + _MAKING)
+                _write_manifest(path, path + MAKING)
                 sizes = (info.st_size for info in map(os.lstat, _files(path)) if info.st_nlink == 1)
                 os.write(fd, str(max(1, sum(sizes))).encode())
             except BaseException:  # including a cancellation, which can be raised anywhere
@@ -187,21 +190,24 @@ class Cache:
         old_copies = [entry.name for entry in entries if entry.name.startswith(WORK)][:-WORKING_COPIES_MAX]
         for entry in entries:
             should_evict = not entry.nbytes or total_bytes > self._bytes_max or entry.name in old_copies
-            if should_evict and self._remove(entry.name):
+            if should_evict and self.remove(entry.name):
                 total_bytes -= entry.nbytes
 
-    def _remove(self, name: str) -> bool:
-        """Delete a cache entry, unless a process is building or using it. Return whether it was deleted."""
+    def remove(self, name: str) -> bool:
+        """Delete a cache entry, unless it is in use or has files that tasks wrote. Return whether it was deleted."""
+        path = os.path.join(self._root, name)
         with contextlib.ExitStack() as locks:
-            for suffix in (_MAKING, _LOCK):
+            for suffix in (MAKING, _LOCK):
                 try:
                     fd = self._lock(name + suffix, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except OSError:
                     return False
                 locks.callback(os.close, fd)
+            if os.fstat(fd).st_size and holds_data(path):  # no task has run in an entry without a size
+                return False
             os.truncate(fd, 0)  # invalidate the cache entry first, in case this process is killed while deleting it
-            _delete(os.path.join(self._root, name))
-            for suffix in (_LOCK, _MAKING):
+            _delete(path)
+            for suffix in (_LOCK, MAKING):
                 os.unlink(os.path.join(self._root, name + suffix))
         return True
 
@@ -210,6 +216,8 @@ def _delete(path: str) -> None:
     import shutil  # imported lazily to keep startup fast
 
     shutil.rmtree(path, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        os.unlink(path + RECORD)
 
 
 def _files(path: str) -> Iterator[str]:

@@ -55,7 +55,7 @@ def link_other_entries(root: str, copy: str) -> None:
     """Symlink the files that exist only in `root`, such as large data sets, into the copy of the driver's files."""
     for name in os.listdir(root):
         source, target = os.path.join(root, name), os.path.join(copy, name)
-        if os.path.isdir(target) and os.path.isdir(source):
+        if os.path.isdir(target) and not os.path.islink(target) and os.path.isdir(source):
             link_other_entries(source, target)
         elif name != "__pycache__" and not os.path.lexists(target):
             os.symlink(source, target)

@@ -4,12 +4,14 @@ A directory is packed again only if its files have changed. Identical content is
 driver keeps that object until exit, because workers that start later need it too.
 """
 
+import os
 import sys
 import threading
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
+from zmesh._options.limits import is_text
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
@@ -42,6 +44,9 @@ class Environments:
         self.here: Mapping[str, Any] = {}
         self._for_workers: Any = None  # the same runtime_env in wire format; see `envs.describe`
         self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
+        self._sends_program = True
+        # In a driver: the last revision of each directory that was sent to other hosts, and its contents then.
+        self.roots: dict[str, tuple[int, Any]] = {}
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
         # recomputed only when the state changes.
@@ -81,8 +86,8 @@ class Environments:
             self._for_workers, self.here = for_workers, here
 
     def forget_program(self) -> None:
-        """In a worker, stop attaching the driver's files to submitted tasks, which may outlive the driver."""
-        self._program = {}
+        """Stop attaching the driver's files to submitted tasks, which may outlive the driver or need no files."""
+        self._program, self._sends_program = {}, False
 
     def of_task(self, runtime_env: Mapping[str, Any] | None) -> Any:
         """Merge `runtime_env` over this process's runtime environment, and return the result in wire format.
@@ -170,25 +175,34 @@ class Environments:
         """Return the task options for hosts that lack the driver's directory, or have an outdated copy.
 
         The "program" option is the (digest, ObjectID, path) of the zipped directory, and "fingerprint" summarizes its
-        files. Both are omitted if no other hosts run the job's tasks, or the directory is empty. The "modules" option
-        lets a worker detect that its copy of a module differs from the driver's; see outdated_modules.py. "versions"
-        does the same for distributions; see package_versions.py.
+        files. "layout" says what the package leaves out. All are omitted if no other hosts run the job's tasks. The
+        "modules" option lets a worker detect that its copy of a module differs from the driver's; see
+        outdated_modules.py. "versions" does the same for distributions; see package_versions.py.
         """
-        if not (self._remote_workers or (self.began and self._session.core.others_lack_files)):
+        is_needed = self._remote_workers or (self.began and self._session.core.others_lack_files)
+        if not (is_needed and self._sends_program):
             return self._program
         from zmesh._options import archives
+        from zmesh._runtime.files import layout
         from zmesh._runtime.program import outdated_files, outdated_modules, package_versions
 
         paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         with _packing:
             root = program_root()
-            files = archives.files_beside(root, filter(None, paths), as_ray=ray_mode.has_semantics()) if root else []
             versions = (self._session.job, package_versions.summary())
             others = {"modules": outdated_modules.summary(root), "versions": versions}
-            if not files:
+            if not (os.path.isdir(root) and is_text(root)):
                 return others
-            summary = outdated_files.fingerprint(root, [file.name for file in files])
-            return others | {"program": (*self._packed(root, files), root), "fingerprint": tuple(summary)}
+            # Even an empty package is sent, because the files of tasks come back only from a copy.
+            selection = archives.select_beside(root, filter(None, paths), as_ray=ray_mode.has_semantics())
+            names = [file.name for file in selection.files]
+            summary = tuple(outdated_files.fingerprint(root, names)) if names else None
+            package = self._packed(root, selection.files)
+            revision, contents = self.roots.get(root, (0, None))
+            revision += contents != (package, selection.directories)
+            self.roots[root] = revision, (package, selection.directories)
+            sent = layout.Layout(revision, os.stat(root).st_ino, selection.directories, selection.omitted)
+            return others | {"program": (*package, root), "fingerprint": summary, "layout": layout.encode(sent)}
 
     def _packed(self, key: Any, files: "list[File]") -> "Package":
         """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""

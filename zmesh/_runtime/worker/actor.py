@@ -23,6 +23,7 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.records import Entry
 from zmesh._core.tasks.execution import Running
+from zmesh._runtime.files import missing
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.object_ref import ActorExit
 from zmesh._runtime.values import arguments as calls
@@ -194,6 +195,7 @@ class ActorProcess:
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt) and self._worker.interrupted:
                 raise  # the creation task is being cancelled
+            missing.add_note(error)
             task_error: Any = task_errors.unpack_error(
                 task_errors.pack_error(error, f"{self.name}.__init__", os.getpid())
             )

@@ -19,10 +19,15 @@ from typing import Any
 from zmesh import _system
 from zmesh._options import archives, job_directories
 from zmesh._options import environments as envs
-from zmesh._runtime.files.cache import WORK, Cache, cache_root, copy_tree
+from zmesh._runtime.files import copies, missing
+from zmesh._runtime.files import layout as layouts
+from zmesh._runtime.files.cache import Cache, cache_root, copy_tree
+from zmesh._runtime.files.copies import WORK
 from zmesh._runtime.program import outdated_files, package_versions, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
 from zmesh._runtime.worker import virtual_environments as venvs
+from zmesh._runtime.worker.copy_watcher import CopyWatcher
+from zmesh._wire.messages import CopyReport
 from zmesh.exceptions import RuntimeEnvError
 
 RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before setup is retried
@@ -33,14 +38,19 @@ class Environment:
 
     Args:
         fetch: A function that takes a package's ObjectID and returns the package's bytes. The function may block.
+        report: Sends a message to the job's driver. Called from any thread.
     """
 
-    def __init__(self, fetch: Callable[[bytes], bytes]) -> None:
+    def __init__(
+        self, fetch: Callable[[bytes], bytes], report: Callable[[CopyReport], None] = lambda message: None
+    ) -> None:
         self._fetch = fetch
         self._cache = Cache(cache_root())
         self.program = ProgramFiles()
         self._entered_id = ""  # the ID of the environment that is set up
-        self._program_digest = ""  # identifies the most recent zip archive of the driver's directory
+        self.watcher = CopyWatcher(report)
+        self._entered_program: tuple[Any, ...] = ()  # identifies the last package of the driver's directory
+        self._serves_driver = False  # whether the job has a driver that fetches the files of its tasks
         self._last_error = ""  # the error message of the last failed setup
         self._retry_at_s = 0.0
         self._job_id = b""
@@ -56,7 +66,9 @@ class Environment:
         """Apply a job's working directory, import path and settings, as captured by `job_config` in the driver."""
         self._job_config = self._config = config
         self._job_id = job_id
+        self._serves_driver = config.get("driver") == job_id
         self._apply_config()
+        missing.place = missing.Place() if self.program.elsewhere else None
 
     def follow(self, config: dict[str, Any] | None) -> None:
         """Apply the directory, import path and settings that the driver had when it registered a function.
@@ -137,6 +149,10 @@ class Environment:
         if "working_dir" in description:
             os.chdir(packages[0])
             effective["working_dir"] = packages[0]
+            if self.program.elsewhere:
+                missing.place = missing.Place(os.fsdecode(self._config["cwd"]), packages[0])
+                if self._serves_driver:
+                    self.watcher.watch(packages[0])
         if "py_modules" in description:
             effective["py_modules"] = packages["working_dir" in description :][: len(description["py_modules"])]
         _set_variables(variables)
@@ -149,49 +165,93 @@ class Environment:
             except Exception as error:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
-    def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None) -> None:
+    def enter_program(
+        self, package: Sequence[Any], fingerprint: Sequence[Any] | None, encoded_layout: bytes | None = None
+    ) -> None:
         """Fetch the driver's directory if it is missing on this host or its files differ. Blocks until done.
 
         Args:
             package: (digest, ObjectID, original path) of the zipped directory. If files are edited, the driver sends a
                 new archive.
-            fingerprint: The fields of a Fingerprint, which is used to detect outdated files. Drivers that run zmesh 0.2
-                send None.
+            fingerprint: The fields of a Fingerprint, which is used to detect outdated files. None if the package is
+                empty, or the driver runs zmesh 0.2.
+            encoded_layout: None if the task was submitted by a process that runs zmesh 0.2 or 0.3.
         """
         digest, oid, root = package
-        if self._program_digest != digest and self.program.lacks(root):
+        if self._entered_program == (digest, root, encoded_layout):
+            return
+        if self.program.lacks(root):
             try:
-                self.program.use_copy(root, self._working_copy(self._unpacked(digest, oid)))
+                self._use_copy(digest, self._unpacked(digest, oid), root, encoded_layout, None)
             except RuntimeEnvError as error:  # the task may not need these files
                 print(f"zmesh: continuing without the files next to the script: {error}", file=sys.stderr)
-        elif self._program_digest != digest and self.program.elsewhere and fingerprint is not None:
-            self._replace_outdated(digest, oid, root, outdated_files.Fingerprint(*fingerprint))
-        self._program_digest = digest
+        elif self.program.elsewhere:
+            summary = None if fingerprint is None else outdated_files.Fingerprint(*fingerprint)
+            self._replace_outdated(package, summary, encoded_layout)
+        if missing.place is not None and not missing.place.copy:
+            missing.place = missing.Place(root)
+            if self._serves_driver and encoded_layout is not None:
+                self.watcher.watch("", root, layouts.decode(encoded_layout).inode)
+        self._entered_program = digest, root, encoded_layout
 
-    def _replace_outdated(self, digest: str, oid: bytes, root: str, fingerprint: outdated_files.Fingerprint) -> None:
-        doubtful = outdated_files.files_to_compare(root, fingerprint)
+    def _replace_outdated(
+        self, package: Sequence[Any], fingerprint: outdated_files.Fingerprint | None, encoded_layout: bytes | None
+    ) -> None:
+        digest, oid, root = package
+        doubtful = outdated_files.files_to_compare(root, fingerprint) if fingerprint else []
         if not (doubtful or self.program.uses_copy):
             return
         try:
-            package = self._unpacked(digest, oid)
+            unpacked = self._unpacked(digest, oid)
         except RuntimeEnvError:
-            if self.program.uses_copy or os.stat(root).st_ino != fingerprint.inode:
+            if self.program.uses_copy or fingerprint is None or os.stat(root).st_ino != fingerprint.inode:
                 raise
             return  # this host shares the driver's directory, so tasks can run without a cached copy
-        differing = outdated_files.differing_files(root, package, doubtful)
+        differing = outdated_files.differing_files(root, unpacked, doubtful)
+        # Use a copy if this host's files differ from the driver's. Also do so if a copy is in use, which must be
+        # updated.
+        if differing or self.program.uses_copy:
+            self._use_copy(digest, unpacked, root, encoded_layout, differing)
+
+    def _use_copy(
+        self, digest: str, unpacked: str, root: str, encoded_layout: bytes | None, differing: list[str] | None
+    ) -> None:
+        """Run tasks in this job's copy of the driver's directory, after creating or updating it.
+
+        Args:
+            differing: If this host has a directory of its own at `root`, the files that differ there.
+        """
+        layout, host = layouts.decode(encoded_layout), socket.gethostname()
+
+        def update(path: str) -> None:
+            link = differing is not None
+            for old, new in copies.update(path, unpacked, root, layout.revision, layout.directories, link=link):
+                problem = f"both the program and a task on {host} have written {old}"
+                print(f"zmesh: {problem}. Tasks now see the program's version, and the other is {new}", file=sys.stderr)
 
         def build(path: str) -> None:
-            copy_tree(package, path)
-            outdated_files.link_other_entries(root, path)
+            update(path)
             # A directory without the files, such as one that `zmesh exec` created, is not an outdated copy.
-            for name in [name for name in differing if os.path.exists(os.path.join(root, name))][:1]:
-                problem = f"{os.path.join(root, name)} on {socket.gethostname()} differs from the program's file"
+            for name in [name for name in differing or () if os.path.exists(os.path.join(root, name))][:1]:
+                problem = f"{os.path.join(root, name)} on {host} differs from the program's file"
                 print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
 
-        # Use a copy if this host's files differ from the driver's. Also do so if an older copy is in use, which must be
-        # replaced.
-        if differing or self.program.uses_copy:
-            self.program.use_copy(root, self._cache.get(f"{WORK}{digest}-{self._job_id.hex()}-linked", build))
+        # Only the revisions of one driver can be compared. Without them, each package gets a copy of its own.
+        is_updated = self._serves_driver and encoded_layout is not None
+        key = archives.digest_of(os.fsencode(root if is_updated else f"{root} {digest}"))
+        copy = self._cache.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", build)
+        if is_updated:
+            try:
+                with copies.locked(copy):
+                    update(copy)
+            except OSError as error:  # the task fails, because it must not run with outdated files
+                error.add_note(f"The host {host} cannot update its copy of the program's files, {copy}")
+                raise
+            importlib.invalidate_caches()
+        self.program.use_copy(root, copy)
+        missing.place = missing.Place(root, copy, layout.omitted)
+        if self._serves_driver:
+            self.watcher.watch(copy, root, layout.inode)
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
         """Return the copy of `working_dir` in which the `py_executable` command starts.

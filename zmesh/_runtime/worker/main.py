@@ -7,6 +7,7 @@ owner. This module calls the user code. If user code crashes, only this process 
 and the node notifies the tasks' owners.
 """
 
+import contextlib
 import os
 import pickle
 import signal
@@ -29,6 +30,7 @@ from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.shapes import outside_group
 from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._core.timers import Timers
+from zmesh._runtime.files import missing
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.host import gpus, trace
 from zmesh._runtime.host.interrupts import defer_if_entering
@@ -64,8 +66,21 @@ from zmesh._runtime.worker.package_fetch import fetch_in_child
 from zmesh._runtime.worker.task_arguments import ArgumentLost, TaskArguments
 from zmesh._system import CANCEL_SIGNAL
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
-from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
+from zmesh._wire.messages import (
+    CANCELLED,
+    FAILED,
+    INLINE,
+    LOST,
+    MANY,
+    PENDING,
+    RETRYABLE,
+    UNIT,
+    Attach,
+    CopyReport,
+    Hello,
+)
 from zmesh._wire.messages.nodes import PackageVersions
+from zmesh.exceptions import MeshError
 
 # A cancellation waits for a running import or finalizer to finish. It waits at most this long, because importing a
 # module may run a whole program, and a finalizer may block.
@@ -141,7 +156,7 @@ class Worker:
         self.session: Session = WorkerSession(self)
         self._functions = LoadedFunctions(self.core, self.reactor, self.session.values, lambda spec: self._load(spec))
         self._arguments = TaskArguments(self.core, self.reactor, self.store, self.session.values)
-        self.environment = Environment(self._fetch_package)
+        self.environment = Environment(self._fetch_package, self._report_copy)
 
     def begin(self, start: WorkerStart) -> None:
         """Assign a worker ID and a shared-memory status record to this instance. Called in the worker process."""
@@ -185,8 +200,8 @@ class Worker:
         self.work()
         exit_handlers.finish()
         # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
-        # needs them any more.
-        if not self.core.shutdown.job_ended:
+        # needs them any more, unless they tell the driver whether there are files to fetch.
+        if self.environment.watcher.finish() or not self.core.shutdown.job_ended:
             self.session.close(linger_ms=1000)
         self.output.linger()
 
@@ -376,9 +391,9 @@ class Worker:
         ):
             outdated_modules.warn_of_differences(modules)
         if program is not None:
-            fingerprint = spec.options.get("fingerprint")
-            self.environment.enter_program(program, fingerprint)
-            program = {"program": program, "fingerprint": fingerprint, "modules": modules}
+            fingerprint, layout = spec.options.get("fingerprint"), spec.options.get("layout")
+            self.environment.enter_program(program, fingerprint, layout)
+            program = {"program": program, "fingerprint": fingerprint, "layout": layout, "modules": modules}
         if description is not None:
             is_new = not self.environment.variables
             # Select the GPUs first, because a setup hook may initialize the GPU driver.
@@ -414,6 +429,10 @@ class Worker:
         ref: ObjectRef[bytes] = ObjectRef(self.session.values.borrow(oid), self.session)
         data: bytes = self.session.get([ref._entry], None)[0]
         return data
+
+    def _report_copy(self, report: CopyReport) -> None:
+        with contextlib.suppress(MeshError), self.reactor.turn(poll=False):  # the node may have died
+            self.core.effects.append(fx.Send(self.session.job, report))
 
     def arguments(self, running: Running) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Deserialize the arguments of an actor call.
@@ -498,6 +517,7 @@ class Worker:
             )
         if self._imports is not None:
             self._imports.check()
+        missing.add_note(error)
         error = as_bdb_quit(error)
         if type(error).__name__ == "BdbQuit":  # compare the class name, to avoid importing bdb
             trim_bdb_frames(error)

@@ -16,6 +16,7 @@ and have a default, so that a process of an older minor version can still read t
 """
 
 from zmesh._wire.messages.actors import *
+from zmesh._wire.messages.copies import *
 from zmesh._wire.messages.groups import *
 from zmesh._wire.messages.links import *
 from zmesh._wire.messages.monitoring import *

@@ -24,8 +24,8 @@ class Hello:
     """Client to node: the first message. `kind` is "driver", "worker" or "observer" (which only reads status).
 
     `config` contains a driver's settings, which workers apply before they run the driver's code. Its keys are `{"cwd",
-    "sys_path", "owners", "files", "argv", "environment", "inherited", "logging", "python", "namespace", "preload"}`.
-    `major` is the protocol version, and `version` is the zmesh version.
+    "sys_path", "owners", "files", "argv", "environment", "inherited", "logging", "python", "namespace", "preload",
+    "driver"}`. `major` is the protocol version, and `version` is the zmesh version.
     """
 
     kind: str

@@ -1,0 +1,46 @@
+"""`zmesh leftovers`: lists the files that tasks wrote and that stayed on their hosts."""
+
+import shlex
+import sys
+
+import click
+
+from zmesh.exceptions import NotRunningError
+
+from .formatting import plain, size
+from .options import NODE
+
+
+@click.command(short_help="List the files of tasks that stayed on their hosts.")
+@NODE
+def leftovers(name: str) -> None:
+    """List the files that tasks wrote in a copy of a directory, and that have not come back to their program.
+
+    Such files are too large, belong to a program that was killed or is still running, or are in a working_dir. They are
+    never deleted automatically. Each line has a file's size and HOST:PATH. Without a node, only this host is searched.
+
+    Exits with 1 if a host could not be searched.
+    """
+    import zmesh
+    from zmesh._api import leftovers as search
+
+    try:
+        zmesh.init("auto" if name == "default" else name)
+    except NotRunningError:
+        if name != "default":
+            raise
+        click.echo("zmesh: no node is running here, so only this host is searched", err=True)
+        rows, problems = search.on_this_host(), list[str]()
+    else:
+        rows, problems = search.in_mesh()
+    for host, path, nbytes in rows:
+        click.echo(plain(f"{size(nbytes):>9}  {host}:{path}"))
+    if rows:
+        host, path, _ = rows[0]
+        click.echo(plain(f"To fetch a file:  scp {shlex.quote(f'{host}:{path}')} ."), err=True)
+        click.echo(plain(f"To remove it:     zmesh exec {shlex.quote(host)} -- rm {shlex.quote(path)}"), err=True)
+    elif not problems:
+        click.echo("no files of tasks were found", err=True)
+    for problem in problems:
+        click.echo(f"zmesh: {problem}", err=True)
+    sys.exit(1 if problems else 0)

@@ -1,0 +1,292 @@
+"""The files that tasks read and write, on hosts that share no directory. The program runs on host 0."""
+
+import itertools
+import pathlib
+import signal
+import sys
+from subprocess import PIPE
+
+import pytest
+
+from tests.hosts.cluster import ZMESH, Cluster
+from tests.hosts.namespaces import why_not
+from tests.releases.history import extract_release
+from tests.releases.host import SHARE_A_MESH
+from tests.runtime.files.test_returning import tree, write
+from tests.until import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+
+PREAMBLE = """
+import os, pathlib, subprocess, sys, time
+import zmesh
+
+def save(name, text="task"):
+    pathlib.Path(name).write_text(text)
+
+def on(host, function, **options):
+    return zmesh.remote(function).options(resources={f"h{host}": 0.01}, **options)
+"""
+_numbers = itertools.count()
+
+
+class Project:
+    """A new directory that only one host has."""
+
+    def __init__(self, cluster, files=(), host=0):
+        self.cluster, self.host = cluster, host
+        self.path = f"/tmp/project-{next(_numbers)}"
+        self.here = pathlib.Path(cluster.hosts.directory_of(host) + self.path)  # as this process sees it
+        self.here.mkdir()
+        for name, text in dict(files).items():
+            write(self.here / name, text)
+
+    def start(self, code, env=None):
+        write(self.here / "main.py", PREAMBLE + code)
+        argv = [sys.executable, "main.py"]
+        return self.cluster.hosts.popen(
+            self.host, argv, env=env, cwd=self.path, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True
+        )
+
+    def run(self, code, status=0, env=None):
+        """Run a program, and return its standard error."""
+        with self.start(code, env) as process:
+            _, err = process.communicate(timeout=120)
+        assert process.returncode == status, err
+        return err
+
+    def files(self):
+        paths = (path for path in self.here.rglob("*") if "__pycache__" not in path.parts and path.is_file())
+        return {str(path.relative_to(self.here)): path.read_text() for path in paths if path.name != "main.py"}
+
+
+def start(cluster):
+    cluster.up(0, None, "--num-cpus", "0")
+    for host in range(1, cluster.count):
+        cluster.up(host, 0, "--resources", f'{{"h{host}": 1}}')
+    for host in range(cluster.count):
+        cluster.await_members(host, cluster.count)
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(3) as cluster:
+        yield start(cluster)
+
+
+def leftovers(cluster):
+    done = cluster.hosts.run(0, [ZMESH, "leftovers"], cwd="/")
+    assert done.returncode == 0, done.stderr
+    return {line.rpartition("/")[2]: line.split()[2].split(":") for line in done.stdout.splitlines()}
+
+
+@pytest.mark.parametrize("role", ["member without CPUs", "member", "client"])
+def test_files_of_tasks_actors_and_subprocesses_come_back(cluster, role):
+    project = Project(cluster, {"trial.txt": "sent"}, host=int(role == "member"))
+    code = """
+os.makedirs("results")
+
+class Logger:
+    def __init__(self):
+        self.file = open("actor.log", "w")
+    def log(self):
+        self.file.write("never closed")
+
+def at_exit():
+    import atexit
+    atexit.register(save, "exit.txt")
+
+actor = on(2, Logger).remote()
+zmesh.get([
+    actor.log.remote(),
+    on(2, save).remote("trial.txt"),
+    on(1, lambda: zmesh.get(on(2, save).remote("nested.txt"))).remote(),
+    on(2, lambda: subprocess.check_call("echo shell > shell.txt", shell=True)).remote(),
+    on(2, at_exit).remote(),
+])
+list(zmesh.map(save, [f"results/{number}" for number in range(20)]))
+"""
+    err = project.run(code, env={"ZMESH_NODE": f"{cluster.hosts.address(1)}:27700"} if role == "client" else None)
+    names = ["trial.txt", "nested.txt", "exit.txt", *(f"results/{number}" for number in range(20))]
+    assert project.files() == dict.fromkeys(names, "task") | {"actor.log": "never closed", "shell.txt": "shell\n"}
+    assert [line.split()[1] for line in err.splitlines()] in (["fetched"], ["a", "fetched"]), err
+    assert not [path for _, path in leftovers(cluster).values() if path.endswith("trial.txt")]
+
+
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [
+        ("zmesh.shutdown(); assert os.path.exists('last'); os._exit(0)", 0),
+        ("1 / 0", 1),
+        ("sys.exit(3)", 3),
+        ("os.kill(os.getpid(), 2); time.sleep(60)", -signal.SIGINT),
+    ],
+)
+def test_the_last_file_comes_back_however_the_program_ends(cluster, ending, status):
+    project = Project(cluster)
+    project.run(f"zmesh.init(log_to_driver=False); zmesh.get(on(1, save).remote('last'))\n{ending}", status)
+    assert project.files() == {"last": "task"}
+
+
+def test_the_file_of_a_crashed_worker_comes_back_to_an_empty_directory(cluster):
+    project = Project(cluster)
+    code = PREAMBLE + "zmesh.wait([on(1, lambda: (save('last'), os._exit(1)), max_retries=0).remote()])"
+    cluster.hosts.run(0, [sys.executable, "-c", code], cwd=project.path)
+    assert project.files() == {"last": "task"}
+
+
+def test_a_program_whose_tasks_write_nothing_prints_nothing_and_starts_no_task_at_exit(cluster):
+    code = """
+from zmesh._runtime.connect import returning_files
+returning_files.fetch = lambda *args, **kwargs: print("asked", file=sys.stderr)
+zmesh.get([on(host, lambda: __import__("helper").X).remote() for host in (1, 2)])
+"""
+    assert Project(cluster, {"helper.py": "X = 1"}).run(code) == ""
+
+
+def test_one_notice_comes_while_tasks_still_run_and_ctrl_c_fetches_their_files(cluster):
+    project = Project(cluster)
+    code = "zmesh.get([on(h, lambda h: (save('out.txt', str(h)), time.sleep(600))).remote(h) for h in (1, 2)])"
+    with project.start(code) as process:
+        assert "changed out.txt" in process.stderr.readline()
+        until(lambda: all(list(pathlib.Path(cluster.hosts.home(h)).glob(".cache/zmesh/*/out.txt")) for h in (1, 2)))
+        process.send_signal(signal.SIGINT)
+        _, err = process.communicate(timeout=120)
+    assert project.files() == {"out.host-1.txt": "1", "out.host-2.txt": "2"}
+    assert "not here yet" not in err
+    assert "Nothing was overwritten" in err
+
+
+def test_files_of_tasks_stay_visible_when_the_project_is_edited(cluster):
+    project = Project(cluster, {"settings": "1"})
+    code = """
+class Reader:
+    def read(self, name):
+        return open(name).read()
+
+actor = on(1, Reader).remote()
+zmesh.get(on(1, save).remote("early"))
+save("settings", "2")
+seen = zmesh.get(on(1, lambda: (save("late"), open("early").read(), open("settings").read())).remote())
+assert seen[1:] == ("task", "2")
+assert zmesh.get(actor.read.remote("late")) == "task"
+"""
+    project.run(code)
+    assert project.files() == {"settings": "2", "early": "task", "late": "task"}
+
+
+def test_large_files_and_those_of_a_killed_program_or_a_working_dir_stay_and_are_listed(cluster):
+    project = Project(cluster)
+    code = """
+def large():
+    for name, size in (("too-large", (100 << 20) + 1), ("large", 5 << 20)):
+        with open(name, "wb") as file:
+            file.truncate(size)
+zmesh.get(on(1, large).remote())
+"""
+    assert "too-large stays in host-1:/" in project.run(code)
+    assert project.files() == {"large": "\0" * (5 << 20)}
+    project = Project(cluster)
+    project.run("zmesh.get(on(2, save).remote('killed')); os.kill(os.getpid(), 9)", -signal.SIGKILL)
+    err = project.run("zmesh.init(runtime_env={'working_dir': '.'}); zmesh.get(on(1, save).remote('explicit'))")
+    assert "explicit stays in host-1:/" in err
+    assert project.files() == {}
+    listed = leftovers(cluster)
+    assert [listed[name][0] for name in ("too-large", "killed", "explicit")] == ["host-1", "host-2", "host-1"]
+    assert "large" not in listed
+    assert pathlib.Path(listed["killed"][1]).read_text() == "task"
+
+
+def test_a_write_by_absolute_path_gets_one_warning_in_every_run(cluster):
+    project = Project(cluster)
+    code = """
+def chunk(path):
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    save(path)
+zmesh.get([on(host, chunk).remote(os.path.abspath("out.zarr/0")) for host in (1, 2)])
+"""
+    for _ in range(2):
+        err = project.run(code)
+        assert len(err.splitlines()) == 1
+        assert f"{project.path}/out.zarr/0 was written on the host host-" in err
+        assert project.files() == {}
+
+
+def test_a_write_in_a_hosts_own_equal_directory_gets_a_warning(cluster):
+    project, code = Project(cluster), "zmesh.get(on(1, save).remote('out'))"
+    own = pathlib.Path(cluster.hosts.directory_of(1) + project.path)
+    write(own / "main.py", PREAMBLE + code)
+    assert f"{project.path}/out was written on the host host-1" in project.run(code)
+    assert (own / "out").exists()
+
+
+def test_a_missing_input_is_explained_in_every_interface(cluster):
+    code = """
+import traceback
+
+def read(name):
+    return open(name).read()
+
+class Reader:
+    def __init__(self, name):
+        read(name)
+    def ready(self):
+        pass
+
+assert zmesh.get(on(1, read).remote("settings.txt")) == "17"
+executor = zmesh.Executor(1, options={"resources": {"h2": 0.01}})
+for call in (
+    lambda name: zmesh.get(on(1, read).remote(name)),
+    lambda name: zmesh.get(on(1, lambda: zmesh.get(on(2, read).remote(name))).remote()),
+    lambda name: zmesh.get(on(1, Reader).remote(name).ready.remote()),
+    lambda name: list(zmesh.map(read, [name])),
+    lambda name: executor.submit(read, name).result(),
+    lambda name: list(executor.map(read, [name])),
+):
+    try:
+        call("recording.bin")
+    except Exception:
+        text = traceback.format_exc()
+        assert "on the host host-" in text and "limit of 16 MiB" in text and "working_dir" in text, text
+    else:
+        sys.exit(f"no error in line {call.__code__.co_firstlineno}")
+"""
+    Project(cluster, {"settings.txt": "17", "recording.bin": "x" * 30_000_000}).run(code)
+
+
+@pytest.mark.parametrize("fault", ["down", "unplugged"])
+def test_a_host_that_is_gone_does_not_hang_the_exit_and_is_named(fault):
+    with Cluster(3) as cluster:
+        project = Project(start(cluster))
+        with project.start(
+            "zmesh.get([on(h, save).remote(f'of-{h}') for h in (1, 2)]); print(flush=True); input()"
+        ) as process:
+            process.stdout.readline()
+            if fault == "down":
+                assert cluster.hosts.run(2, [ZMESH, "down"]).returncode == 0
+            else:
+                cluster.hosts.link_down(2)
+            _, err = process.communicate("\n", timeout=120)
+        assert project.files() == {"of-1": "task"}
+        copy = err.partition(" in host-2:")[2].partition(",")[0]
+        assert tree(copy)["of-2"] == "task", err
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_files_on_a_host_of_an_earlier_release_are_named_and_those_of_its_programs_are_kept(commit):
+    with Cluster(3) as cluster:
+        hosts = cluster.hosts
+        earlier = {"PYTHONPATH": str(extract_release(commit, pathlib.Path(hosts.config_home, "release")))}
+        cluster.up(0, None, "--num-cpus", "0")
+        cluster.up(1, 0, "--resources", '{"h1": 1}')
+        options = ["--host", hosts.address(2), "--join", hosts.address(0), "--resources", '{"h2": 1}']
+        assert hosts.run(2, [ZMESH, "up", "--num-cpus", "1", *options], env=earlier, cwd="/").returncode == 0
+        for host in range(3):
+            cluster.await_members(host, 3)
+        project = Project(cluster)
+        err = project.run("zmesh.get(on(2, lambda: (save('old'), zmesh.get(on(1, save).remote('nested')))).remote())")
+        assert project.files() == {"nested": "task"}
+        assert f"host-2 runs zmesh {SHARE_A_MESH[commit]}" in err
+        assert Project(cluster, host=2).run("zmesh.get(on(1, save).remote('new'))", env=earlier) == ""
+        assert {name: host for name, (host, _) in leftovers(cluster).items()} == {"old": "host-2", "new": "host-1"}

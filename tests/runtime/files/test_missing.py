@@ -1,0 +1,110 @@
+"""Which files of a program's directory are sent, and the note on a FileNotFoundError for the others."""
+
+import os
+import subprocess
+
+import numpy as np
+import pytest
+
+from tests.runtime.files.test_returning import Lab, write
+from zmesh._options import archives
+from zmesh._runtime.files import missing
+
+FILES = {
+    "main.py": "",
+    "settings.txt": "",
+    "gone.txt": "",
+    ".env": "",
+    ".gitignore": "secret*\nlogs/",
+    "secret.key": "",
+    "logs/1": "",
+    "big.bin": "x" * 200,
+    "small.bin": "",
+    "data/big": "x" * 200,
+    "data/small": "",
+}
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    lab = Lab(tmp_path, FILES)
+    copy = lab.send("h")
+    (copy / "gone.txt").unlink()
+    monkeypatch.chdir(copy)
+    omitted = archives.select_beside(str(lab.root), []).omitted
+    monkeypatch.setattr(missing, "place", missing.Place(str(lab.root), str(copy), omitted))
+    return lab
+
+
+def note_for(function, *args):
+    with pytest.raises(FileNotFoundError) as caught:
+        function(*args)
+    for _ in range(2):
+        missing.add_note(caught.value)
+    (note,) = caught.value.__notes__
+    assert os.uname().nodename in note
+    return note
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        (".env", ".env was not sent, because it is hidden"),
+        ("secret.key", "secret.key was not sent, because it is ignored"),
+        ("logs/1", "logs was not sent, because it is ignored"),
+        ("logs/2", "first create its directory"),
+        ("big.bin", "*.bin was not sent, because the directory exceeds the limit"),
+        ("data/small", "data was not sent, because the directory exceeds the limit"),
+        ("later.txt", "did not exist"),
+        ("gone.txt", "has deleted"),
+        ("/no/such/file", "is outside the program's directory"),
+        ("../sibling", "is outside the program's directory"),
+    ],
+)
+@pytest.mark.parametrize("read", [open, np.loadtxt])
+def test_the_note_gives_the_reason(lab, read, name, expected):
+    assert expected in note_for(read, name)
+
+
+def test_the_note_explains_absolute_paths_and_commands(lab):
+    lab.root.rename(lab.top / "moved")
+    assert "use a relative path instead of an absolute one: settings.txt" in note_for(open, lab.root / "settings.txt")
+    assert "it is hidden" in note_for(open, lab.root / ".env")
+    assert "is a command" in note_for(subprocess.run, ["no-such-command"])
+
+
+def test_the_note_names_the_limit_for_a_directory_that_all_can_write(lab, monkeypatch):
+    lab.root.chmod(0o777)
+    omitted = archives.select_beside(str(lab.root), []).omitted
+    monkeypatch.setattr(missing, "place", missing.place._replace(omitted=omitted))
+    assert "only imported modules are sent" in note_for(open, "other.txt")
+
+
+def test_there_is_no_note_on_the_programs_own_host():
+    error = FileNotFoundError("x")
+    missing.add_note(error)
+    assert not hasattr(error, "__notes__")
+
+
+def test_large_files_leave_out_only_their_directory_or_suffix(lab):
+    write(lab.root / "data/module.py", "")
+    files = archives.files_beside(str(lab.root), [str(lab.root / "data/module.py")])
+    assert [file.name for file in files] == ["data/module.py", "gone.txt", "main.py", "settings.txt"]
+
+
+def test_many_files_leave_out_only_their_directory_until_the_walk_is_too_long(tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 3)
+    lab = Lab(tmp_path, {"a.txt": "", **{f"results/{number}/x": "" for number in range(50)}})
+    assert [file.name for file in archives.files_beside(str(lab.root), [])] == ["a.txt"]
+    for number in range(20):
+        write(lab.root / f"{number}/x", "")
+    selection = archives.select_beside(str(lab.root), [])
+    assert (selection.files, archives.why_omitted("a.txt", selection.omitted)) == ([], ("a.txt", archives.TOO_LARGE))
+
+
+def test_only_directories_without_visible_files_are_sent_empty(tmp_path):
+    lab = Lab(tmp_path, {".gitignore": "out/\ndata/\n*.csv", "kept/.gitkeep": "", "data/a": "", "tables/a.csv": ""})
+    for name in ("out/inner", "plain", ".hidden"):
+        (lab.root / name).mkdir(parents=True)
+    assert archives.select_beside(str(lab.root), []).directories == ["kept", "out", "out/inner", "plain"]

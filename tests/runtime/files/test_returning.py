@@ -1,0 +1,350 @@
+"""What tasks write in copies comes back: the hosts are directories here, and their tasks are plain calls."""
+
+import os
+import pathlib
+import random
+import shutil
+
+import pytest
+
+from zmesh._options import archives
+from zmesh._runtime.connect import returning_files
+from zmesh._runtime.connect.written_files import Host
+from zmesh._runtime.files import cache as caches
+from zmesh._runtime.files import copies, host_tasks, merge
+from zmesh._runtime.files.cache import Cache
+from zmesh._runtime.files.copies import Change, Kind
+from zmesh._runtime.worker.environments import unzip
+from zmesh.exceptions import MeshError
+
+JOB = "ab" * 16
+
+
+class Lab:
+    """A program's directory, and a cache for each host."""
+
+    def __init__(self, top, files):
+        self.top, self.root = top, top / "project"
+        self.root.mkdir()
+        for name, text in files.items():
+            write(self.root / name, text)
+        self.roots = {str(self.root)}
+        self.hosts = {}
+        self.revision = 0
+        self.before_call = lambda node, function: None
+
+    def send(self, host, *, link=""):
+        """Create or update a host's copy, and return its path."""
+        self.revision += 1
+        selection = archives.select_beside(str(self.root), [])
+        digest, data = archives.pack(selection.files)
+        cache = Cache(str(self.top / host))
+        package = cache.get(f"files-{digest}", lambda path: unzip(data, path))
+
+        def update(path):
+            copies.update(path, package, link or str(self.root), self.revision, selection.directories, link=bool(link))
+
+        copy = cache.get(f"work-{'0' * 32}-{JOB}-project", update)
+        update(copy)
+        release(cache)
+        self.hosts[host.encode()] = Host(host, {copy: str(self.root)}, has_written=True)
+        return pathlib.Path(copy)
+
+    def submit(self, node, function, *args):
+        return node, function, args
+
+    def result(self, request, deadline):
+        node, function, args = request
+        self.before_call(node, function)
+        return function(*args)
+
+    def fetch(self):
+        returning_files.fetch(self, self.hosts, was_announced=True)
+        return tree(self.root)
+
+
+def release(cache):
+    for fd in cache._used.values():
+        os.close(fd)
+
+
+def write(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def tree(top):
+    paths = (pathlib.Path(folder, name) for folder, _, names in os.walk(top) for name in names)
+    return {str(path.relative_to(top)): path.read_text() for path in paths if not path.is_symlink()}
+
+
+def kept(copy):
+    return {change.name for change in copies.changes(str(copy)) if change.holds_data}
+
+
+NAMES = ["a.txt", "b", "b/c.txt", "d/e.txt", "d/f/g.txt", "d/f", "a.h0.txt", ".hidden", "out/x.txt", "é\udcff"]
+
+
+def act(rng, top, text):
+    """Create, change or delete a random file, if the names above it allow that."""
+    path = top / rng.choice(NAMES)
+    if "out" in path.parts[-2:] and (top / "out").is_symlink():
+        return
+    try:
+        if rng.random() < 0.75:
+            write(path, text)
+        elif path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+    except (FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError):
+        pass
+
+
+@pytest.mark.parametrize("seed", range(150))
+def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, monkeypatch, seed):
+    rng = random.Random(seed)
+    monkeypatch.setattr(merge, "FILE_BYTES_MAX", 20)
+    monkeypatch.setattr(returning_files, "BATCH_BYTES_MAX", rng.choice([3, 100]))
+    monkeypatch.setattr(os, "fsync", lambda fd: None)
+    lab = Lab(tmp_path, {name: f"sent {name}" for name in rng.sample(NAMES[:1] + NAMES[2:5], 3)})
+    (tmp_path / "outside").mkdir()
+    if rng.random() < 0.3:
+        (lab.root / "out").symlink_to(tmp_path / "outside")
+    hosts = {f"h{number}": lab.send(f"h{number}") for number in range(rng.randint(1, 3))}
+    sent = {host: tree(copy) for host, copy in hosts.items()}
+    for step in range(rng.randint(1, 25)):
+        host, choice = rng.choice(list(hosts)), rng.random()
+        if choice < 0.6:
+            act(rng, hosts[host], rng.choice(["task: same", f"task {step:4}", f"task {step:4}", f"task {step:30}"]))
+        elif choice < 0.85:
+            act(rng, lab.root, f"local {step:3}")
+        else:
+            written = {text for text in tree(hosts[host]).values() if text.startswith("task")}
+            lab.send(host)
+            before, sent[host] = sent[host], {f.name: read(f.path) for f in archives.files_beside(str(lab.root), [])}
+            now = tree(hosts[host])
+            assert written <= set(now.values())
+            assert all(now[name] == text for name, text in sent[host].items() if before.get(name) != text)
+            assert all(text.startswith("task") for name, text in now.items() if name not in sent[host])
+    local = tree(lab.root)
+    changed = {h: {n: text for n, text in tree(copy).items() if text.startswith("task")} for h, copy in hosts.items()}
+
+    after = lab.fetch()
+
+    assert os.listdir(tmp_path / "outside") == []
+    assert set(after.values()) <= {*local.values(), *(text for files in changed.values() for text in files.values())}
+    for name, text in local.items():
+        versions = {files[name] for files in changed.values() if name in files}
+        was_sent = any(sent[host].get(name) == text for host in hosts if name in changed[host])
+        is_replaced = was_sent and len(versions) == 1 and len(min(versions)) <= 20
+        assert after[name] == (min(versions) if is_replaced else text)
+    for host, files in changed.items():
+        stayed = kept(hosts[host])
+        assert hosts[host].exists() or not stayed
+        for name, text in files.items():
+            parents = list(map(str, pathlib.Path(name).parents))
+            is_blocked = any(one in after for one in parents) or ("out" in parents and (lab.root / "out").is_symlink())
+            if len(text) > 20 or (is_blocked and name in stayed):
+                assert name in stayed
+                assert read(hosts[host] / name) == text
+            else:
+                stem = os.path.splitext(name)[0]
+                assert name not in stayed
+                assert text in [after[other] for other in after if other.startswith(stem)]
+                is_alone = all(other.get(name, text) == text for other in changed.values())
+                if is_alone and name not in local and not (lab.root / name).is_dir():
+                    assert after[name] == text
+
+
+def read(path):
+    return pathlib.Path(path).read_text()
+
+
+def test_a_copy_is_writable_and_leaves_the_cached_package_unchanged(tmp_path):
+    lab = Lab(tmp_path, {"a": "old"})
+    copy = lab.send("h")
+    assert (copy / "a").stat().st_mode & 0o200
+    (copy / "a").write_text("new")
+    assert [read(path) for path in tmp_path.glob("h/files-*/a")] == ["old"]
+    assert lab.fetch() == {"a": "new"}
+    assert not list(tmp_path.glob("h/work-*"))
+
+
+def test_bytecode_and_rewritten_equal_contents_are_no_changes(tmp_path):
+    copy = Lab(tmp_path, {"a": "one", "b": "two"}).send("h")
+    write(copy / "__pycache__/a.pyc", "")
+    write(copy / "a", "one")
+    assert not list(copies.changes(str(copy)))
+    (copy / "a").rename(copy / "b")
+    assert {(one.name, one.kind) for one in copies.changes(str(copy))} == {("a", Kind.DELETED), ("b", Kind.FILE)}
+
+
+def test_an_earlier_revision_does_not_undo_a_later_one(tmp_path):
+    lab = Lab(tmp_path, {"a": "new"})
+    lab.send("h")
+    lab.revision = -1
+    write(lab.root / "a", "old")
+    assert tree(lab.send("h")) == {"a": "new"}
+
+
+def test_conflicts_and_deletions_are_reported(tmp_path, caplog):
+    lab = Lab(tmp_path, {"gone": "", "edited.txt": "sent"})
+    first, second = lab.send("h1"), lab.send("h2")
+    for copy, text in ((first, "1"), (second, "2")):
+        write(copy / "both.txt", text)
+        write(copy / "same.txt", "same")
+    write(first / "edited.txt", "task")
+    (second / "gone").unlink()
+    write(lab.root / "edited.txt", "local")
+    write(lab.root / "edited.h1.txt", "earlier")
+    assert lab.fetch() == {
+        "both.h1.txt": "1",
+        "both.h2.txt": "2",
+        "same.txt": "same",
+        "gone": "",
+        "edited.txt": "local",
+        "edited.h1.txt": "earlier",
+        "edited.h1.2.txt": "task",
+    }
+    assert "kept as both.h1.txt, both.h2.txt, edited.h1.2.txt" in caplog.text
+    assert "tasks on h2 deleted gone" in caplog.text
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_modes_empty_files_and_empty_directories_come_back(tmp_path, monkeypatch, has_links):
+    lab = Lab(tmp_path, {"script": "sent", "private": "sent"})
+    (lab.root / "private").chmod(0o600)
+    copy = lab.send("h")
+    (copy / "empty/inner").mkdir(parents=True)
+    write(copy / "private", "new")
+    write(copy / "new", "")
+    for name in ("script", "new"):
+        (copy / name).chmod(0o755)
+    if not has_links:
+        monkeypatch.setattr(os, "link", lambda *paths: os.rmdir("/"))
+    assert lab.fetch() == {"script": "sent", "private": "new", "new": ""}
+    modes = [(lab.root / name).stat().st_mode & 0o777 for name in ("script", "new", "private")]
+    assert modes == [0o755, 0o755, 0o600]
+    assert (lab.root / "empty/inner").is_dir()
+    assert sorted(os.listdir(lab.root)) == ["empty", "new", "private", "script"]
+
+
+def test_links_are_not_followed_out_of_either_directory(tmp_path):
+    write(tmp_path / "outside/secret", "secret")
+    write(tmp_path / "outside/linked", "sent")
+    lab = Lab(tmp_path, {"real": "sent"})
+    (lab.root / "linked").symlink_to(tmp_path / "outside/linked")
+    (lab.root / "alias").symlink_to("real")
+    copy = lab.send("h")
+    (copy / "absolute").symlink_to(tmp_path / "outside")
+    (copy / "relative").symlink_to("../../outside/secret")
+    (copy / "latest").symlink_to("real")
+    write(copy / "linked", "task")
+    write(copy / "alias", "task")
+    write(copy / ".git/HEAD", "task")
+    assert lab.fetch() == {"real": "task", "linked.h": "task"}
+    assert tree(tmp_path / "outside") == {"secret": "secret", "linked": "sent"}
+    assert os.readlink(lab.root / "latest") == os.readlink(lab.root / "alias") == "real"
+    assert kept(copy) == {"absolute", "relative", ".git/HEAD"}
+
+
+@pytest.mark.parametrize("name", ["../x", "a/../../x", "ABSOLUTE", "", "a\0"])
+@pytest.mark.parametrize("kind", [Kind.FILE, Kind.DIRECTORY, Kind.LINK])
+def test_names_that_lead_out_of_the_directory_are_refused(tmp_path, name, kind):
+    lab = Lab(tmp_path, {})
+    with merge.Merge() as merging:
+        version = merging.add("h", str(lab.root), Change(name.replace("ABSOLUTE", f"{tmp_path}/x"), kind, target="a"))
+        merging.append(version, b"")
+        merging.finish()
+    assert version.problem == "its name is invalid"
+    assert list(tmp_path.rglob("*")) == [lab.root]
+
+
+def test_an_update_does_not_write_through_the_links_of_a_linked_copy(tmp_path):
+    own = {"data/big": "host", "notes": "host", "main.py": "outdated"}
+    for name, text in own.items():
+        write(tmp_path / "own" / name, text)
+    lab = Lab(tmp_path, {"main.py": "new"})
+    copy = lab.send("h", link=str(tmp_path / "own"))
+    assert not list(copies.changes(str(copy)))
+    write(lab.root / "data/small", "program")
+    write(lab.root / "notes", "program")
+    lab.send("h", link=str(tmp_path / "own"))
+    assert [read(copy / name) for name in ("data/big", "data/small", "notes")] == ["host", "program", "program"]
+    write(copy / "result", "task")
+    assert lab.fetch() == {"main.py": "new", "data/small": "program", "notes": "program", "result": "task"}
+    assert tree(tmp_path / "own") == own
+
+
+def test_nodes_that_share_a_cache_return_each_file_once(tmp_path, caplog):
+    lab = Lab(tmp_path, {"a": "sent"})
+    write(lab.send("h") / "a", "task")
+    lab.hosts[b"other"] = Host("other", lab.hosts[b"h"].copies)
+    assert lab.fetch() == {"a": "task"}
+    assert caplog.messages == ["zmesh: fetched 1 file that tasks wrote on h: a"]
+
+
+@pytest.mark.parametrize("error", [MeshError("that host is gone"), KeyboardInterrupt()])
+@pytest.mark.parametrize("step", [host_tasks.list_changes, host_tasks.read])
+def test_files_stay_on_their_host_if_fetching_fails(tmp_path, caplog, step, error):
+    def fail(node, function):
+        if node == b"h2" and function is step:
+            raise error
+
+    lab = Lab(tmp_path, {})
+    write(lab.send("h1") / "first", "1")
+    write((copy := lab.send("h2")) / "second", "2")
+    lab.before_call = fail
+    if isinstance(error, MeshError):
+        assert lab.fetch() == {"first": "1"}
+    else:
+        with pytest.raises(KeyboardInterrupt):
+            lab.fetch()
+        assert os.listdir(lab.root) == []
+        assert "h1:" in caplog.text
+    assert kept(copy) == {"second"}
+    assert f"h2:{copy}, because" in caplog.text
+
+
+@pytest.mark.parametrize(("step", "local"), [(host_tasks.read, {}), (host_tasks.release, {"log": "1"})])
+def test_a_file_that_changes_while_it_is_fetched_stays_on_its_host(tmp_path, step, local):
+    lab = Lab(tmp_path, {})
+    write((copy := lab.send("h")) / "log", "1")
+    lab.before_call = lambda node, function: function is step and write(copy / "log", "12")
+    assert lab.fetch() == local
+    assert kept(copy) == {"log"}
+
+
+@pytest.mark.parametrize("bytes_max", [0, 1 << 30])
+def test_only_copies_with_files_of_tasks_are_never_evicted_and_are_listed(tmp_path, monkeypatch, bytes_max):
+    monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "h"))
+    lab = Lab(tmp_path, {"sub/sent": "sent"})
+    automatic = lab.send("h")
+    (package,) = tmp_path.glob("h/files-*/")
+    cache = Cache(str(tmp_path / "h"))
+    # A copy of a working_dir has the same form as the copies of zmesh 0.3.
+    names = [f"{package.name.replace('files', 'work')}-{job}" for job in ("01", "02-linked", "03", "04", "launcher")]
+    new, linked, changed, unchanged, launcher = (
+        pathlib.Path(cache.get(name, lambda path: caches.copy_tree(str(package), path))) for name in names
+    )
+    release(cache)
+    (linked / "data").symlink_to(lab.root)
+    (changed / "sub/sent").unlink()
+    written = [automatic / "out", new / "out", linked / "out", changed / "sub/sent"]
+    for path in (*written, launcher / ".venv/file", unchanged / "__pycache__/a.pyc"):
+        write(path, "task")
+    monkeypatch.setattr(caches, "WORKING_COPIES_MAX", 1)
+    for number in range(4):
+        cache = Cache(str(tmp_path / "h"), bytes_max)
+        cache.get(f"work-{number}", os.mkdir)
+        release(cache)
+    assert not unchanged.exists()
+    assert not launcher.exists()
+    expected = (os.uname().nodename, sorted((str(path), 4) for path in written))
+    assert host_tasks.leftovers() == expected
+    assert {*expected[1]} <= {*host_tasks.leftovers_on_old_host()()[1]}
+    for path in written:
+        path.unlink()
+    Cache(str(tmp_path / "h"), bytes_max).get("last", os.mkdir)
+    assert [path for path in written if path.parent.exists()] == []

@@ -1,0 +1,63 @@
+"""Runs zmesh's own functions on given nodes, however busy those are."""
+
+import contextlib
+from collections.abc import Callable, Mapping
+from time import monotonic
+from typing import Any
+
+from zmesh._core.shapes import host_of
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.session import Session
+from zmesh._wire.constraints import NODE
+from zmesh._wire.ids import NodeID
+from zmesh.exceptions import GetTimeoutError, MeshError, TaskError
+
+_WAIT_MIN_S = 0.5  # a result that is ready at its deadline may still have to be copied to this host
+
+
+def is_old(member: Mapping[str, Any]) -> bool:
+    """Return whether a member runs tasks, with a release of zmesh that lacks _runtime/files/host_tasks.py."""
+    return bool(member["total"]) and member["version"].startswith(("0.2.", "0.3."))
+
+
+class PinnedTasks:
+    """Submits tasks that need no resources. From then on, the session no longer sends the program's files.
+
+    Attributes:
+        roots: The directories of which the session has sent copies.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.roots = session.environments.roots
+        session.environments.forget_program()
+
+    def submit(self, node: NodeID, function: Callable[..., Any], *args: Any) -> ObjectRef[Any] | None:
+        """Start a task on a node. Return None if the node is not a member, or this process has lost its own."""
+        session = self._session
+        with contextlib.suppress(MeshError):
+            if node in map(host_of, session.core.victim.totals):
+                name = f"zmesh.{function.__name__}"
+                session.core.tasks.unhandled.hidden[name] = True
+                shape = {f"{NODE}{node.hex()}": 1}
+                spec, _ = session.tasks.register(function, name, shape, 1, {"max_retries": 1}, (name, node))
+                request: ObjectRef[Any] = session.tasks.submit(spec, args, {})
+                return request
+        return None
+
+    def result(self, request: ObjectRef[Any] | None, deadline: float) -> Any:
+        """Wait for the result of `submit` until a monotonic deadline.
+
+        Raises:
+            MeshError: There is none. The message is a clause that can follow "because".
+        """
+        if request is None:
+            raise MeshError("that host is no longer connected")
+        try:
+            return self._session.get([request._entry], max(_WAIT_MIN_S, deadline - monotonic()))[0]
+        except GetTimeoutError:
+            raise MeshError("that host did not respond in time") from None
+        except TaskError as error:
+            raise MeshError(f"that host failed with {error.cause!r}") from None
+        except MeshError as error:
+            raise MeshError(f"that host could not be asked: {error}") from None

@@ -1,0 +1,344 @@
+"""A host's copy of a program's directory: keeps it up to date, and finds what tasks have changed in it.
+
+A job has one copy per host. It is writable, and shares no inode with the cached package. A record beside it holds the
+digest and metadata of each file as it was sent. Whatever differs from the record was written by a task, by whatever
+means. If the program's files are edited, the copy is updated in place, so that the tasks' files stay where later tasks
+expect them. An update never discards what a task has written.
+"""
+
+import contextlib
+import enum
+import fcntl
+import itertools
+import json
+import os
+import re
+import stat
+import time
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from zmesh._base.dataclass import dataclass, field
+from zmesh._base.digest import blake2b
+from zmesh._runtime.program import outdated_files
+
+WORK = "work-"  # starts the name of a copy in which tasks run
+AUTOMATIC = "-project"  # ends the name of a copy that has a record
+RECORD, MAKING = ".sent", ".making"  # appended to the path of a copy; see cache.py
+
+# The files of a copy are dated back, so that a write changes their time even on a file system with a coarse clock.
+_BACKDATE_NS = 3_000_000_000
+_IGNORED = r"__pycache__|\.nfs[0-9a-f]{16,}"  # NFS gives the second name to a deleted file that is still open
+_UNRECORDED = rf"{WORK}([0-9a-f]{{32}})-[0-9a-f]*(-linked)?"
+
+
+class Kind(enum.Enum):
+    """What a changed name in a copy refers to."""
+
+    FILE = enum.auto()
+    LINK = enum.auto()
+    DIRECTORY = enum.auto()
+    DELETED = enum.auto()
+    UNREADABLE = enum.auto()  # a directory that cannot be listed
+
+
+class Metadata(NamedTuple):
+    """The part of a file's status that changes when the file is written or replaced."""
+
+    size: int = 0
+    mtime_ns: int = 0
+    inode: int = 0
+    mode: int = 0
+
+
+class Change(NamedTuple):
+    """A difference between a copy and what was sent."""
+
+    name: str  # relative to the copy
+    kind: Kind
+    metadata: Metadata = Metadata()
+    sent: str = ""  # the digest of the version that was sent, if any
+    target: str = ""  # of a link
+
+    @property
+    def holds_data(self) -> bool:
+        """Whether removing the copy would lose something."""
+        return self.kind not in (Kind.DIRECTORY, Kind.DELETED)
+
+
+@dataclass(slots=True)
+class Record:
+    """The contents of a copy that the program also has."""
+
+    id: str = ""  # random, so that nodes which share a cache can be recognized
+    root: str = ""  # the program's directory
+    revision: int = -1
+    is_linked: bool = False  # whether the entries of this host's own directory at `root` are linked into the copy
+    directories: list[str] = field(default_factory=list)
+    files: dict[str, tuple[str, Metadata]] = field(default_factory=dict)  # {name: (digest, metadata)}
+
+
+def read_record(copy: str) -> Record:
+    """Return the record of a copy. If it is missing or damaged, return an empty one, so that every file is kept."""
+    try:
+        with open(copy + RECORD, encoding="ascii") as file:
+            fields = json.load(file)
+        files = {name: (digest, Metadata(*metadata)) for name, (digest, metadata) in fields.pop("files").items()}
+        return Record(**fields, files=files)
+    except (OSError, ValueError, TypeError, KeyError):
+        return Record()
+
+
+def write_record(copy: str, record: Record) -> None:
+    """Replace the record of a copy atomically."""
+    with _replacing(copy, copy + RECORD) as temporary, open(temporary, "w", encoding="ascii") as file:
+        json.dump({name: getattr(record, name) for name in Record.__annotations__}, file)
+
+
+@contextlib.contextmanager
+def _replacing(copy: str, path: str) -> Iterator[str]:
+    """Yield a temporary path outside the copy, and then rename it to `path`."""
+    temporary = f"{copy}.{os.urandom(8).hex()}.tmp"
+    try:
+        yield temporary
+        os.replace(temporary, path)
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(temporary)
+
+
+@contextlib.contextmanager
+def locked(copy: str) -> Iterator[None]:
+    """Keep other processes from updating or evicting a copy, if the file system has locks."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            fd = os.open(copy + MAKING, os.O_RDWR)
+            stack.callback(os.close, fd)
+            fcntl.flock(fd, fcntl.LOCK_EX)
+            stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # closing is not enough if a task has forked meanwhile
+        yield
+
+
+def metadata_of(status: os.stat_result) -> Metadata:
+    """Return the metadata that a record holds of a file."""
+    return Metadata(status.st_size, status.st_mtime_ns, status.st_ino, status.st_mode)
+
+
+def digest_of(path: str) -> str:
+    """Identify the contents of a regular file, or the target of a link. Return "" for anything else."""
+    with contextlib.suppress(OSError):
+        mode = os.lstat(path).st_mode
+        if stat.S_ISLNK(mode):
+            return f"-> {os.readlink(path)}"
+        if stat.S_ISREG(mode):
+            digest = blake2b(digest_size=16)
+            with open(path, "rb") as file:
+                while chunk := file.read(1 << 20):
+                    digest.update(chunk)
+            return digest.hexdigest()
+    return ""
+
+
+def names_for_host(path: str, host: str) -> Iterator[str]:
+    """Yield the paths under which a host's version of a file may be kept: a.HOST.txt, a.HOST.2.txt, and so on."""
+    stem, suffix = os.path.splitext(path)
+    host = re.sub(r"[^\w.-]", "_", host)
+    yield f"{stem}.{host}{suffix}"
+    for number in itertools.count(2):
+        yield f"{stem}.{host}.{number}{suffix}"
+
+
+# Finding changes.
+
+
+def _entries(top: str) -> Iterator[Change]:
+    """Yield the files, links and directories below `top`, without following links."""
+    folders = [""]
+    while folders:
+        folder = folders.pop()
+        try:
+            with os.scandir(os.path.join(top, folder)) as entries:
+                for entry in entries:
+                    if re.fullmatch(_IGNORED, entry.name):
+                        continue
+                    name = os.path.join(folder, entry.name)
+                    with contextlib.suppress(FileNotFoundError):
+                        metadata = metadata_of(entry.stat(follow_symlinks=False))
+                        if stat.S_ISDIR(metadata.mode):
+                            folders.append(name)
+                            yield Change(name, Kind.DIRECTORY)
+                        elif stat.S_ISLNK(metadata.mode):
+                            yield Change(name, Kind.LINK, metadata, target=os.readlink(entry.path))
+                        elif stat.S_ISREG(metadata.mode):
+                            yield Change(name, Kind.FILE, metadata)
+        except FileNotFoundError:
+            pass
+        except OSError:
+            yield Change(folder, Kind.UNREADABLE)
+
+
+def _is_unchanged(path: str, now: Metadata, digest: str, before: Metadata) -> bool:
+    is_similar = now.size == before.size and not (now.mode ^ before.mode) & stat.S_IXUSR
+    return now == before or (is_similar and digest_of(path) == digest)
+
+
+def _is_own_link(copy: str, name: str, record: Record) -> bool:
+    """Return whether a name in a copy is a link to the entry of that name in the host's own directory."""
+    path = os.path.join(copy, name)
+    return record.is_linked and os.path.islink(path) and os.readlink(path) == os.path.join(record.root, name)
+
+
+def changes(copy: str) -> Iterator[Change]:
+    """Yield what tasks have created, changed or deleted in a cache entry. Only copies in which tasks run have any."""
+    if match := re.fullmatch(_UNRECORDED, os.path.basename(copy)):
+        yield from _changes_without_record(copy, os.path.join(os.path.dirname(copy), f"files-{match[1]}"))
+    elif copy.endswith(AUTOMATIC) and os.path.isdir(copy):
+        record = read_record(copy)
+        missing, directories = dict(record.files), set(record.directories)
+        for entry in _entries(copy):
+            digest, before = missing.pop(entry.name, ("", Metadata()))
+            if entry.kind is Kind.DIRECTORY:
+                is_known = entry.name in directories
+            elif digest:
+                is_known = _is_unchanged(os.path.join(copy, entry.name), entry.metadata, digest, before)
+            else:
+                is_known = entry.kind is Kind.LINK and _is_own_link(copy, entry.name, record)
+            if not is_known:
+                yield entry._replace(sent=digest)
+        yield from (Change(name, Kind.DELETED) for name in missing)
+
+
+def _changes_without_record(copy: str, package: str) -> Iterator[Change]:
+    """Yield the files that tasks wrote in a copy of a `working_dir`, or in any copy that zmesh 0.2 or 0.3 made.
+
+    The files that were sent are read-only and older than the copy. The package may have been evicted since.
+    """
+    try:
+        made_ns = os.stat(copy + MAKING).st_mtime_ns
+    except OSError:
+        made_ns = 0
+    has_package = os.path.isdir(package)
+    for entry in _entries(copy):
+        if entry.kind is Kind.UNREADABLE:
+            yield entry
+        elif entry.kind is Kind.FILE:
+            is_written = bool(entry.metadata.mode & 0o222) or 0 < made_ns < entry.metadata.mtime_ns
+            if is_written or (has_package and not os.path.lexists(os.path.join(package, entry.name))):
+                yield entry
+
+
+def holds_data(copy: str) -> bool:
+    """Return whether a cache entry has files that exist nowhere else."""
+    return any(change.holds_data for change in changes(copy))
+
+
+# Updating.
+
+
+def update(
+    copy: str, package: str, root: str, revision: int, directories: Iterable[str] = (), *, link: bool = False
+) -> list[tuple[str, str]]:
+    """Create a copy or bring it up to date, unless it has this revision or a later one. The caller holds the lock.
+
+    Args:
+        package: The unpacked files of the program.
+        root: The path of the program's directory.
+        directories: The empty directories, which packages do not contain.
+        link: Whether to link the other entries of this host's own directory at `root` into a new copy.
+
+    Returns:
+        The (old name, new name) of each file of the tasks that had to make way for one of the program.
+    """
+    if os.path.isdir(copy):
+        record = read_record(copy)
+    else:
+        os.mkdir(copy, 0o700)
+        record = Record(os.urandom(8).hex(), root, is_linked=link)
+    if revision <= record.revision:
+        return []
+    entries = list(_entries(package))
+    files = {entry.name: entry.metadata.mode for entry in entries if entry.kind is Kind.FILE}
+    wanted = {entry.name for entry in entries if entry.kind is Kind.DIRECTORY}
+    for name in directories:
+        wanted.update(itertools.accumulate(name.split(os.sep), os.path.join))
+
+    for name in record.files.keys() - files.keys():
+        if _is_as_recorded(copy, name, record):
+            os.unlink(os.path.join(copy, name))
+        del record.files[name]
+    for name in sorted(set(record.directories) - wanted, reverse=True):
+        if _is_reached_directly(copy, name):
+            with contextlib.suppress(OSError):  # it has files of the tasks
+                os.rmdir(os.path.join(copy, name))
+    record.directories = sorted(wanted)
+
+    renamed: list[tuple[str, str]] = []
+    for name, mode in files.items():
+        if record.files.get(name, ("",))[0] != (digest := digest_of(os.path.join(package, name))):
+            renamed += _make_directories(copy, os.path.dirname(name), record)
+            renamed += _install(copy, package, name, digest, mode, record)
+        elif (record.files[name][1].mode ^ mode) & stat.S_IXUSR and _is_as_recorded(copy, name, record):
+            renamed += _install(copy, package, name, digest, mode, record)
+    for name in record.directories:
+        renamed += _make_directories(copy, name, record)
+    if record.is_linked:
+        outdated_files.link_other_entries(root, copy)
+    record.revision = revision
+    write_record(copy, record)
+    return renamed
+
+
+def _is_reached_directly(copy: str, name: str) -> bool:
+    """Return whether the directories above a name in a copy are not links."""
+    parent = os.path.dirname(name)
+    return os.path.realpath(os.path.join(copy, parent)) == os.path.normpath(
+        os.path.join(os.path.realpath(copy), parent)
+    )
+
+
+def _is_as_recorded(copy: str, name: str, record: Record) -> bool:
+    path = os.path.join(copy, name)
+    if name not in record.files or not (os.path.lexists(path) and _is_reached_directly(copy, name)):
+        return False
+    return _is_unchanged(path, metadata_of(os.lstat(path)), *record.files[name])
+
+
+def _make_way(copy: str, name: str, record: Record) -> list[tuple[str, str]]:
+    """Free a name in a copy. If a task has used it, rename the task's file."""
+    path = os.path.join(copy, name)
+    if _is_own_link(copy, name, record):
+        os.unlink(path)
+    elif os.path.lexists(path):
+        free = next(other for other in names_for_host(path, os.uname().nodename) if not os.path.lexists(other))
+        os.rename(path, free)
+        return [(name, os.path.relpath(free, copy))]
+    return []
+
+
+def _make_directories(copy: str, name: str, record: Record) -> list[tuple[str, str]]:
+    renamed = []
+    for folder in itertools.accumulate(name.split(os.sep), os.path.join) if name else ():
+        path = os.path.join(copy, folder)
+        if os.path.islink(path) or not os.path.isdir(path):
+            renamed += _make_way(copy, folder, record)
+            os.makedirs(path, exist_ok=True)
+    return renamed
+
+
+def _install(copy: str, package: str, name: str, digest: str, mode: int, record: Record) -> list[tuple[str, str]]:
+    """Copy one file of a package into a copy, and record it."""
+    import importlib.util
+    import shutil  # imported lazily to keep startup fast
+
+    path = os.path.join(copy, name)
+    is_replaceable = _is_as_recorded(copy, name, record) or digest_of(path) == digest
+    renamed = [] if is_replaceable else _make_way(copy, name, record)
+    with _replacing(copy, path) as temporary:
+        shutil.copyfile(os.path.join(package, name), temporary)
+        os.chmod(temporary, mode & 0o777 | stat.S_IWUSR)
+        os.utime(temporary, ns=(time.time_ns() - _BACKDATE_NS,) * 2)
+        record.files[name] = digest, metadata_of(os.lstat(temporary))
+    if name.endswith(".py"):  # bytecode passes for current if the source has the same size, and the time to the second
+        with contextlib.suppress(OSError):
+            os.unlink(importlib.util.cache_from_source(path))
+    return renamed

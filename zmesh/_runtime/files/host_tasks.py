@@ -1,0 +1,86 @@
+"""The tasks with which a driver fetches files from a copy, and with which `zmesh leftovers` lists those that stayed.
+
+Drivers of later releases call these functions by name, so keep their names, arguments and results.
+"""
+
+import contextlib
+import glob
+import os
+from collections.abc import Callable, Iterable, Sequence
+
+from zmesh._runtime.files import copies
+from zmesh._runtime.files.cache import Cache, cache_root
+from zmesh._runtime.files.copies import Change, Kind
+
+Leftovers = tuple[str, list[tuple[str, int]]]  # (host name, [(path, size)])
+
+
+def list_changes(paths: Sequence[str]) -> list[tuple[str, list[Change]]]:
+    """Return the ID and the changes of each of these copies."""
+    listed = []
+    for copy in paths:
+        with copies.locked(copy):
+            listed.append((copies.read_record(copy).id, list(copies.changes(copy))))
+    return listed
+
+
+def read(copy: str, parts: Iterable[tuple[Change, int, int]]) -> list[bytes | None]:
+    """Read the (file, offset, length) parts of a copy. A part is None if its file is no longer as it was listed."""
+
+    def read_part(change: Change, offset: int, length: int) -> bytes | None:
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            fd = os.open(os.path.join(copy, change.name), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+            stack.callback(os.close, fd)
+            data = os.pread(fd, length, offset)
+            if len(data) == length and copies.metadata_of(os.fstat(fd)) == change.metadata:
+                return data
+        return None
+
+    return [read_part(*part) for part in parts]
+
+
+def release(copy: str, returned: Iterable[tuple[Change, str]]) -> None:
+    """Record that the program has these (file, digest) on its disk. Remove the copy, unless it has further files."""
+    with copies.locked(copy):
+        if not os.path.isdir(copy):  # a node that shares the cache has removed it
+            return
+        record = copies.read_record(copy)
+        record.files |= {change.name: (digest, change.metadata) for change, digest in returned}
+        copies.write_record(copy, record)
+    if os.path.exists(copy + copies.MAKING):  # otherwise the cache has no locks, and nothing is ever removed
+        Cache(os.path.dirname(copy)).remove(os.path.basename(copy))
+
+
+def leftovers() -> Leftovers:
+    """List the files that tasks have written in this host's copies, and that no program has fetched."""
+    root = glob.escape(cache_root())
+    paths = [*glob.glob(f"{root}/{copies.WORK}*"), *glob.glob(f"{root}/unlocked/*.*/{copies.WORK}*")]
+    return os.uname().nodename, sorted(
+        (os.path.join(copy, change.name), change.metadata.size if change.kind is Kind.FILE else 0)
+        for copy in paths
+        for change in copies.changes(copy)
+        if change.holds_data
+    )
+
+
+def leftovers_on_old_host(patterns: Sequence[str] = ("work-*", "files-*")) -> Callable[[], Leftovers]:
+    """Return a substitute for `leftovers` that is pickled by value, and uses only the standard library.
+
+    Args:
+        patterns: The cache entries to search. With zmesh 0.2, tasks run in the package itself.
+    """
+
+    def leftovers() -> Leftovers:
+        base = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+        root = os.environ.get("ZMESH_CACHE_DIR") or os.path.join(base, "zmesh")
+        files = []
+        for copy in [path for pattern in patterns for path in glob.glob(f"{glob.escape(root)}/{pattern}")]:
+            for folder, _, names in () if copy.endswith("-launcher") else os.walk(copy):
+                for path in () if folder.endswith("__pycache__") else (os.path.join(folder, name) for name in names):
+                    with contextlib.suppress(OSError):
+                        status = os.lstat(path)
+                        if status.st_mode & 0o222 and not os.path.islink(path):  # what was sent is read-only
+                            files.append((path, status.st_size))
+        return os.uname().nodename, sorted(files)
+
+    return leftovers

@@ -1,0 +1,25 @@
+"""What a driver tells workers about its directory, apart from the files themselves."""
+
+import json
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+
+class Layout(NamedTuple):
+    """Accompanies the package of a program's directory. The defaults stand for a driver that runs zmesh 0.2 or 0.3."""
+
+    revision: int = 0  # increases whenever the driver sends other contents
+    inode: int = 0  # of the directory
+    directories: Sequence[str] = ()  # those that are empty
+    omitted: Mapping[str, str] | None = None  # see `archives.Selection`
+
+
+def encode(layout: Layout) -> bytes:
+    """Return a layout as the value of a task option."""
+    return zlib.compress(json.dumps(layout).encode())
+
+
+def decode(data: bytes | None) -> Layout:
+    """Undo `encode`. Fields that later releases have added are ignored."""
+    return Layout() if data is None else Layout(*json.loads(zlib.decompress(data))[: len(Layout._fields)])

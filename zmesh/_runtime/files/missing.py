@@ -1,0 +1,117 @@
+"""Explains a FileNotFoundError in a task that runs on another host than its program."""
+
+import contextlib
+import os
+import re
+import traceback
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from zmesh._options import archives
+from zmesh._runtime.files import copies
+from zmesh._runtime.program.files import is_below
+from zmesh.exceptions import TaskError
+
+_BEGINNING = "The task ran on the host "
+_WORKING_DIR = 'zmesh.init(runtime_env={"working_dir": "."})'
+_OTHER_WAYS = "pass its contents as an argument, or keep it on a file system that all hosts share"
+_LIMIT = f"{archives.BESIDE_BYTES_MAX >> 20} MiB in {archives.BESIDE_FILES_MAX:,} files"
+_REASONS = {
+    archives.HIDDEN: f"it is hidden. {_WORKING_DIR} sends hidden files too",
+    archives.IGNORED: (
+        "it is ignored: .gitignore or a similar file lists it, or it is named like a virtual environment. To send it, "
+        "write a .zmeshignore that does not list it, which replaces .gitignore"
+    ),
+    archives.TOO_LARGE: (
+        f"the directory exceeds the limit of {_LIMIT}. {_WORKING_DIR} sends up to "
+        f"{archives.PACKAGE_BYTES_MAX >> 20} MiB"
+    ),
+    archives.NOT_A_PROJECT: (
+        "only imported modules are sent from a home directory or one that all users can write to. Move the program to "
+        f"a directory of its own, or use {_WORKING_DIR}"
+    ),
+    archives.UNREADABLE: "the program could not read it, or an ignore file. Check their permissions and contents",
+}
+# How NumPy, h5py, Arrow, Polars and others name the file if they do not set `filename`.
+_NAMED = (r"(.+) not found\.$", r".*?['\"]([^'\"]+)['\"]", r".*\(os error 2\): (.+)", r"(?:.*: )?(\S+)$")
+
+
+class Place(NamedTuple):
+    """Where a worker runs tasks, if not on the program's host."""
+
+    root: str = ""  # the program's directory
+    copy: str = ""  # its copy, or that of the `working_dir`; "" if this host has the directory
+    omitted: Mapping[str, str] | None = None  # see `archives.Selection`; None if the driver does not tell
+
+
+place: Place | None = None  # of this process
+
+
+def add_note(error: BaseException) -> None:
+    """If an exception is about a file that this host lacks, add a note with the host, the reason and the remedy."""
+    if place is None or not isinstance(error, FileNotFoundError) or isinstance(error, TaskError):
+        return
+    # `add_note` fails on an exception with frozen attributes, and `abspath` if the directory has been deleted.
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        if not any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ())):
+            error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {_explain(error, place)}")
+
+
+def _explain(error: FileNotFoundError, place: Place) -> str:
+    name = _file_name(error)
+    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if modules[-1:] == ["subprocess"] and os.sep not in name:
+        return f"If {name} is a command, install it there, on the PATH of the node"
+    path = os.path.abspath(name)
+    if name and place.copy and is_below(path, place.copy):
+        return _why_not_in_copy(os.path.relpath(path, place.copy), place)
+    if name and place.copy and not (os.path.isabs(name) or is_below(os.getcwd(), place.copy)):
+        return f"The task or a library had changed its working directory to {os.getcwd()}, away from {place.copy}"
+    if name and place.copy and place.root and is_below(path, place.root):
+        name = os.path.relpath(path, place.root)
+        advice = (
+            f"That host has a copy of {place.root} at another path, so use a relative path instead of an absolute one"
+        )
+        if os.path.exists(os.path.join(place.copy, name)):
+            return f"{advice}: {name} was sent"
+        shared = "A library that makes paths absolute needs a file system that all hosts share"
+        return f"{advice}. {shared}. Besides, {_why_not_in_copy(name, place)}"
+    if name and place.root and not is_below(path, place.root):
+        problem = f"{name} is outside the program's directory, {place.root}, so it was not sent"
+        return f"{problem}. Move it there and use a relative path, {_OTHER_WAYS}"
+    if not place.copy:
+        return f"That host uses its own files. Copy the file there, {_OTHER_WAYS}"
+    return (
+        f"That host has only a copy of the program's files, {place.copy}, to which relative paths refer. To send a "
+        f"file, include it in the working_dir, as with {_WORKING_DIR}, {_OTHER_WAYS}"
+    )
+
+
+def _file_name(error: FileNotFoundError) -> str:
+    if isinstance(error.filename, str | bytes | os.PathLike):
+        return os.fsdecode(error.filename)
+    text = error.args[-1] if error.args and type(error.args[-1]) is str else ""
+    return next((match[1] for pattern in _NAMED if (match := re.match(pattern, text[:4096]))), "")
+
+
+def _why_not_in_copy(name: str, place: Place) -> str:
+    has_parent = os.path.isdir(os.path.join(place.copy, os.path.dirname(name)))
+    to_write = "" if has_parent else ". To write the file, first create its directory in the task"
+    if not place.copy.endswith(copies.AUTOMATIC):
+        return (
+            f"{name} is not in that host's copy of the working_dir. That leaves out ignored and excluded files, later "
+            f"ones, and those of tasks on other hosts. Add the file to the working_dir, {_OTHER_WAYS}{to_write}"
+        )
+    if name in copies.read_record(place.copy).files:
+        return f"{name} was sent, but a task on that host has deleted or moved it"
+    if place.omitted is None:
+        return f"{name} was not sent, as only {_LIMIT} are, without hidden and ignored ones. Use {_WORKING_DIR}"
+    what, reason = archives.why_omitted(name, place.omitted)
+    if reason in _REASONS:
+        return f"{what} was not sent, because {_REASONS[reason]}{to_write}"
+    ignored = ", or it is ignored" if reason else ""
+    return (
+        f"{name} did not exist in {place.root} when the files were sent, at the first call of this function{ignored}. "
+        "If the program creates it, do so before that call. If a task wrote it on another host, it stays there until "
+        f"the program ends: {_OTHER_WAYS}{to_write}"
+    )
