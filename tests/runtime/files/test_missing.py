@@ -108,3 +108,15 @@ def test_only_directories_without_visible_files_are_sent_empty(tmp_path):
     for name in ("out/inner", "plain", ".hidden"):
         (lab.root / name).mkdir(parents=True)
     assert archives.select_beside(str(lab.root), []).directories == ["kept", "out", "out/inner", "plain"]
+
+
+def test_the_note_allows_for_more_ignored_files_than_workers_are_told(lab, monkeypatch):
+    monkeypatch.setattr(archives, "_OMITTED_MAX", 0)
+    omitted = archives.select_beside(str(lab.root), []).omitted
+    monkeypatch.setattr(missing, "place", missing.place._replace(omitted=omitted))
+    assert "or it is ignored" in note_for(open, "secret.key")
+
+
+def test_the_note_names_a_working_directory_outside_the_copy(lab, monkeypatch):
+    monkeypatch.chdir(lab.top)
+    assert f"changed its working directory to {lab.top}" in note_for(open, "settings.txt")
