@@ -238,3 +238,13 @@ def test_an_update_never_leaves_a_host_without_its_node(make_lab):
     ]
     assert found["a"]["commands"][0].endswith("/current/bin/uv")
     assert environments(lab, "a") == environments(lab, "b")
+
+    # Whoever runs a node in the foreground must restart it. Until then, its environment stays.
+    node = ".local/share/zmesh/b/default/current/bin/zmesh up --foreground --host auto --join a"
+    lab.run("zmesh down --hosts b")
+    supervisor = lab.popen(f"ssh b {node}")
+    assert "is up" in supervisor.stdout.readline()
+    running = node_of(lab, "b")["node"]
+    output = lab.run("pip uninstall -qy tiny; zmesh up --hosts b --install", status=1)
+    assert "b: the installation failed: its node runs with --foreground" in output
+    assert (node_of(lab, "b")["node"], len(environments(lab, "b"))) == (running, 2)
