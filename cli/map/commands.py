@@ -1,8 +1,11 @@
 """Runs the shell commands of `zmesh map` and `zmesh exec`, using a Plan, a Submitter and a Runner."""
 
+import itertools
 import os
 import sys
 from collections.abc import Sequence
+
+import zmesh
 
 from .amounts import parse_seconds, parse_slots, parse_timeout
 from .arguments.template import SLOT
@@ -26,23 +29,9 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     runner: Runner | None = None
     plan = Plan(words, settings, submitter.slots, lambda: runner is not None and runner.on_idle())
     timeout, median_factor = parse_timeout(settings.timeout)
+    delay = parse_seconds("--delay", settings.delay) if settings.delay else 0.0
     one_by_one = (
         settings.delay or settings.timeout or settings.load or settings.memfree or settings.pipe or settings.pipe_part
-    )
-    options = RunOptions(
-        slots=submitter.slots,
-        queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
-        # Send several jobs to a worker at once only if all jobs run on this host. If a remote host died, there would be
-        # no way to know which jobs of its batch had started.
-        batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
-        keep_order=settings.keep_order,
-        live=submitter.live,
-        whole_lines=not settings.ungroup,
-        attempts=settings.retries,
-        delay=parse_seconds("--delay", settings.delay) if settings.delay else 0.0,
-        verbose=settings.verbose,
-        timeout=timeout,
-        timeout_factor=median_factor,
     )
     is_resuming = settings.resume or settings.resume_failed or settings.retry_failed
     log = None
@@ -63,6 +52,27 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
             all_jobs = list(jobs)
             jobs, total = iter(all_jobs), len(all_jobs)
         progress = Progress(total)
+    if submitter.lacks_directory and (first := next(jobs, None)) is not None:
+        jobs = itertools.chain([first], jobs)
+        if not submitter.accepts(first.command, first.arguments):
+            zmesh.shutdown()
+            zmesh.init("local")
+            submitter = Submitter(words, settings)
+    options = RunOptions(
+        slots=submitter.slots,
+        queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
+        # Send several jobs to a worker at once only if all jobs run on this host. If a remote host died, there would be
+        # no way to know which jobs of its batch had started.
+        batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
+        keep_order=settings.keep_order,
+        live=submitter.live,
+        whole_lines=not settings.ungroup,
+        attempts=settings.retries,
+        delay=delay,
+        verbose=settings.verbose,
+        timeout=timeout,
+        timeout_factor=median_factor,
+    )
     runner = Runner(
         jobs,
         options,
@@ -73,6 +83,7 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
         results,
         progress,
         submitter.exclude_dead_nodes,
+        submitter.select_again,
     )
     submitter.warn_if_overloaded()
     submitter.wait()

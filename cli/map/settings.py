@@ -261,7 +261,8 @@ class Settings:
         metavar="NODE,...",
         shell_complete=members,
         multiple=True,
-        help="Run only on these members, given by name, address or ID as in `zmesh status`. Default: all.",
+        help="Run only on these members, given by name, address or ID as in `zmesh status`. Default: all that "
+        "share the current directory.",
     )
     workdir: str | None = flag(
         HOSTS, "--wd", "--workdir", metavar="DIR", help="Working directory of the jobs. Default: the current directory."
@@ -271,7 +272,7 @@ class Settings:
         "--env",
         metavar="NAME,...",
         multiple=True,
-        help="Pass these environment variables to jobs on other hosts; _ passes all. Jobs on this host always get all.",
+        help="Always pass these environment variables, such as PATH, to jobs on other hosts; _ passes all.",
     )
     transferfile: tuple[str, ...] = flag(
         HOSTS,

@@ -6,6 +6,7 @@ When a job itself runs `zmesh map`, the inner jobs run on the outer job's host. 
 named nodes instead. In that case they reserve no CPUs, because the outer job already reserves a CPU while it waits.
 """
 
+import copy
 import functools
 import itertools
 import os
@@ -18,11 +19,13 @@ from zmesh import _system
 from zmesh._api import cluster, connection
 from zmesh.exceptions import ConfigError
 
+from . import variables
 from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
 from .arguments.inputs import split_command_line
 from .jobs import process, worker
 from .jobs.inherited import InheritedState
 from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
+from .selection import Selection
 from .settings import Settings
 
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
@@ -44,20 +47,20 @@ class Submitter:
         must_store = settings.results or (settings.keep_order and settings.halt != "never")
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
-        self._dead: set[str] = set()  # the IDs of the --on nodes that have died
+        self._dead: set[str] = set()  # the IDs of nodes that have died while jobs were pinned to them
+        self._job_cpus: float | None = None
         # Limit how far a job's live output may run ahead of the reader, except with -k. Output is then read in job
         # order, so each job would block until all earlier jobs had finished.
-        has_backpressure = self.live and not settings.keep_order
-        exported = {name for names in settings.env for name in names.split(",")}
-        exported |= {f"BASH_FUNC_{name}%%" for name in exported}  # the names under which `export -f` stores functions
+        self._has_backpressure = self.live and not settings.keep_order
         self._job_env = capture_environment(
             settings.workdir,
-            carried=frozenset(os.environb if "_" in exported else map(os.fsencode, exported)),
+            carried=variables.requested(settings.env),
+            finds_own_python=os.path.dirname(sys.executable) in os.get_exec_path(),
             nice=settings.nice,
             load=parse_load(settings.load) if settings.load else None,
             memory_free=parse_bytes(settings.memfree) if settings.memfree else 0,
             ended=self.journal.path,
-            piece_bytes=INLINE_BYTES - 1024 if has_backpressure else INLINE_BYTES,
+            piece_bytes=INLINE_BYTES - 1024 if self._has_backpressure else INLINE_BYTES,
         )
         command, sources = split_command_line(words)
         command_line = " ".join(itertools.chain(command, *(source.words for source in sources)))
@@ -65,43 +68,90 @@ class Submitter:
             # The command uses an inherited descriptor, such as one that `<(...)` creates. Other hosts cannot open that
             # descriptor, so run on this node by default.
             settings.on = settings.on or (self._job_env.node,)
-        self._function = job_function(self._job_env, " ".join(command), live=self.live)
-        if has_backpressure:
-            self._function = self._function.options(generator_backpressure=AHEAD_MAX)
+        self._name, self._command_line = " ".join(command), command_line
+        self._selection = Selection(settings, self._job_env.node, self._job_env.directory, self._members)
+        self._submit: Submit | None = None
+        self._job_env.admitted = frozenset([self._job_env.node])
+        self._function = self._job_function()
         # Submit an empty batch, so that a worker starts while this process finishes its imports and lists the nodes.
         self._warm_up = None if settings.jobs or settings.on else self._function.remote([])
 
-    @functools.cached_property
-    def _nodes(self) -> list[dict[str, Any]]:
+    def _job_function(self) -> Any:
+        function = job_function(self._job_env, self._name, live=self.live)
+        return function.options(generator_backpressure=AHEAD_MAX) if self._has_backpressure else function
+
+    def _members(self) -> list[dict[str, Any]]:
         return select_nodes(self._settings.on)
 
-    @functools.cached_property
+    @property
     def _cpus(self) -> float:
-        return sum(node["Resources"].get("CPU", 0) for node in self._nodes)
+        return sum(node["Resources"].get("CPU", 0) for node in self._selection.nodes)
 
     @functools.cached_property
     def slots(self) -> int:
         """The number of jobs that run concurrently."""
+        self._selection.update()
         return parse_slots(self._settings.jobs, self._cpus)
 
-    @functools.cached_property
-    def submit(self) -> Submit:
-        """The function that submits a batch."""
-        # A nested run with --on reserves no CPUs, because the waiting outer job may hold the target node's last CPU.
-        is_nested = self._settings.on and INSIDE in os.environb
-        function, num_cpus = self._function, 0 if is_nested else cpus_per_job(self.slots, self._cpus)
-        if num_cpus != 1:
-            function = function.options(num_cpus=num_cpus)
-        if not self._settings.on:
+    @property
+    def lacks_directory(self) -> bool:
+        """Whether the jobs may need their directory, but no member shares it."""
+        return self._selection.lacks_directory
+
+    def accepts(self, command: str, arguments: Sequence[str]) -> bool:
+        """Narrow the selection of nodes by the first job. Return False if the mesh cannot run it."""
+        before = len(self._selection.nodes)
+        is_accepted = self._selection.keep_hosts_with_files(command, arguments)
+        if len(self._selection.nodes) < before:
+            self.slots = parse_slots(self._settings.jobs, self._cpus)
+        return is_accepted
+
+    def submit(self, tasks: Sequence[Task]) -> "zmesh.ObjectRefGenerator":
+        """Submit a batch."""
+        if self._submit is None:
+            self._submit = self._prepare()
+        return self._submit(tasks)
+
+    def _prepare(self) -> Submit:
+        """Return the function that submits a batch to the nodes that are selected now."""
+        self._selection.report()
+        nodes, on = self._selection.nodes, self._settings.on
+        if (admitted := {self._job_env.node, *(node["NodeID"] for node in nodes)}) != self._job_env.admitted:
+            job_env = self._job_env = copy.copy(self._job_env)
+            job_env.admitted, job_env.carried = frozenset(admitted), variables.requested(self._settings.env)
+            # A host with other files may be set up differently, so it gets no more than the command asks for.
+            job_env.carried |= variables.portable() if self._selection.is_shared else frozenset()
+            job_env.defaults = variables.mentioned(self._command_line)
+            self._function = self._job_function()
+        if self._job_cpus is None:  # decided once, so that a later change of the nodes does not alter it
+            # A nested run with --on reserves no CPUs: the waiting outer job may hold the target node's last CPU.
+            self._job_cpus = 0 if on and INSIDE in os.environb else cpus_per_job(self.slots, self._cpus)
+        function = self._function if self._job_cpus == 1 else self._function.options(num_cpus=self._job_cpus)
+        if not (on or self._selection.is_restricted):
             return lambda tasks: function.remote(tasks)
-        targets = itertools.cycle([(node["NodeID"], pinned(function, node["NodeID"])) for node in self._nodes])
-        return lambda tasks: next(target for node, target in targets if node not in self._dead).remote(tasks)
+        targets = [(node["NodeID"], pinned(function, node["NodeID"])) for node in nodes]
+        if on:
+            turns = itertools.cycle(targets)
+            return lambda tasks: next(target for node, target in turns if node not in self._dead).remote(tasks)
+        # Each job slot belongs to one node, and each node has slots in proportion to its CPUs.
+        cpus = [max(1, int(node["Resources"]["CPU"])) for node in nodes]
+        order = sorted(((turn + 0.5) / count, index) for index, count in enumerate(cpus) for turn in range(count))
+        return lambda tasks: targets[order[(tasks[0].slot - 1) % len(order)][1]][1].remote(tasks)
+
+    def select_again(self) -> None:
+        """Select the nodes again, because one has joined or died."""
+        self._selection.update()
+        self._submit = None
 
     def exclude_dead_nodes(self) -> bool:
-        """Stop submitting to dead --on nodes. Return True if some, but not all, of the --on nodes have died."""
-        chosen = {node["NodeID"] for node in self._nodes} if self._settings.on else set()
+        """Stop submitting to dead nodes. Return True if jobs were pinned to a dead node, and others remain."""
+        chosen = {node["NodeID"] for node in self._selection.nodes}
         alive = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
-        self._dead = chosen - alive if chosen & alive else set()
+        if self._settings.on:
+            self._dead = chosen - alive if chosen & alive else set()
+        elif self._selection.is_restricted and chosen - alive:
+            self.select_again()
+            self._dead = chosen - {node["NodeID"] for node in self._selection.nodes}
         return bool(self._dead)
 
     def wait(self) -> None:
@@ -117,7 +167,7 @@ class Submitter:
     @property
     def on_origin(self) -> bool:
         """Whether jobs run only on the node on which `zmesh map` was started."""
-        return [node["NodeID"] for node in self._nodes] == [self._job_env.node]
+        return [node["NodeID"] for node in self._selection.nodes] == [self._job_env.node]
 
 
 def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:

@@ -21,14 +21,14 @@ from zmesh.exceptions import MeshError
 
 from .files import staged_files
 from .process import Process
-from .task import STDERR, STDOUT, Data, JobEnvironment, Outcome, OutputChunk, Task, content_of
+from .task import STDERR, STDOUT, Data, JobEnvironment, Outcome, OutputChunk, Task, WorkerReport, content_of
 
 MIN_FREE_BYTES = 8192  # a file system with less free space than this is considered full
 STALL_S = 0.05  # if a job takes longer than this, the rest of its batch is requeued for other workers
 REPORT_INTERVAL_S = 0.05  # interval at which the outcomes of short jobs are reported
 
 
-def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome] | int]:
+def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport]:
     """Run jobs in order and yield lists of outcomes.
 
     The generator may also yield an integer n, which asks the driver to requeue the last n jobs of the batch.
@@ -36,6 +36,9 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
     if not tasks:  # the driver submits an empty batch just to get a worker started
         if job_env.on_origin:
             _ = job_env.shell_here  # prepare it while the driver is still importing
+        return
+    if not job_env.is_admitted:
+        yield None
         return
     # A remote host runs only the first job of a batch and requeues the rest. Otherwise, if the host died, the driver
     # could not tell which jobs had started.
@@ -86,8 +89,11 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome
         yield unreported
 
 
-def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[OutputChunk | list[Outcome]]:
+def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport]:
     """Run jobs and yield their output live as (STDOUT or STDERR, data), followed by each job's outcome."""
+    if tasks and not job_env.is_admitted:
+        yield None
+        return
     for task in tasks:
         yield from _stream(task, job_env)
 

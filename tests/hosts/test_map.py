@@ -1,0 +1,231 @@
+"""`zmesh map` and `zmesh exec` on hosts that share no disk, compared with the same command lines on one host."""
+
+import contextlib
+import itertools
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.hosts.cluster import ZMESH, Cluster
+from tests.hosts.namespaces import why_not
+from tests.releases.history import extract_release
+from tests.releases.host import SHARE_A_MESH
+from tests.until import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+
+MEMBER, CLIENT = 0, 3  # the hosts from which commands run
+SETUP = """
+mkdir results ../up; echo 'print(open("settings.ini").read())' > tool.py; echo rate > settings.ini; echo up > ../up/x
+for n in 1 2 3 4 5 6; do seq $n > "in $n.txt"; seq $n | gzip -n > $n.gz; done
+"""
+PAUSE = "sleep 0.2"  # so that one host does not run all jobs
+LINES = {
+    "inputs": f"ls *.gz | zmesh map -k '{PAUSE}; zcat {{}} | wc -l'",
+    "outputs": f"seq 6 | zmesh map '{PAUSE}; echo {{}} > out{{}}.txt'",
+    "unnamed outputs": f"seq 6 | zmesh map '{PAUSE}; mkdir -p d{{}}/e; touch d{{}}/f; ln -s f d{{}}/link'",
+    "appends": f"seq 6 | zmesh map '{PAUSE}; echo line >> all; : {{}}'",
+    "edits": f"zmesh map -k '{PAUSE}; cat ../up/x; sed -i s/1/x/ {{}}; chmod 700 {{}}' ::: in*",
+    "moves": f"zmesh map '{PAUSE}; chmod 600 settings.ini; gunzip {{}}' ::: *.gz",
+    "variables": f"export OUT=results; f() {{ {PAUSE}; echo $1 > ./$OUT/$1; }}; export -f f; seq 6 | zmesh map f",
+    "resources": f"seq 6 | zmesh map -k '{PAUSE}; echo ${{CUDA_VISIBLE_DEVICES-all}} $(nproc)'",
+}
+_serial = itertools.count()
+
+
+@contextlib.contextmanager
+def started(release=None):
+    """Hosts 0 to 2 are members, and hosts 1 and 2 run the given release. Host 3 has no node."""
+    with Cluster(4) as cluster:
+        hosts, env = cluster.hosts, {"TOOLS": "/usr"}
+        if release:
+            env["PYTHONPATH"] = str(extract_release(release, Path(hosts.config_home, "release")))
+        cluster.up(0)
+        for host in (1, 2):
+            main = "from zmesh_cli.main import main; main(prog_name='zmesh')"
+            options = ["--host", hosts.address(host), "--join", hosts.address(0), "--num-cpus", "1"]
+            done = hosts.run(host, [sys.executable, "-c", main, "up", *options], env=env, cwd="/")
+            assert done.returncode == 0, done.stderr
+        cluster.await_members(0, 3)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with started() as cluster:
+        yield cluster
+
+
+class Project:
+    """A directory with some files, which exists on one host only."""
+
+    def __init__(self, lab, host, node=None):
+        self.lab, self.host, self.top = lab, host, f"/tmp/project-{next(_serial)}"
+        self.path = f"{self.top}/work"
+        self.env = {"PATH": f"{os.path.dirname(ZMESH)}:{os.environ['PATH']}", "PARALLEL_SHELL": "/bin/bash"}
+        if node or host == CLIENT:
+            self.env["ZMESH_NODE"] = node or f"{lab.hosts.address(1)}:27700"
+        self.on(host, f"mkdir -p {self.path}; cd {self.path}; {SETUP}")
+
+    def on(self, host, line):
+        done = self.lab.hosts.run(host, ["bash", "-c", line], cwd="/")
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def run(self, line):
+        return self.lab.hosts.run(self.host, ["bash", "-c", line], env=self.env, cwd=self.path)
+
+    def files(self):
+        top = Path(self.lab.hosts.directory_of(self.host) + self.top)
+        return {
+            str(path.relative_to(top)): (path.lstat().st_mode, path.is_file() and path.read_bytes())
+            for path in top.rglob("*")
+        }
+
+
+def results(project, line):
+    done = project.run(line)
+    assert all(line.startswith("zmesh: ") for line in done.stderr.splitlines()), done.stderr
+    return done.stdout, done.returncode, project.files()
+
+
+@pytest.mark.parametrize("name", LINES)
+def test_output_and_files_equal_those_on_one_host(lab, name):
+    expected = results(Project(lab, MEMBER, "local"), LINES[name])
+    for host in (MEMBER, CLIENT) if name in ("inputs", "edits", "moves", "resources") else (MEMBER,):
+        assert results(Project(lab, host), LINES[name]) == expected, host
+
+
+@pytest.mark.parametrize("release", SHARE_A_MESH)
+def test_nodes_of_earlier_releases_are_left_out_or_get_the_variables(release):
+    with started(release) as lab:
+        line = " && ".join(LINES[name] for name in ("inputs", "unnamed outputs"))
+        assert results(Project(lab, MEMBER), line) == results(Project(lab, MEMBER, "local"), line)
+        line = f"cd {lab.hosts.config_home}; OUT=/new zmesh map --on {lab.hosts.address(2)} 'echo $OUT' ::: x"
+        assert Project(lab, CLIENT).run(line).stdout == "/new x\n"
+
+
+def test_hosts_that_are_left_out_are_named_once(lab):
+    project = Project(lab, MEMBER)
+    (message,) = project.run(LINES["inputs"]).stderr.splitlines()
+    assert f"leaving out host-1, host-2, where the directory {project.path} is not shared" in message
+
+
+def meeting(lab, count):
+    """Return a command that waits until it runs on `count` hosts."""
+    met = f"{lab.hosts.config_home}/met-{next(_serial)}"
+    return f"mkdir -p {met}; touch {met}/$(hostname); until set -- {met}/*; [ $# = {count} ]; do sleep 0.05; done"
+
+
+@pytest.mark.parametrize(("host", "flags"), [(MEMBER, "--wd ."), (MEMBER, "--pipe -N1"), (CLIENT, "")])
+def test_command_lines_that_need_no_directory_use_all_hosts_with_one_warning(lab, host, flags):
+    project = Project(lab, host)
+    done = project.run(f"seq 6 | zmesh map {flags} '{meeting(lab, 3)}; hostname; : {{#}}'")
+    assert set(done.stdout.split()) == {"host-0", "host-1", "host-2"}
+    (message,) = done.stderr.splitlines()
+    assert f"the directory {project.path} is not shared with host-" in message
+
+
+def test_hosts_that_share_the_directory_are_used(lab):
+    shared = f"{lab.hosts.config_home}/shared-{next(_serial)}"
+    line = f"mkdir {shared}; cd {shared}; seq 6 | zmesh map '{meeting(lab, 3)}; hostname > {{}}'; sort -u *"
+    done = Project(lab, MEMBER).run(line)
+    assert (done.stdout.split(), done.stderr) == (["host-0", "host-1", "host-2"], "")
+
+
+def test_jobs_on_another_host_get_the_callers_variables_and_the_hosts_resources(lab):
+    setup = "export OUT=results ABSOLUTE=/new https_proxy=ours; f() { echo $OUT $ABSOLUTE; }; export -f f"
+    command = "f; echo ${CUDA_VISIBLE_DEVICES-all} ${OMP_NUM_THREADS-all}; [ x$https_proxy != xours ] && : {}"
+    done = Project(lab, MEMBER).run(f"{setup}; zmesh map --on {lab.hosts.address(2)} '{command}' ::: x")
+    assert (done.stdout, done.returncode) == ("results /new\nall all\n", 0)
+
+
+@pytest.mark.parametrize("host", [MEMBER, CLIENT])
+def test_a_directory_that_cannot_be_created_fails_no_job(lab, host):
+    project = Project(lab, host)
+    project.on(2, f"touch {project.top}")
+    done = project.run(f"seq 9 | zmesh map -k --return absent '{PAUSE}; echo'")
+    assert (done.stdout.split(), done.returncode) == (list("123456789"), 0), done.stderr
+    assert f"leaving out host-2, where the directory {project.path} cannot be created" in done.stderr
+
+
+def test_only_a_host_that_shares_the_directory_gets_variables_that_the_command_does_not_name(lab):
+    line = f"TOOLS=/ours RATE=3 zmesh map --on {lab.hosts.address(2)} printenv ::: TOOLS RATE | sort"
+    assert Project(lab, MEMBER).run(line).stdout == "/usr\n"
+    assert Project(lab, MEMBER).run(f"cd {lab.hosts.config_home}; {line}").stdout == "/ours\n3\n"
+
+
+@pytest.mark.parametrize("command", ["cd /etc && : {}; hostname", "hostname; : /data/{}", "hostname; : tool.py {#}"])
+def test_a_client_keeps_using_the_hosts_for_names_that_are_not_its_own_files(lab, command):
+    assert Project(lab, CLIENT).run(f"zmesh map '{command}' ::: 1.gz").stdout in ("host-0\n", "host-1\n", "host-2\n")
+
+
+def test_files_that_are_copied_in_one_direction_only_cause_the_warning(lab):
+    line = f"zmesh map --on {lab.hosts.address(2)} --transferfile {{}} %s 'cp {{}} {{}}.out' ::: 1.gz"
+    assert "stay there" in Project(lab, MEMBER).run(line % "").stderr
+    assert Project(lab, MEMBER).run(line % "--return {}.out").stderr == ""
+
+
+def test_a_mesh_without_cpus_runs_the_jobs_on_the_callers_node():
+    with Cluster(1, cpus=0) as cluster:
+        cluster.up(0)
+        assert Project(cluster, MEMBER).run("zmesh map echo ::: a").stdout == "a\n"
+
+
+def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs_the_jobs_itself(lab):
+    project, line = Project(lab, CLIENT), "zmesh map 'cat {}; hostname' ::: settings.ini"
+    done = project.run(line)
+    assert done.stdout == "rate\nhost-3\n"
+    assert "leaving out host-0, host-1, host-2, where settings.ini is missing" in done.stderr
+    project.on(1, f"mkdir -p {project.path}; echo own > {project.path}/settings.ini")
+    done = project.run(line)
+    assert done.stdout == "own\nhost-1\n"
+    assert "is not shared with host-1" in done.stderr
+
+
+def test_variables_of_a_host_are_kept(lab):
+    line = f"export TOOLS=/absent; zmesh map --on {lab.hosts.address(2)} %s 'echo $HOME $TOOLS' ::: x"
+    project = Project(lab, MEMBER)
+    assert project.run(line % "").stdout == f"{lab.hosts.home(2)} /usr x\n"
+    assert project.run(line % "--env TOOLS").stdout == f"{lab.hosts.home(2)} /absent x\n"
+
+
+def test_exec_restricts_no_threads_and_causes_no_warnings(lab):
+    project = Project(lab, MEMBER)
+    done = project.run("zmesh exec --all -- 'echo ${OMP_NUM_THREADS-all} ${CUDA_VISIBLE_DEVICES-all}' | cut -f2")
+    assert (done.stdout, done.stderr) == ("all all\n" * 3, "")
+    place = f"label_selector={{'ray.io/node-id': '{lab.node_id(1)}'}}"
+    read = f"zmesh.remote(lambda: open('settings.ini').read()).options({place})"
+    code = f"import zmesh; print(zmesh.get({read}.remote()))"
+    done = project.run(f'python -c "{code}"')
+    assert (done.stdout, done.stderr) == ("rate\n\n", "")
+
+
+def test_a_host_that_joins_during_a_run_is_checked_too():
+    with Cluster(2) as cluster:
+        cluster.up(0)
+        project = Project(cluster, MEMBER)
+        line = "zmesh map -k 'touch began; until [ -e go ]; do sleep 0.05; done; zcat {} | wc -l' ::: *.gz 2> err"
+        run = cluster.hosts.popen(
+            0, ["bash", "-c", line], env=project.env, cwd=project.path, stdout=subprocess.PIPE, text=True
+        )
+        until(lambda: "work/began" in project.files())
+        cluster.up(1, 0)
+        until(lambda: b"leaving out host-1" in project.files()["work/err"][1])
+        project.run("touch go")
+        assert run.communicate(timeout=60)[0].split() == list("123456")
+
+
+def test_jobs_move_on_if_a_remaining_host_dies():
+    with Cluster(3) as cluster:
+        cluster.start()
+        project = Project(cluster, MEMBER)
+        project.on(2, f"touch {project.top}")
+        dies = f"[ $(hostname) = host-1 -a {{}} -gt 4 ] && kill -9 {cluster.pid(1)} && sleep 60"
+        done = project.run(f"seq 16 | zmesh map --wd . -k '{PAUSE}; {dies}; echo {{}}'")
+        assert (done.stdout.split(), done.returncode) == ([str(n) for n in range(1, 17)], 0), done.stderr
+        assert "leaving out host-2" in done.stderr
+        assert "rerunning job" in done.stderr
