@@ -116,9 +116,10 @@ class Submitter:
         """Return the function that submits a batch to the nodes that are selected now."""
         self._selection.report()
         nodes, on = self._selection.nodes, self._settings.on
-        if (admitted := {self._job_env.node, *(node["NodeID"] for node in nodes)}) != self._job_env.admitted:
+        admitted = frozenset([self._job_env.node, *(node["NodeID"] for node in nodes)])
+        if admitted != self._job_env.admitted:
             job_env = self._job_env = copy.copy(self._job_env)
-            job_env.admitted, job_env.carried = frozenset(admitted), variables.requested(self._settings.env)
+            job_env.admitted, job_env.carried = admitted, variables.requested(self._settings.env)
             # A host with other files may be set up differently, so it gets no more than the command asks for.
             job_env.carried |= variables.portable() if self._selection.is_shared else frozenset()
             job_env.defaults = variables.mentioned(self._command_line)
