@@ -19,7 +19,12 @@ AREAS = (
 )
 
 # How the IDs of tests begin that signal to their tasks, or observe them, through files. All hosts see their `tmp_path`.
-SIDE_CHANNELS = ("tests/mesh/", "tests/compat/")
+SIDE_CHANNELS = (
+    "tests/mesh/",
+    "tests/compat/",
+    "tests/data/test_datasink.py",
+    *(f"tests/{library}/test_processes.py" for library in ("data", "train", "tune")),
+)
 
 # {reason: a pattern in the source of the test or of one of its fixtures}
 ONE_HOST_BY_SOURCE = {
@@ -30,6 +35,9 @@ ONE_HOST_BY_SOURCE = {
 ONE_HOST = {
     "a task needs all CPUs of the mesh, which are divided between two hosts": (
         "tests/mesh/tasks/test_task_errors.py::test_a_cancellation_is_a_task_error_only_if_the_task_had_started[task]",
+    ),
+    "they inspect the program's child processes": (
+        "tests/data/test_processes.py::test_ten_times_the_store_is_mapped",
     ),
     "tasks use a Unix socket of the program": (
         "tests/mesh/util/test_executor.py::test_workers_can_use_the_queues_of_a_multiprocessing_manager",
