@@ -126,6 +126,26 @@ print(json.dumps(found))
     assert "/home/zmesh_results/search on the host host-1" in errors
 
 
+def test_a_trial_that_kills_its_process_in_a_batch_fails_without_another_attempt(run):
+    (failed, attempts), _ = run("""
+from zmesh import tune
+from zmesh.tune._execution import controller
+
+controller.BATCH_TARGET_S = 1000  # batches grow however busy the machine is
+
+def trial(config):
+    if config["x"] == 100:
+        with open(shared / "attempts", "a") as file:
+            file.write("x")
+        os.kill(os.getpid(), signal.SIGKILL)
+    return config
+
+results = tune.Tuner(trial, param_space={"x": tune.grid_search(list(range(400)))}).fit()
+print(json.dumps([[result.config["x"] for result in results if result.error], (shared / "attempts").read_text()]))
+""")
+    assert (failed, attempts) == ([100], "x")
+
+
 def test_a_store_warns_on_a_host_that_does_not_share_it(run):
     (own, shared), errors = run("""
 from zmesh.util.checkpoint import Store

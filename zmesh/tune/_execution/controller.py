@@ -23,6 +23,7 @@ from zmesh.actor import kill
 from zmesh.exceptions import (
     ActorDiedError,
     ActorError,
+    MeshError,
     ObjectLostError,
     PlacementGroupUnschedulableError,
     TaskUnschedulableError,
@@ -41,7 +42,9 @@ from zmesh.tune.schedulers import TrialScheduler
 from zmesh.tune.search.searcher import save_state, stateful_searcher
 from zmesh.tune.trainables import TrainableSpec
 from zmesh.util.placement_group import PlacementGroup, remove_placement_group
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+HOST_REPLY_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.5  # the longest wait before checking for new hosts and deadlines
 GRACE_S = 10.0  # when the experiment ends, trials that do not report are killed after this time
 STOP_S = 5.0  # time for trials' `finally` blocks after Ctrl-C or a controller error
@@ -63,6 +66,7 @@ class SlotState:
     Attributes:
         actor: The actor handle.
         group: The actor's placement group, if it has one.
+        node: The ID of its node, once it has started.
         where: The pid, hostname and IP address of its process, or None until it has started.
         trials: {ID: trial} for the assigned trials that have not finished, in order.
         start_checkpoints: The checkpoints that those trials resume from, referenced here so that they stay readable.
@@ -73,6 +77,7 @@ class SlotState:
 
     actor: Any
     group: PlacementGroup | None = None
+    node: str = ""
     where: dict[str, Any] | None = None
     trials: dict[str, Trial] = field(default_factory=dict)
     start_checkpoints: list[Checkpoint | None] = field(default_factory=list)
@@ -342,7 +347,7 @@ class TuneController:
         node, facts = answer
         if node not in self._addresses:
             self._refresh_nodes()
-        slot.where = facts | {"node_ip": self._addresses.get(node, "")}
+        slot.node, slot.where = node, facts | {"node_ip": self._addresses.get(node, "")}
         if slot.trials:
             self._begin(slot, list(slot.trials.values()))
         else:
@@ -490,7 +495,10 @@ class TuneController:
             for trial in trials:
                 self._study.on_not_started(trial)
             return
+        is_host_lost = isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None
         ran = trials[0] if len(trials) == 1 else slot.trials.get(last_started_trial(self._db.folder, slot.where))
+        if ran is None and trials and not is_host_lost:
+            ran = slot.trials.get(self._ask_host(slot))
         self._can_batch = self._can_batch and ran is not None
         slot.trials = {}
         for trial in trials:
@@ -498,13 +506,24 @@ class TuneController:
                 self._study.on_stopped(trial)
             elif trial is not ran:
                 self._study.on_not_started(trial)
-            elif isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None:
+            elif is_host_lost:
                 self._study.on_host_lost(trial, error)
             else:
                 self._study.on_failed(trial, error)
             self._notify_end(trial)
         self._finished += [trial for trial in trials if trial.kept and trial.is_finished()]
         self._db.save(trials, self._study.goals)
+
+    def _ask_host(self, slot: SlotState) -> str:
+        """Return the ID of a dead slot's last trial as its host has recorded it, or "" if that does not reply."""
+        there = NodeAffinitySchedulingStrategy(slot.node, soft=False)
+        read = remote(last_started_trial).options(num_cpus=0, max_retries=0, scheduling_strategy=there)
+        ref = read.remote(self._db.folder, slot.where or {})
+        try:
+            return api.get(ref, timeout=HOST_REPLY_TIMEOUT_S)
+        except MeshError:
+            api.cancel(ref)
+            return ""
 
     def _enforce_deadlines(self) -> None:
         """Stop the trials if the time budget is used up or the experiment is ending for another reason."""

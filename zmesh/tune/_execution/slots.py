@@ -295,14 +295,14 @@ def _may_report(frame: FrameType) -> bool:
 
 
 def last_started_trial(folder: str, where: dict[str, Any]) -> str:
-    """Return the ID of the last trial that a process ran, or "" if unknown, as when its disk is not shared.
+    """Return the ID of the last trial that a process ran, or "" if this host has no record of it.
 
     Args:
         folder: The experiment directory.
         where: The process details returned by `Slot.process_info`.
     """
     try:
-        with open(os.path.join(folder, f".work-{where['hostname']}-{where['pid']}.mark")) as file:
+        with open(os.path.join(HostFolder(folder).path, f".work-{where['hostname']}-{where['pid']}.mark")) as file:
             return file.readline().rstrip("\n")
     except OSError:
         return ""
