@@ -22,8 +22,10 @@ VOLATILE = re.compile(
     r"|\d[\d,.]* ?([mµun]?s|seconds|times|core-seconds)\b|\d[\d,.]*( \w+)?(/s| (a|per) second)\b"
 )
 WORKER_LINE = re.compile(r"\(\w+ pid=")
-# How zmesh says that a program needs something that the hosts do not share.
-REFUSALS = re.compile(r"all hosts share|works only on the host")
+# The messages in which zmesh says that a program relies on something that the hosts do not share.
+EXPLANATION = re.compile(r".*(all hosts share|works only on the host|not on the program's own|is not here yet).*")
+# Those that say what became of a file, which they name.
+FATE_OF_FILES = re.compile(r"zmesh: .*(stays in|stays here|different versions of).*")
 
 
 @dataclasses.dataclass
@@ -68,14 +70,14 @@ def differences(one, separate, *, is_reproducible=True):
         is_reproducible: False if results depend on timing or chance even on one host. Numbers and the contents of files
             are then ignored.
     """
+    is_explained = EXPLANATION.search(separate.stdout + separate.stderr)
     if separate.status != one.status:
-        is_explained = separate.status and REFUSALS.search(separate.stderr)
         return [] if is_explained else [f"exit status {separate.status} instead of {one.status}"]
     problems = []
     expected, actual = (_lines(outcome.stdout, is_reproducible) for outcome in (one, separate))
-    if expected != actual:
+    if expected != actual and not is_explained:
         problems.append("\n".join(difflib.unified_diff(expected, actual, "one host", "separate hosts", lineterm="")))
-    messages = [line for line in separate.stderr.splitlines() if line.startswith("zmesh")]
+    messages = [match[0] for match in FATE_OF_FILES.finditer(separate.stderr)]
     expected, actual = (_files(outcome.files, is_reproducible) for outcome in (one, separate))
     for name in sorted(expected.keys() | actual.keys()):
         if expected.get(name) != actual.get(name) and not any(name in message for message in messages):
@@ -88,6 +90,7 @@ def differences(one, separate, *, is_reproducible=True):
 
 def _lines(output, is_reproducible):
     """Return the masked lines of an output. Those of workers come last, since they may arrive at any time."""
+    output = output.replace(". No other member can provide it either", "")  # the end of an error, if there are members
     lines = [" ".join(VOLATILE.sub("#", line).split()) for line in output.splitlines()]
     if not is_reproducible:
         return sorted({re.sub(r"-?\d[\d,.e-]*", "#", line) for line in lines})

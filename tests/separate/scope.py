@@ -23,6 +23,8 @@ SIDE_CHANNELS = (
     "tests/mesh/",
     "tests/compat/",
     "tests/data/test_datasink.py",
+    "tests/memo/",
+    "tests/serve/",
     *(f"tests/{library}/test_processes.py" for library in ("data", "train", "tune")),
 )
 
@@ -30,15 +32,21 @@ SIDE_CHANNELS = (
 ONE_HOST_BY_SOURCE = {
     "they run tasks in the process of the test": r"testing\.mesh\(|local=True",
     "they start and stop the nodes of their own mesh": r"\b(nodes_in|Nodes|Cluster|Hosts|lifecycle\.start)\(",
+    "a task needs all CPUs of the mesh, which are divided between two hosts": r"\b(options|remote)\(num_cpus=[2-9]",
 }
 # {reason: how the IDs of the tests begin}
 ONE_HOST = {
     "a task needs all CPUs of the mesh, which are divided between two hosts": (
-        "tests/mesh/tasks/test_task_errors.py::test_a_cancellation_is_a_task_error_only_if_the_task_had_started[task]",
+        "tests/mesh/integrations/test_dask.py::test_annotations_set_resources_and_retries",
+        "tests/tune/test_processes.py::test_resources_may_be_of_several_bundles_or_depend_on_the_config",
+        "tests/tune/test_processes.py::test_a_trial_for_whose_config_no_host_has_room_fails_alone",
     ),
-    "they inspect the program's child processes": (
-        "tests/data/test_processes.py::test_ten_times_the_store_is_mapped",
+    "they expect the placement on a single host": (
+        "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
+        "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
+        "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
     ),
+    "they inspect the program's child processes": ("tests/data/test_processes.py::test_ten_times_the_store_is_mapped",),
     "tasks use a Unix socket of the program": (
         "tests/mesh/util/test_executor.py::test_workers_can_use_the_queues_of_a_multiprocessing_manager",
     ),
