@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.separate import scope
 from tests.suites import LIBRARIES, ROOT, SAMPLES, SUITES, suite_of
 
 SKIPS = {
@@ -41,7 +42,8 @@ def test_only_tests_that_have_passed_are_left_out_of_later_stages(tmp_path):
 
 
 def test_suites_and_samples_name_files_and_tests_that_exist():
-    for prefix in (prefix for prefixes in (SUITES | SAMPLES).values() for prefix in prefixes):
+    listed = SUITES | SAMPLES | scope.ONE_HOST | scope.NOT_AS_CLIENT | {"": (*scope.AREAS, *scope.SIDE_CHANNELS)}
+    for prefix in (prefix for prefixes in listed.values() for prefix in prefixes):
         path, _, test = prefix.partition("::")
         assert (ROOT / path).exists() or list(ROOT.glob(f"{path}*")), prefix
         assert not test or f"def {test.partition('[')[0]}" in (ROOT / path).read_text(), prefix

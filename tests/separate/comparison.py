@@ -26,6 +26,7 @@ WORKER_LINE = re.compile(r"\(\w+ pid=")
 EXPLANATION = re.compile(r".*(all hosts share|works only on the host|not on the program's own|is not here yet).*")
 # Those that say what became of a file, which they name.
 FATE_OF_FILES = re.compile(r"zmesh: .*(stays in|stays here|different versions of).*")
+FILES_STAY = "the files that they write stay there"  # of all jobs of `zmesh map`
 
 
 @dataclasses.dataclass
@@ -79,7 +80,8 @@ def differences(one, separate, *, is_reproducible=True):
         problems.append("\n".join(difflib.unified_diff(expected, actual, "one host", "separate hosts", lineterm="")))
     messages = [match[0] for match in FATE_OF_FILES.finditer(separate.stderr)]
     expected, actual = (_files(outcome.files, is_reproducible) for outcome in (one, separate))
-    for name in sorted(expected.keys() | actual.keys()):
+    may_lack = FILES_STAY in separate.stderr
+    for name in sorted(actual.keys() if may_lack else expected.keys() | actual.keys()):
         if expected.get(name) != actual.get(name) and not any(name in message for message in messages):
             state = "is missing" if name not in actual else "differs" if name in expected else "is new"
             problems.append(f"{name} {state}")

@@ -42,6 +42,7 @@ ONE_HOST = {
         "tests/tune/test_processes.py::test_a_trial_for_whose_config_no_host_has_room_fails_alone",
     ),
     "they expect the placement on a single host": (
+        "tests/separate/test_programs.py::test_pipeline[zmesh up",  # `zmesh exec --all` prints a line for each host
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",

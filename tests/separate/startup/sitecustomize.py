@@ -78,7 +78,8 @@ def connect(original, name, settings, **options):
     from zmesh._runtime.host import rundir
     from zmesh.exceptions import NotRunningError
 
-    is_private = name == "local" or (name is None and rundir.find("default") is None)
+    is_command = os.path.basename(sys.argv[0]) == "zmesh"  # it asks for "local" only if the other hosts are of no use
+    is_private = (name == "local" and not is_command) or (name is None and rundir.find("default") is None)
     if LAYOUT not in os.environ or not is_private or options.get("parent_node"):
         return original(name, settings, **options)
     import json
