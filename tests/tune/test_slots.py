@@ -8,11 +8,20 @@ from typing import Any
 
 import pytest
 
+import zmesh
 from tests.until import until
 from zmesh import tune
 from zmesh.tune._execution import slots
 from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, TrialRequest
 from zmesh.tune._execution.slots import ENDED, Slot
+
+
+@pytest.fixture(autouse=True)
+def shared_folder(tmp_path):
+    """Without the driver's database, a slot would take itself for one on another host, and connect to a mesh."""
+    (tmp_path / "study.db").touch()
+    yield
+    assert not zmesh.is_initialized()
 
 
 def train(config: dict[str, Any]) -> None:
