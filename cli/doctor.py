@@ -11,11 +11,13 @@ import click
 
 from zmesh import lifecycle, pools
 from zmesh._api import internal
+from zmesh._api.cluster import host_name
 from zmesh._version import __version__
 from zmesh.exceptions import MeshError
+from zmesh.watch._ids import display_names
 
 from .options import JSON, NODE
-from .status import describe_pythons
+from .status import describe_pythons, with_host_names
 
 TIMEOUT_S = 3.0  # for the reply of each member
 _COLORS = {"ok": "green", "warning": "yellow", "problem": "red"}
@@ -79,8 +81,8 @@ def _check_mesh(node: str) -> list[Check]:
         return [
             _check("node", "ok", "the node is private to one program; `zmesh up` starts one that other hosts can join")
         ]
-    members = [member for member, _ in replies]
-    checks = [_check_member(member, reply, members) for member, reply in replies]
+    members = with_host_names([member for member, _ in replies])
+    checks = [_check_member(member, reply, members) for member, (_, reply) in zip(members, replies, strict=True)]
     advice = "correct this on that host; the node then gets work again by itself"
     troubled = [member for member in members if member.get("problem")]
     checks += [_check("work", "warning", f"{_title(one)}: {one['problem']}", advice) for one in troubled]
@@ -97,7 +99,9 @@ def _check_mesh(node: str) -> list[Check]:
 
 def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) -> list[Check]:
     """Compare the distributions of this command and of the members that can run tasks."""
-    workers = [(member["address"], reply) for member, reply in replies if reply and member.get("total")]
+    answers = [(member, reply) for member, reply in replies if reply and member.get("total")]
+    names = display_names([(member["name"], host_name(member), member["address"]) for member, _ in answers])
+    workers = [(name, reply) for name, (_, reply) in zip(names, answers, strict=True)]
     installed = {"this command": internal.installed_versions()}
     installed |= {host: reply["packages"] for host, reply in workers if "packages" in reply}
     differing: list[str] = []

@@ -23,8 +23,8 @@ from .map.completion import members
 def execute(everywhere: bool, words: tuple[str, ...]) -> None:
     """Run COMMAND once on NODE, regardless of how busy it is.
 
-    NODE is a name, address or ID, as shown by `zmesh status`. A single word is passed to the shell on that host.
-    Several words are treated as a program and its arguments, and are passed unchanged.
+    NODE is a host name, or a node's name, address or ID, as shown by `zmesh status`. A single word is passed to the
+    shell on that host. Several words are treated as a program and its arguments, and are passed unchanged.
 
     Exits with the command's exit code or, with --all, with the number of hosts on which it failed.
 

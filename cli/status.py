@@ -1,6 +1,7 @@
 """`zmesh status` and `zmesh objects`: summaries of a node and of the objects in its mesh."""
 
 import json
+import os
 import sys
 from typing import Any
 
@@ -41,7 +42,7 @@ def objects(name: str, as_json: bool) -> None:
 def describe(name: str, report: dict[str, Any]) -> str:
     """Format a node's status report. `zmesh.status` lists its keys."""
     total, available = report["resources"]["total"], report["resources"]["available"]
-    members = _current_members(report.get("members") or [])
+    members = with_host_names(_current_members(report.get("members") or []))
     address = next((f"  address {one['address']}" for one in members if one["node"] == report["node"]), "")
     lines = [f"node {name}  id {report['node']}  pid {report['pid']}{address}"]
     versions = sorted({one["version"] for one in members if one["state"] != "dead"})
@@ -96,12 +97,26 @@ def describe(name: str, report: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
+def with_host_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the members as HOST, or NAME@HOST if the node has a name. If all are on this host, nothing changes."""
+    from zmesh._api.cluster import host_name, host_of
+
+    # A node of an earlier release has its address in place of a host name.
+    named = [one for one in members if host_name(one) != host_of(one["address"])]
+    if {one["host"] for one in named} <= {os.uname().nodename}:
+        return members
+    names = {one["node"]: f"{one['name']}@{one['host']}".removeprefix("default@").removeprefix("@") for one in named}
+    return [member | {"name": names.get(member["node"], member["name"])} for member in members]
+
+
 def describe_pythons(members: list[dict[str, Any]]) -> str:
     """Describe which live members use which minor version of Python. Returns "" if all use the same."""
     addresses: dict[str, list[str]] = {}
     for member in members:
         if member["state"] not in ("dead", "left") and member.get("python"):
-            addresses.setdefault(".".join(member["python"].split(".")[:2]), []).append(member["address"])
+            addresses.setdefault(".".join(member["python"].split(".")[:2]), []).append(
+                member.get("host") or member["address"]
+            )
     groups = [
         f"{minor} at {', '.join(some[:3])}{f' and {len(some) - 3} more' if some[3:] else ''}"
         for minor, some in sorted(addresses.items())

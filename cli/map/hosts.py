@@ -59,7 +59,7 @@ def survey(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str]
     _, after, _ = look()
     hosts = {}
     for node, ref in zip(nodes, refs, strict=True):
-        host = Host(node["NodeManagerAddress"], problem=f"the node did not respond within {SURVEY_TIMEOUT_S:g} s")
+        host = Host(node["NodeManagerHostname"], problem=f"the node did not respond within {SURVEY_TIMEOUT_S:g} s")
         try:
             if ref in ready:
                 name, stamp, problem = zmesh.get(ref)

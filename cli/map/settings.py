@@ -261,7 +261,7 @@ class Settings:
         metavar="NODE,...",
         shell_complete=members,
         multiple=True,
-        help="Run only on these members, given by name, address or ID as in `zmesh status`. Default: all that "
+        help="Run only on these members, given by host, name, address or ID as in `zmesh status`. Default: all that "
         "share the current directory.",
     )
     workdir: str | None = flag(

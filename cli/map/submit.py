@@ -179,9 +179,14 @@ def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
         return nodes
     if not names:
         raise ConfigError("the member name is empty; `zmesh status` lists the members")
+    from zmesh.watch._ids import names_of
+
     selected = []
     for name in names:
-        matches = [node for node in nodes if name in (*_names(node), node["NodeID"])]
+        matches = [node for node in nodes if name in (node["NodeName"], node["NodeID"])]
+        matches = matches or [
+            node for node in nodes if name in (node["NodeManagerAddress"], *names_of(*_identity(node)))
+        ]
         if not matches:
             choices = ", ".join(display_names(nodes))
             raise ConfigError(f"no live, compatible member has the name or address {name}; choose from: {choices}")
@@ -191,14 +196,13 @@ def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
 
 def display_names(nodes: Sequence[dict[str, Any]]) -> list[str]:
     """Return a unique name for each node, in a form that `select_nodes` accepts."""
-    from zmesh.watch._ids import unique_names
+    from zmesh.watch import _ids
 
-    return unique_names([_names(node) for node in nodes])
+    return _ids.display_names(list(map(_identity, nodes)))
 
 
-def _names(node: dict[str, Any]) -> tuple[str, ...]:
-    address = node["NodeManagerAddress"]
-    return node["NodeName"], address, f"{address}:{node['NodeManagerPort']}"
+def _identity(node: dict[str, Any]) -> tuple[str, str, str]:
+    return node["NodeName"], node["NodeManagerHostname"], f"{node['NodeManagerAddress']}:{node['NodeManagerPort']}"
 
 
 def capture_environment(directory: str | None = None, **attributes: Any) -> JobEnvironment:

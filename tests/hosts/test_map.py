@@ -229,3 +229,30 @@ def test_jobs_move_on_if_a_remaining_host_dies():
         assert (done.stdout.split(), done.returncode) == ([str(n) for n in range(1, 17)], 0), done.stderr
         assert "leaving out host-2" in done.stderr
         assert "rerunning job" in done.stderr
+
+
+def test_tables_and_messages_show_host_names_and_commands_accept_them():
+    with Cluster(3) as cluster:
+        cluster.start()
+        project = Project(cluster, MEMBER)
+        assert project.run("zmesh exec host-1 hostname").stdout == "host-1\n"
+        assert project.run("zmesh map --on host-2 'hostname; :' ::: x").stdout == "host-2\n"
+        assert sorted(project.run("zmesh exec --all hostname").stdout.split()) == sorted(
+            [f"host-{host}" for host in range(3)] * 2
+        )
+        for command in "status", "doctor", "workers":
+            output = project.run(f"zmesh {command}").stdout
+            assert all(f" host-{host} " in output for host in range(3)), output
+        assert [project.run(f"zmesh logs --on {name}").returncode == 0 for name in ("host-2", "host-9")] == [
+            True,
+            False,
+        ]
+        node, pid = cluster.node_id(2), cluster.pid(2)
+        code = f"""
+options = dict(max_retries=0, label_selector={{"ray.io/node-id": "{node}"}})
+try:
+    zmesh.get(zmesh.remote(**options)(lambda: (os.kill({pid}, 9), time.sleep(60))).remote())
+except Exception as error:
+    print(json.dumps(str(error)))
+"""
+        assert f"host-2 (node {node})" in cluster.ask(0, code)

@@ -158,10 +158,6 @@ def test_doctor_lists_all_differences(lab):
     install(cluster, 2, {"same": "1.0+cpu", "debian": "1.0", "other-name": "2.0"})
     checks = json.loads(on_laptop(cluster, ZMESH, "doctor", "--json", "--node", address).stdout)["mesh"]
     differing, missing = (check["found"] for check in checks if check["name"] == "packages")
-    for host in 1, 2:
-        differing, missing = (
-            re.sub(rf"{cluster.hosts.address(host)}:\d+", f"host-{host}", t) for t in (differing, missing)
-        )
     assert differing.splitlines() == [
         "other-name 1.0 (host-1); 2.0 (host-2)",
         "same 1.0 (this command, host-1); 1.0+cpu (host-2)",

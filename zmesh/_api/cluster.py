@@ -1,5 +1,6 @@
 """The public functions that describe the mesh: its nodes, resources and objects. Thread-safe."""
 
+import os
 from typing import Any
 
 from zmesh._api.connection import auto_init
@@ -47,9 +48,10 @@ def status() -> dict[str, Any]:
       may change.
     - `members`: A list with a dict for each member, this node first; empty for a private node.
 
-    A member has the keys `node`, `name`, `state`, `address`, `total`, `labels`, `available`, `store`, `workers`,
-    `backlog`, `work`, `groups`, `busy`, `version`, `python`, `numpy`, `pid`, `key` and `link`. `store` is `[used,
-    capacity]` in bytes. `backlog` is the number of workers that its programs lack, and `work` lists what they have
+    A member has the keys `node`, `name`, `host`, `state`, `address`, `total`, `labels`, `available`, `store`,
+    `workers`, `backlog`, `work`, `groups`, `busy`, `version`, `python`, `numpy`, `pid`, `key` and `link`. `host` is the
+    host name, or the IP address for a node of an earlier release. `store` is `[used, capacity]` in
+    bytes. `backlog` is the number of workers that its programs lack, and `work` lists what they have
     queued, as `[shape, tasks, seconds]`. `groups` lists pending placement groups, as `[placement group, strategy,
     [[bundle, count], ...]]`. `busy` is the number of programs, tasks, actors and bundles on the member, and `link` is
     the state of the connection to it. Until the member has reported them, `available` and `store` are empty and `pid`
@@ -77,9 +79,9 @@ def objects() -> list[dict[str, Any]]:
 def nodes() -> list[dict[str, Any]]:
     """Return a dict for each node in the mesh, starting with this process's node.
 
-    The keys are `NodeID`, `NodeName`, `Alive`, `NodeManagerAddress`, `NodeManagerPort` (0 for a private node),
-    `NodePid`, `Resources` (the total, or `{}` for a dead node) and `Labels`. With `init(ray_semantics=True)`, the
-    resources include `node:<address>`.
+    The keys are `NodeID`, `NodeName`, `Alive`, `NodeManagerAddress`, `NodeManagerHostname`, `NodeManagerPort` (0 for a
+    private node), `NodePid`, `Resources` (the total, or `{}` for a dead node) and `Labels`. With
+    `init(ray_semantics=True)`, the resources include `node:<address>`.
 
     Example:
         >>> [node["Alive"] for node in zmesh.nodes()]
@@ -106,6 +108,7 @@ def _describe(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
             "NodeName": member["name"],
             "Alive": _is_alive(member),
             "NodeManagerAddress": host_of(member["address"]),
+            "NodeManagerHostname": host_name(member),
             "NodeManagerPort": int(member["address"].rpartition(":")[2]),
             "NodePid": member["pid"],
             "Resources": member["total"] | _ray_resources(member, head) if _is_alive(member) else {},
@@ -170,6 +173,11 @@ def other_python(member: dict[str, Any]) -> str:
     return "" if minor == python_minor() else minor
 
 
+def host_name(member: dict[str, Any]) -> str:
+    """Return the name of a member's host. A node of an earlier release reports only addresses."""
+    return str(member.get("host") or host_of(member["address"]))
+
+
 def host_of(address: str) -> str:
     """Return the host part of "host:port", without the brackets of an IPv6 address."""
     return address.rpartition(":")[0].strip("[]")
@@ -192,6 +200,7 @@ def members_of(report: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the members in a node's status, without guests."""
     resources, store = report["resources"], report.get("store")
     alone = {"node": report["node"], "name": "", "state": "alive", "address": "127.0.0.1:0", "pid": report["pid"]}
+    alone |= {"host": os.uname().nodename}
     alone |= {"labels": report.get("labels", {}), "store": [store["used"], store["capacity"]] if store else []}
     members: list[dict[str, Any]] = report.get("members") or []
     return [member for member in members if member["total"]] or [alone | resources]  # guests have no resources

@@ -2,6 +2,7 @@
 
 from time import monotonic
 
+from zmesh._api.cluster import host_name
 from zmesh._api.connection import require_running
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
 from zmesh._runtime.files import host_tasks
@@ -26,7 +27,7 @@ def in_mesh() -> tuple[list[tuple[str, str, int]], list[str]]:
     for member in session.status(brief=True)["members"]:
         if member["total"] and member["state"] != "left":
             function = host_tasks.leftovers_on_old_host() if is_old(member) else host_tasks.leftovers
-            requests.append((member["address"], tasks.submit(bytes.fromhex(member["node"]), function)))
+            requests.append((host_name(member), tasks.submit(bytes.fromhex(member["node"]), function)))
     rows, problems = set(on_this_host()), []
     deadline = monotonic() + TIMEOUT_S
     for address, request in requests:

@@ -34,7 +34,7 @@ def targets(hosts: list[dict[str, Any]], address: str, scheme: str) -> list[dict
     entries = []
     for host in hosts:
         if host["state"] == "alive":
-            name = host["name"] or host["node"]
+            name = host.get("instance") or host["name"] or host["node"]
             labels = {"instance": name, "__param_node": name, "__scheme__": scheme}
             entries.append({"targets": [address], "labels": labels})
     return entries

@@ -398,6 +398,7 @@ _META: dict[str, Check] = {
     "version": _is_string,
     "python": _is_string,
     "numpy": _is_string,
+    "host": _is_string,
     "pid": _count,
     "key": _is_string,
     "relay": _id,

@@ -5,6 +5,7 @@ short form is the first 6 random digits and the sequence number: `5bc2ef-147a`. 
 creation task, and a job's short ID is `5bc2ef`.
 """
 
+import os
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -39,6 +40,23 @@ def expand_id(text: str, programs: Callable[[], Iterable[str]]) -> str:
         problem = f"{len(known)} programs match" if known else "no program matches"
         raise ConfigError(f"{problem} the short ID {text!r}: `zmesh tasks` lists tasks, and shows full IDs with --json")
     return known.pop() + (number.lower().zfill(16) if number else "")
+
+
+def names_of(name: str, host: str, address: str) -> tuple[str, ...]:
+    """Return all the names under which commands accept a node, best first. `address` is "HOST:PORT"."""
+    hosts = [host.partition(".")[0], host, f"{name}@{host}"] if _is_name(host) else []
+    return name, *hosts, address.rpartition(":")[0].strip("[]"), address
+
+
+def display_names(nodes: Sequence[tuple[str, str, str]]) -> list[str]:
+    """Return a unique name for each (name, host, address). A name that the user has chosen precedes the host's."""
+    is_local = {host for _, host, _ in nodes if _is_name(host)} <= {os.uname().nodename}
+    candidates = [names_of(*node) for node in nodes]
+    return unique_names([names[names[0] == "default" and not is_local :] for names in candidates])
+
+
+def _is_name(host: str) -> bool:
+    return ":" not in host and bool(host.strip("0123456789."))
 
 
 def unique_names(hosts: Sequence[Sequence[str]]) -> list[str]:

@@ -144,6 +144,7 @@ def host_rows(rows: Sequence[Row], members: Sequence[dict[str, Any]], now: float
             {
                 "node": node,
                 "name": member["name"],
+                "instance": member.get("instance", member["name"]),
                 "state": member["state"],
                 "address": member["address"],
                 "labels": dict(member["labels"]),

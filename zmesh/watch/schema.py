@@ -96,6 +96,7 @@ class HostRow(TypedDict):
 
     node: str  # the ID of the member's node
     name: str
+    instance: NotRequired[str]  # its name in the labels of metrics
     state: str
     address: str
     labels: dict[str, str]

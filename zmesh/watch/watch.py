@@ -46,7 +46,7 @@ from zmesh.exceptions import ConfigError, GetTimeoutError
 from zmesh.pools import shown
 from zmesh.watch import _overview
 from zmesh.watch._counters import Counters
-from zmesh.watch._ids import expand_id, unique_names
+from zmesh.watch._ids import display_names, expand_id, names_of, unique_names
 from zmesh.watch._libraries import operator_rows, search_rows, served_rows
 from zmesh.watch._logs import read_lines
 from zmesh.watch._processes import actor_rows, debug_row, host_rows, job_rows, pool_row, worker_rows
@@ -114,7 +114,8 @@ class Watch:
     def members(self) -> list[dict[str, Any]]:
         """Return one dict per member, as in `zmesh.status()`. A node that is private to one driver lists only itself.
 
-        Members that share a name are named by their address instead.
+        A member with the default name, or with the same name as another, has its host's name or its address instead.
+        The key `instance` has its name in the labels of metrics, which is never a host name.
         """
         with self._lock:
             if monotonic() - self._members_s >= MEMBERS_TTL_S:
@@ -146,7 +147,11 @@ class Watch:
         """Return the IDs of the members to query. `node` is a member's name or ID, or "" for all live members."""
         if not node:
             return self._live_nodes()
-        matching = [member["node"] for member in self.members() if node in (member["node"], member["name"])]
+        members = self.members()
+        matching = [one["node"] for one in members if node in (one["node"], one["name"], one["instance"])]
+        matching = matching or [
+            one["node"] for one in members if node in names_of(one["name"], cluster.host_name(one), one["address"])
+        ]
         if not matching:
             known = ", ".join(member["name"] or member["node"] for member in self.members())
             raise ConfigError(f"no node {node!r} is in this mesh; its nodes are: {known}")
@@ -171,7 +176,9 @@ class Watch:
         """Replace node IDs with node names in messages about unresponsive processes."""
         names = self.names()
         for node, name in names.items():
-            silent = [text.replace(node, name or node) for text in silent]
+            silent = [
+                re.sub(rf"\S+ \(node {node}\)", f"node {node}", text).replace(node, name or node) for text in silent
+            ]
         return silent
 
     # Queries. zmesh/watch/schema.py defines their results.
@@ -538,7 +545,7 @@ class Watch:
             results = self._observer.query_each(selected, what, limit=TRACE_MAX)
             rows = {node_id: result.rows for node_id, result in results.items()}
             incomplete = [node_id for node_id, result in results.items() if result.silent]
-            all_members = self.members()
+            all_members = [member | {"name": member["instance"]} for member in self.members()]
             members = [member for member in all_members if not node or member["node"] in selected]
             with self._lock:
                 known = {member["node"] for member in all_members}
@@ -683,10 +690,12 @@ def _parse_id(text: str, what: str, nbytes: int) -> bytes:
 
 
 def _with_unique_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the members, renaming those that share a name. Members that have left are not considered."""
+    """Return the members with unique names. Members that have left are not considered."""
     present = [member for member in members if member["state"] != "left"]
-    names = unique_names(
-        [(member["name"], cluster.host_of(member["address"]), member["address"]) for member in present]
-    )
-    name_by_node = dict(zip([member["node"] for member in present], names, strict=True))
-    return [member | {"name": name_by_node.get(member["node"], member["name"])} for member in members]
+    names = display_names([(one["name"], cluster.host_name(one), one["address"]) for one in present])
+    instances = unique_names([(one["name"], cluster.host_of(one["address"]), one["address"]) for one in present])
+    by_node = {
+        member["node"]: {"name": name, "instance": instance}
+        for member, name, instance in zip(present, names, instances, strict=True)
+    }
+    return [member | by_node.get(member["node"], {"instance": member["name"]}) for member in members]

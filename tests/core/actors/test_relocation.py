@@ -75,7 +75,7 @@ def test_call_fails_after_owner_death_if_actor_lookup_is_unavailable(driver):
     driver.core.actors.relocate = None
     call = driver.call(driver.handle)
     driver.lose_owner()
-    cause = f"the node {FAR.hex()} of the program that created it is gone: it crashed"
+    cause = f"node {FAR.hex()}, which had the program that created it, is gone: it crashed"
     assert call.value[:2] == ("ActorDiedError", f"actor A ({OLD.hex()}) is dead: {cause}")
 
 

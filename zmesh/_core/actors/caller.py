@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 
 from zmesh._core.actors.outgoing import SENT_MAX, OutgoingCalls
 from zmesh._core.effects import Connect, Effect, Send
+from zmesh._core.host_names import node_text
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.records import (
@@ -452,7 +453,7 @@ class ActorCalls:
         """Handle the loss of a node. This affects each actor whose worker or owner ran on that node."""
         for peer in [peer for peer in (*self.serving, *self._following) if peer.startswith(node)]:
             self.lost(peer, missed=True)
-        text = f"the node {node.hex()} of the program that created it is gone: {why}"
+        text = f"{node_text(node)}, which had the program that created it, is gone: {why}"
         for actor in [a for a in self.known.values() if a.creation is None and a.oid.startswith(node)]:
             if not detached_key(actor.oid) or (why == IT_LEFT and not is_durable(actor.oid)):
                 self._die(actor, _died(actor, text, {}), now)

@@ -29,6 +29,7 @@ from zmesh._core.autoscaling.policy import (
     slots,
 )
 from zmesh._core.effects import Effect, LeaveNow, RunCommand, Send, Warn
+from zmesh._core.host_names import node_text
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import Shape
@@ -246,7 +247,7 @@ class Autoscaler:
             if node != self._node and self._alive(node) and not self._is_silent(pool, node, now)
         ]
         self._effects += [
-            Warn(f"node {node.hex()} does not acknowledge changes to pool {pool.name}, so it is no longer a follower")
+            Warn(f"{node_text(node)} does not acknowledge changes to pool {pool.name}, so it is no longer a follower")
             for node in pool.keepers
             if self._is_silent(pool, node, now)
         ]

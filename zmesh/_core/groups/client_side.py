@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send, Warn
+from zmesh._core.host_names import node_text
 from zmesh._core.records import BUNDLE_TASKS_MAX, Entry, Handles
 from zmesh._core.shapes import BUNDLE, ShapeKey, bundle_names, group_of, is_bundle
 from zmesh._core.tickets import Tickets
@@ -215,7 +216,7 @@ class ClientGroups:
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
         """Handle the loss of a member: the groups that it coordinated are removed, unless they can fail over."""
         for group in [group for group in self._groups if self.coordinator(group) == node]:
-            text = f"node {node.hex()}, which coordinated it, is gone: {why}"
+            text = f"{node_text(node)}, which coordinated it, is gone: {why}"
             if not self._find_new_coordinator(group):
                 self.state_changed(GroupState(group, GroupStatus.REMOVED.value, text, []), now)
         for request in [request for request, group in self._requests.items() if self.coordinator(group) == node]:

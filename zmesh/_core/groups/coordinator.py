@@ -23,6 +23,7 @@ from typing import Any, Protocol
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups import bin_packing as packing
+from zmesh._core.host_names import node_text
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.shapes import GROUP_ID_BYTES, ShapeKey, is_bundle, shape_key, without_labels
@@ -264,7 +265,7 @@ class GroupCoordinator:
             return
         group = self._groups.get(m.group)
         if group is None:
-            text = f"node {self._node.hex()} has no such placement group"
+            text = f"{node_text(self._node)} has no such placement group"
             self._effects.append(Send(peer, GroupState(m.group, REMOVED.value, text, [])))
         elif self._context.is_client_alive(peer):
             group.watchers[peer] = True
@@ -369,7 +370,7 @@ class GroupCoordinator:
                 group.nodes[index], group.epochs[index] = b"", 0
             if lost and group.state != REMOVED:
                 self._set_state(
-                    group, RESCHEDULING, f"node {node.hex()}, which held {len(lost)} of its bundles, is gone"
+                    group, RESCHEDULING, f"{node_text(node)}, which held {len(lost)} of its bundles, is gone"
                 )
             if group.asked.pop(node, None) is not None:
                 self._abort_attempt(group, now)

@@ -10,6 +10,7 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_calls import HostCalls
+from zmesh._core.host_names import node_text
 from zmesh._core.monitoring.rows import merge
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_peer
@@ -129,7 +130,7 @@ class NodeMonitoring:
             for client, pid in living.items():
                 if owners and client not in owners:
                     continue
-                what = f"process {pid} of node {self._node.hex()}"
+                what = f"process {pid} of {node_text(self._node)}"
                 if self._host.is_stopped(pid):
                     pending.silent.append(f"{what} is suspended: `kill -CONT {pid}` resumes it")
                     continue
@@ -143,13 +144,13 @@ class NodeMonitoring:
             *split_into_subtrees(list(message.members)),
             *([guest] for guest in self._host.guests()),
         ]:
-            pending.waiting[node_peer(first)] = f"node {first.hex()}"
+            pending.waiting[node_peer(first)] = node_text(first)
             # Divide the row limit among the subtrees, so that this node need not sort FAN_OUT full-size replies.
             limit = max(FORWARDED_LIMIT_MIN, message.limit // FAN_OUT)
             query = Query(number, list(message.what), message.filters, message.since, limit, clock + now, others)
             self._effects.append(Send(node_peer(first), query))
         if StackDump.KIND in message.what:
-            pending.waiting[_STACKS] = f"some process of node {self._node.hex()}"
+            pending.waiting[_STACKS] = f"some process of {node_text(self._node)}"
             self._host.stacks(message.filters.get("pid", 0), lambda rows: self._stacks_read(number, rows))
         if pending.waiting:
             pending.timer = self._timers.set(
@@ -165,9 +166,9 @@ class NodeMonitoring:
         The types of the filter values are validated only here; later code assumes that the types are correct.
         """
         if len(self._pending) >= QUERIES_MAX:
-            return f"node {self._node.hex()} has too many monitoring requests"
+            return f"{node_text(self._node)} has too many monitoring requests"
         name = invalid_filter(query.filters)
-        return None if name is None else f"node {self._node.hex()} received an invalid value for the filter {name!r}"
+        return None if name is None else f"{node_text(self._node)} received an invalid value for the filter {name!r}"
 
     def _stacks_read(self, number: int, rows: list[Any]) -> None:
         """Add the stack traces of this host's processes to a query. The rows are in wire form."""

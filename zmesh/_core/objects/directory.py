@@ -11,6 +11,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import DropSegments, Effect, Send
+from zmesh._core.host_names import node_text
 from zmesh._core.object_values import node_of, segment_key
 from zmesh._core.objects.reconciliation import Reconciliation
 from zmesh._core.objects.remote_references import RemoteReferences
@@ -352,7 +353,7 @@ class Directory:
                 del record.waiters[waiter]
             was_stored_there = record.status == STORED and node_of(record.value) == node
             if was_stored_there and not self._evacuation.has(oid) and not self._alive(oid[:PEER_ID_BYTES]):
-                text = f"object {oid.hex()} was stored only on node {node.hex()}, which is gone"
+                text = f"object {oid.hex()} was stored only on {node_text(node)}, which is gone"
                 record.status, record.value = ERROR, ("ObjectLostError", text, {})
 
     def holders_on(self, node: NodeID) -> list[PeerID]:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zmesh._core.effects import Effect, Send, Warn
+from zmesh._core.host_names import node_text
 from zmesh._core.links.direct_links import DirectLinks
 from zmesh._core.object_values import error_text, is_lost
 from zmesh._core.objects.holds import hold
@@ -257,7 +258,7 @@ class ClientEvacuation:
         why = error_text(failures[0]) if failures else ""
         if failures:
             subject = "1 object was" if len(failures) == 1 else f"{len(failures)} objects were"
-            self._effects.append(Warn(f"{subject} stored only on node {node.hex()}, which is leaving: {why}"))
+            self._effects.append(Warn(f"{subject} stored only on {node_text(node)}, which is leaving: {why}"))
         report = Evacuated(node, len(entries) - len(failures), len(failures), why)
         self._effects.append(Send(self._references.node, report))
         for entry in entries:

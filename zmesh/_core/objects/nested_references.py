@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zmesh._core.effects import Effect, Send
+from zmesh._core.host_names import node_text
 from zmesh._core.objects.holds import hold
 from zmesh._core.objects.references import References
 from zmesh._core.records import Entry, Handle, Handles, TaskID
@@ -298,7 +299,7 @@ class NestedReferences:
         """Fail the pending `claim_by_id` requests to a node that is gone."""
         for request, oid in [(request, oid) for request, oid in self._finding.items() if oid.startswith(node)]:
             del self._finding[request]
-            text = f"object {oid.hex()} was counted by node {node.hex()}, which is gone"
+            text = f"object {oid.hex()} was counted by {node_text(node)}, which is gone"
             self._tickets.answered(request, ERROR, ("OwnerDiedError", text, {}))
 
     def lose(self) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
+from zmesh._core.host_names import node_text
 from zmesh._core.object_values import node_of
 from zmesh._core.objects.directory import Directory
 from zmesh._core.store.copies import Copies
@@ -276,7 +277,7 @@ class Replicas:
         if not search.asked:
             del self._searches[oid]
             text = (
-                f"the node {oid[:NODE_ID_BYTES].hex()} that knew object {oid.hex()} is gone, and no host has a replica"
+                f"{node_text(oid[:NODE_ID_BYTES])}, which knew object {oid.hex()}, is gone, and no host has a replica"
             )
             lost = Fetched([(oid, ERROR, ("OwnerDiedError", text, {}))])
             self._effects += [Send(peer, lost) for peer in search.peers]

@@ -8,6 +8,7 @@ module only dispatches messages and events to the components.
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from zmesh._core import host_names
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import CompareVersions, CopyReported, Effect, Recycle, Send, UnmapSegments, Warn
 from zmesh._core.groups.client_side import ClientGroups
@@ -314,6 +315,8 @@ class ClientCore:
     def _members_changed(self, peer: PeerID, message: MembersChanged, now: float) -> None:
         """Re-evaluate infeasible tasks and the demand for workers after a membership change."""
         del peer
+        for node, host in message.hosts:
+            host_names.remember(node, host)
         before, self.others_lack_files = self.victim.totals, message.others_lack_files
         self.victim.set_totals(message.totals)
         self.unschedulable.members_changed(before, now)

@@ -18,6 +18,7 @@ from zmesh._core.autoscaling.member_status import parse_members
 from zmesh._core.effects import DropUnused, Effect, KillProcess, Send, Warn
 from zmesh._core.groups.node_side import NodeGroups
 from zmesh._core.host_calls import HostCalls
+from zmesh._core.host_names import node_text
 from zmesh._core.links.detours import Detours
 from zmesh._core.links.direct_links import OfferedLinks
 from zmesh._core.links.reliable_link import Links
@@ -539,7 +540,7 @@ class NodeCore:
         The member's tasks are then retried elsewhere or fail. A new link keeps trying to connect to the member.
         """
         total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
-        text = f"node {node.hex()} is alive, but {why}: check the firewall"
+        text = f"{node_text(node)} is alive, but {why}: check the firewall"
         self._effects.append(Warn(text))
         self._notify_programs(text)
         self.member_down(node, why, now)
@@ -550,7 +551,7 @@ class NodeCore:
         why = f"{NO_TRAFFIC} {self._address_of(node)}: check the MTU, firewall and load"
         if self.status.note_stall(why, now):
             self._effects.append(Warn(why))
-            self._notify_programs(f"on node {self.node.hex()}, {why}")
+            self._notify_programs(f"on {node_text(self.node)}, {why}")
 
     def _notify_programs(self, text: str) -> None:
         self._effects += [
@@ -566,7 +567,7 @@ class NodeCore:
             self._restart_link(node, f"it cannot connect to {self._address_of(self.node)}", now)
         # This notice is sent with every load report, which is harmless because a driver prints duplicates only once.
         if load.get("problem", "").startswith(NO_TRAFFIC):
-            self._notify_programs(f"on node {node.hex()}, {load['problem']}")
+            self._notify_programs(f"on {node_text(node)}, {load['problem']}")
         self.remote_work.load_changed(node, load, now)
 
     def link_ended(self, node: NodeID, why: str, now: float) -> None:

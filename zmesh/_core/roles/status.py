@@ -11,6 +11,7 @@ from zmesh._core.actors.node_side import NodeActors
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups.node_side import NodeGroups
 from zmesh._core.host_calls import HostCalls
+from zmesh._core.host_names import node_text
 from zmesh._core.objects.directory import Directory
 from zmesh._core.records import ClientKind
 from zmesh._core.roles.clients import Clients
@@ -342,7 +343,7 @@ class NodeStatus:
         why = demand.waits_for if demand is not None and demand.waits_for != IN_USE else ""
         obstacle = self._matchmaking.start_problem or self._memory_monitor.shortage
         if obstacle and not why and self._resources.capacity_for(shape, {}, 1):
-            why = f"on node {self._node.hex()}, {obstacle}"
+            why = f"on {node_text(self._node)}, {obstacle}"
         self._effects.append(Send(peer, Booked(m.request, users, why)))
 
 

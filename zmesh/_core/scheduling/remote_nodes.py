@@ -8,6 +8,7 @@ affected nodes. Membership itself is tracked in _core/members/membership.py.
 from collections.abc import Callable
 
 from zmesh._core.effects import Effect, Send
+from zmesh._core.host_names import node_text
 from zmesh._core.scheduling.labels import provides
 from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
@@ -107,7 +108,7 @@ class RemoteNodes:
         for node, python in self.foreign.items():
             if provides(self.totals[node], shape):
                 return (
-                    f"node {node.hex()} could, but runs Python {python}, not this program's, and functions pickled by "
+                    f"{node_text(node)} could, but runs Python {python}, not this program's, and functions pickled by "
                     "one may not load on the other: start a node with the Python of this program there"
                 )
         for name in shape:

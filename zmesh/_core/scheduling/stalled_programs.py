@@ -11,6 +11,7 @@ driver's output.
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_calls import HostCalls
+from zmesh._core.host_names import node_text
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.workers import DETACHING, Worker
 from zmesh._core.timers import Timers
@@ -98,4 +99,4 @@ class StalledPrograms:
 
 def suspended_text(peer: PeerID, pid: int) -> str:
     """Return a message that tells the user that a process is suspended, and explains how to resume it."""
-    return f"process {pid} on node {peer[:NODE_ID_BYTES].hex()} is suspended: resume it with `kill -CONT {pid}`"
+    return f"process {pid} on {node_text(peer[:NODE_ID_BYTES])} is suspended: resume it with `kill -CONT {pid}`"

@@ -14,6 +14,7 @@ from collections.abc import Collection
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
+from zmesh._core.host_names import node_text
 from zmesh._core.object_values import node_of
 from zmesh._core.store.copies import Copies
 from zmesh._wire.ids import NodeID, ObjectID, PeerID, node_peer
@@ -97,7 +98,7 @@ class Evacuation:
         if ours:
             notes.append(f"{_objects(ours)} that other hosts hold will be lost with the programs on this node")
         notes += [
-            f"node {node.hex()} did not confirm that it has copied what it needs from this node. If a program there "
+            f"{node_text(node)} did not confirm that it has copied what it needs from this node. If a program there "
             "is suspended, its results that were stored here are lost, and only those of tasks can be recomputed"
             for node in self._asked or ()
         ]
@@ -193,7 +194,7 @@ class Evacuation:
             totals.moved += message.moved
             totals.lost += message.lost
             if message.lost:
-                totals.notes.append(f"{_objects(message.lost)} could not be moved to node {node.hex()}: {message.why}")
+                totals.notes.append(f"{_objects(message.lost)} could not be moved to {node_text(node)}: {message.why}")
 
     def node_gone(self, node: NodeID) -> None:
         """Stop migrating objects off a node that is gone, and stop waiting for its reply."""

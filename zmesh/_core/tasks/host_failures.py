@@ -15,6 +15,7 @@ from math import inf
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send, Warn
+from zmesh._core.host_names import node_text
 from zmesh._core.records import QUEUED, RESOLVED, Spec, Task
 from zmesh._core.scheduling.labels import provides
 from zmesh._core.shapes import ShapeKey, host_of, without_environment
@@ -296,7 +297,7 @@ class HostFailures:
             self._effects.append(Send(node_peer(host), report))
             if not streak.is_reported:
                 streak.is_reported = True
-                text = f"{spec.name} keeps failing on node {host.hex()} but succeeds elsewhere: {streak.reason}"
+                text = f"{spec.name} keeps failing on {node_text(host)} but succeeds elsewhere: {streak.reason}"
                 self._effects.append(Warn(f"{text}. That node is avoided, and will be tried again later"))
 
     def _clear_host(self, history: History, host: NodeID) -> None:

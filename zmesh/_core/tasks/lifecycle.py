@@ -14,6 +14,7 @@ from math import inf
 from typing import Any, Protocol
 
 from zmesh._core.effects import Effect, Resolved, Send
+from zmesh._core.host_names import node_text
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
@@ -459,7 +460,7 @@ class OwnedTasks:
             return
         else:
             attempts = task.attempt + 1
-            text = f"the node {node.hex()} that ran {task.spec.name} is gone ({why}); it was started {_times(attempts)}"
+            text = f"{node_text(node)} that ran {task.spec.name} is gone ({why}); it was started {_times(attempts)}"
             self.resolve(task, ERROR, ("NodeDiedError", text, {"attempts": attempts}))
         self.announce(task, now)
 

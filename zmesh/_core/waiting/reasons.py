@@ -12,6 +12,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups.client_side import ClientGroups
+from zmesh._core.host_names import node_text
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Entry, Handles, MethodCall, Task
@@ -285,7 +286,7 @@ class Reasons:
             return
         _, nbytes, producer = remote.value
         node = producer[:NODE_ID_BYTES]
-        text = f"{nbytes:,} bytes of an object are stored on node {node.hex()}"
+        text = f"{nbytes:,} bytes of an object are stored on {node_text(node)}"
         silent = (
             f"{text}, which has not responded for {REPLY_TIMEOUT_S:g} s: its host is stopped, unreachable or very busy"
         )

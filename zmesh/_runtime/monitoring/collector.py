@@ -6,6 +6,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Send
+from zmesh._core.host_names import node_text
 from zmesh._core.monitoring.node_side import FAN_OUT, query_timeout_s, split_into_subtrees
 from zmesh._core.monitoring.rows import merge
 from zmesh._runtime.session.session import Session
@@ -88,6 +89,6 @@ def _send_queries(
 def _merge_replies(replies: list[tuple[NodeID, QueryReply | None]], limit: int) -> QueryResult:
     received = [reply for _, reply in replies if reply is not None]
     silent = [text for reply in received for text in reply.silent]
-    silent += [f"node {node.hex()} did not respond in time" for node, reply in replies if reply is None]
+    silent += [f"{node_text(node)} did not respond in time" for node, reply in replies if reply is None]
     rows, more = merge(unpack_rows(row for reply in received for row in reply.rows), limit)
     return QueryResult(rows, more + sum(reply.more for reply in received), silent)

@@ -12,7 +12,9 @@ from time import monotonic
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.escaping import escape_unprintable
 from zmesh._core import effects as fx
+from zmesh._core import host_names
 from zmesh._core.effects import Address
 from zmesh._core.links.direct_links import LINK_NAME_BYTES, Parcel
 from zmesh._core.members.limits import GossipLimits
@@ -122,11 +124,13 @@ class Mesh:
             "protocol": PROTOCOL_MAJOR,
             "python": platform.python_version() if core.host.python else "",
             "numpy": packages.versions().get("numpy", ""),
+            "host": escape_unprintable(os.uname().nodename),
             "pid": os.getpid(),
             "files": digest_of(f"{_system.file_view_id()} {os.getuid()}".encode())[:8],
             "key": self._key.id,
             "keys": [key.id for key in keys],
         }
+        host_names.remember(core.node, str(meta["host"]))
         meta |= {"relay": NO_RELAY} if self.guest else {}
         advertised_host, advertised_port = self.address
         row = Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
@@ -309,6 +313,7 @@ class Mesh:
         total = row.meta.get("total")
         if row.node == self._core.node or total is None:
             return
+        host_names.remember(row.node, row.meta.get("host") or row.host)  # earlier releases announce no name
         key_id = row.meta.get("key", "")
         self._sockets.add_member(row.node, (row.host, row.port), key_id, row.relay)
         self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay))
@@ -320,7 +325,7 @@ class Mesh:
         if self._core.host.is_foreign(minor) and minor not in self._versions:
             self._versions[minor] = True
             log_line(
-                f"zmesh node: {row.name or row.node.hex()} runs Python {python}, this node "
+                f"zmesh node: {host_names.node_text(row.node)} runs Python {python}, this node "
                 f"{platform.python_version()}: neither runs tasks of the other, as functions pickled by "
                 "one may fail to load in the other"
             )
@@ -332,7 +337,7 @@ class Mesh:
         member = self.membership.members.get(effect.node)
         if effect.why != IT_LEFT and member is not None and not member.row.relay:
             address = machine.format_address(*member.row.address)
-            log_line(f"zmesh node: node {effect.node.hex()} at {address} is considered dead: {effect.why}")
+            log_line(f"zmesh node: {host_names.node_text(effect.node)} at {address} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
         self._detoured.discard(effect.node)
         self._sockets.remove_member(effect.node)
@@ -433,6 +438,7 @@ class Mesh:
             {
                 "node": row.node.hex(),
                 "name": row.name,
+                "host": row.meta.get("host") or row.host,
                 "state": row.state.name.lower(),
                 "address": machine.format_address(row.host, row.port),
                 "total": natural(row.meta.get("total", {})),

@@ -286,11 +286,12 @@ class MembersChanged:
     """Node to client: the membership of the mesh has changed.
 
     `totals` lists the resources of each live member, starting with the client's own node. `others_lack_files` is true
-    if some member runs on another host, in a container or as another user.
+    if some member runs on another host, in a container or as another user. `hosts` lists `[NodeID, host name]`.
     """
 
     totals: list[Shape]
     others_lack_files: bool = False
+    hosts: list[tuple[NodeID, str]] = field(default_factory=list)
 
 
 @message(38)
