@@ -1,5 +1,7 @@
 """Builds small wheels for tests to install."""
 
+import base64
+import hashlib
 import pathlib
 import zipfile
 
@@ -14,5 +16,6 @@ def wheel(directory: pathlib.Path, name: str = "tiny", version: str = "1.0", bod
         archive.writestr(
             f"{about}/WHEEL", "Wheel-Version: 1.0\nGenerator: us\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
         )
-        archive.writestr(f"{about}/RECORD", "")
+        digest = base64.urlsafe_b64encode(hashlib.sha256(body.encode()).digest()).decode().rstrip("=")
+        archive.writestr(f"{about}/RECORD", f"{name}.py,sha256={digest},{len(body.encode())}\n")
     return str(path)

@@ -26,7 +26,8 @@ import importlib.metadata, json, os, shutil, socket, zmesh
 def report():
     packages = {package.name: package.version for package in importlib.metadata.distributions()}
     commands = [shutil.which(name) for name in ("uv", "zmesh")]
-    values = {name: __import__(name).VALUE for name in ("tiny", "mine", "editable", "private") if name in packages}
+    names = {"tiny", "mine", "editable", "private", "twin"} & packages.keys()
+    values = {name: __import__(name).VALUE for name in names}
     process = dict(uid=os.getuid(), mark=os.environ.get("MARK"))
     return socket.gethostname(), dict(packages=packages, commands=commands, values=values, **process)
 
@@ -121,6 +122,8 @@ def test_hosts_get_the_packages_of_this_machine(make_lab):
     add_wheel(lab, "tiny", "1.0", 1, published=True)
     wheel(lab.published("tiny"), "tiny", "2.0")
     add_wheel(lab, "private", "1.0+cpu", 2, published=False)
+    add_wheel(lab, "twin", "1.0", 6, published=False)
+    wheel(lab.published("twin"), "twin", "1.0", "VALUE = 'unrelated'\n")
     for name in ("mine", "editable"):
         project = lab.path("laptop", f"{HOME}/{name}")
         project.mkdir()
@@ -169,7 +172,7 @@ def test_hosts_get_the_packages_of_this_machine(make_lab):
     del ours["bound"]
     assert found["b"]["packages"] == ours | {"native": "1.0", "linux": "1.0"}
     for host, report in found.items():
-        assert report["values"] == {"tiny": 1, "private": 2, "mine": 3, "editable": 4}
+        assert report["values"] == {"tiny": 1, "private": 2, "mine": 3, "editable": 4, "twin": 6}
         assert report["uid"] == UID
         commands = f"{HOME}/.local/share/zmesh/{host}/default/current/bin"
         assert report["commands"] == [f"{commands}/uv", f"{commands}/zmesh"]
@@ -180,6 +183,8 @@ def test_hosts_get_the_packages_of_this_machine(make_lab):
     assert "a: its node keeps its options" in again
     assert "a: not installed, as no index has these packages of conda: unknown 1.0" in again
     assert [node_of(lab, host)["node"] for host in "ab"] == before
+    other_key = lab.run("XDG_CONFIG_HOME=/tmp/other zmesh up --hosts a --install", status=1)
+    assert "a: the installation failed" in other_key
     lab.run(f"echo 'VALUE = 5' >~/editable/editable.py; {INSTALL}")
     assert [report["values"]["editable"] for report in reports(lab).values()] == [5, 5]
 

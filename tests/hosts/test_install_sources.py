@@ -96,7 +96,7 @@ def test_each_kind_of_package_has_its_sources(tmp_path, monkeypatch):
         "cloned": ["archive"],
         "debian": ["wheel"],
         "forged": ["wheel"],
-        "indexed": ["index", "archive"],
+        "indexed": ["wheel", "archive"],
     }
     assert inventory.other_platform[1]["sources"][0]["location"] == "cloned @ git+https://git.invalid/x@abc"
     assert inventory.notes == [

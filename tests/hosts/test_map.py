@@ -240,9 +240,9 @@ def test_tables_and_messages_show_host_names_and_commands_accept_them():
         assert sorted(project.run("zmesh exec --all hostname").stdout.split()) == sorted(
             [f"host-{host}" for host in range(3)] * 2
         )
-        for command in "status", "doctor", "workers":
+        for command in "status", "doctor", "tasks":
             output = project.run(f"zmesh {command}").stdout
-            assert all(f" host-{host} " in output for host in range(3)), output
+            assert {"host-0", "host-1", "host-2"} <= set(output.split()), output
         assert [project.run(f"zmesh logs --on {name}").returncode == 0 for name in ("host-2", "host-9")] == [
             True,
             False,

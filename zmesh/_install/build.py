@@ -7,6 +7,7 @@ of the archives that the request lists. The reply is a line of JSON.
 import contextlib
 import fcntl
 import glob
+import hashlib
 import importlib.metadata
 import json
 import os
@@ -16,7 +17,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 READY_FILE = "zmesh.json"  # in a verified environment: the reply of its build
 ARCHIVES = "archives"  # files that were sent to this host, kept so that the next build does not need them again
@@ -36,6 +37,7 @@ class Source(TypedDict):
 
     kind: str  # "index", "wheel" (from an index, but never built) or "archive"
     location: str  # a requirement, or the key of an archive
+    code: NotRequired[str]  # what `code_digest` must return afterwards, since an index may have an unrelated namesake
 
 
 class Package(TypedDict):
@@ -55,6 +57,12 @@ class BuildError(Exception):
 def normalize(name: str) -> str:
     """Return the canonical form of a package's name."""
     return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def code_digest(distribution: importlib.metadata.Distribution) -> str:
+    """Return a digest of the names and recorded hashes of a package's Python files."""
+    rows = re.findall(r"^(?!\.\./)(.*\.py,[^,]*),", distribution.read_text("RECORD") or "", re.MULTILINE)
+    return hashlib.sha256("\n".join(sorted(rows)).encode()).hexdigest()
 
 
 @contextlib.contextmanager
@@ -129,8 +137,11 @@ class _Builder:
                 return {"needed": needed}
             for kind in ("index", "wheel", "archive"):
                 self._install([(name, source) for name, source in sources.items() if source["kind"] == kind])
-        for package in self._packages:
-            if package["name"] not in self._used and not package["is_optional"]:
+            self._reject_namesakes(sources)
+        for package in (package for package in self._packages if package["name"] not in self._used):
+            # The user's own project can be built on any platform, so a failure means that this host lacks something.
+            is_own = any(source["kind"] == "archive" for source in package["sources"])
+            if is_own or not package["is_optional"]:
                 raise BuildError(f"{package['name']} cannot be installed:\n{self._errors[package['name']]}")
         if not self._request["is_same_platform"]:
             self._install_platform_dependencies()
@@ -160,6 +171,18 @@ class _Builder:
         else:
             self._install(sources[: len(sources) // 2])
             self._install(sources[len(sources) // 2 :])
+
+    def _reject_namesakes(self, sources: dict[str, Source]) -> None:
+        """Leave a package to its next source if the index has other code under its name and version."""
+        for distribution in self._installed():
+            name = normalize(distribution.name)
+            if (
+                name in self._used
+                and name in sources
+                and sources[name].get("code") not in (None, code_digest(distribution))
+            ):
+                del self._used[name]
+                self._errors[name] = "the index has other code under this name and version"
 
     def _install_platform_dependencies(self) -> None:
         """Install what the packages need only on this platform, such as the CUDA libraries of torch on Linux."""

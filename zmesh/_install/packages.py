@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._install import wheels
-from zmesh._install.build import Package, Source, normalize
+from zmesh._install.build import Package, Source, code_digest, normalize
 from zmesh._install.indexes import Indexes
 from zmesh._version import __version__
 
@@ -83,7 +83,11 @@ def take_inventory(uv: str, indexes: Indexes, scratch: Path) -> Inventory:
             is_pure = wheels.tag_of(distribution).endswith("-any")
             if not origin:
                 other = _pins(name, distribution.version, "index")
-                inventory.add(name, distribution.version, [*other[:1], copy, *other[1:]], None if is_pure else other)
+                # A package from a local index has no origin either, so a namesake is never built, and is recognized.
+                exact = [
+                    Source(kind="wheel", location=pin["location"], code=code_digest(distribution)) for pin in other[:1]
+                ]
+                inventory.add(name, distribution.version, [*exact, copy, *other[1:]], None if is_pure else other)
                 continue
             other = _remote_sources(name, origin)
             if directory and not is_pure:

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from zmesh import keys
 from zmesh._base.urls import redact
 from zmesh._install import build, fetch_uv, indexes, packages, wheels
 from zmesh._runtime.host import rundir, ssh
@@ -24,8 +25,10 @@ STEP_TIMEOUT_S = 7200.0  # a large environment on a slow link; ssh itself notice
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}{'t' * ('t' in sys.abiflags)}"
 # Runs the function `main` of a module whose source is in the request. Neither appears in a command line.
 _RUN = "import json, sys; r = json.loads(sys.stdin.buffer.readline().decode()); exec(r['source']); main(r)"
+# An old uv of the host counts as none, because it may ignore the variables that select the indexes.
 _FIND_UV = """case $(./uv --version 2>/dev/null) in "uv {version}" | "uv {version} "*) UV=$PWD/uv ;;
-*) UV=$(PATH=$PATH:$HOME/.local/bin:$HOME/.cargo/bin; command -v uv) ;; esac
+*) UV=$(PATH=$PATH:$HOME/.local/bin:$HOME/.cargo/bin; command -v uv)
+case $("$UV" --version 2>/dev/null </dev/null) in "uv 0."[0-8].*) UV= ;; esac ;; esac
 """
 _RECEIVE_UV = "gzip -d >uv.$$ && chmod +x uv.$$ && ./uv.$$ --version && mv uv.$$ uv; rm -f uv.$$"
 _FETCH_UV = f"""command -v python3 >/dev/null || {{ echo 'it has neither python3 nor uv: install one' >&2; exit 1; }}
@@ -104,13 +107,12 @@ class _Rollout:
         self.cancelled = threading.Event()  # after Ctrl-C, builds take no further step
         self._uv, self._name, self._settings, self._scratch = uv, name, settings, scratch
         self._progress, self._warn = progress, warn
-        self._uv_version = subprocess.run([uv, "--version"], capture_output=True, text=True, check=True).stdout.split()[
-            1
-        ]
+        self._uv_version = subprocess.check_output([uv, "--version"], text=True).split()[1]
         self._find_uv = _FIND_UV.format(version=self._uv_version)
         self._indexes = indexes.read()
         self._inventory = packages.take_inventory(uv, self._indexes, scratch)
         self._environments: dict[str, str] = {}  # {host: the directory of its new environment}
+        self._lost_host = ""  # a host whose node was stopped and did not start again
         self._packing = threading.Lock()
         for note in self._inventory.notes:
             warn("", note)
@@ -119,8 +121,7 @@ class _Rollout:
         """Build the environment on a host, unless it has it."""
         is_same_platform = self._provide_uv(host)
         wanted = self._inventory.same_platform if is_same_platform else self._inventory.other_platform
-        # Only the first source identifies a package: the others are copies or approximations of it.
-        identity = [_PYTHON, *([package["name"], package["version"], package["sources"][:1]] for package in wanted)]
+        identity = [_PYTHON, *([package["name"], package["version"], package["sources"]] for package in wanted)]
         self._environments[host] = f"env-{wheels.digest([json.dumps(identity).encode()])}"
         request = {
             "source": inspect.getsource(build),
@@ -148,13 +149,17 @@ class _Rollout:
 
     def switch(self, host: str) -> None:
         """Make the new environment the current one, and restart the host's node if it runs in another."""
+        if self._lost_host:  # the cause may be common to all hosts
+            raise _HostError(f"it was left as it is, because the node of {self._lost_host} did not start again")
         self._progress(host, "switching to the environment")
         request = {"source": "from zmesh._install.switch import main", "name": self._name, "settings": self._settings}
+        request["key"] = keys.export(self._settings.get("key_file"), make=True)
         python = f'"$PWD/{self._environments[host]}/bin/python"'
         reply = self._call(host, f"{ssh.USE_INSTALLED}{python} -I -c {shlex.quote(_RUN)}", request)
         for note in reply.get("notes", ()):
             self._warn(host, note)
         if "error" in reply:
+            self._lost_host = host if reply.get("is_down") else ""
             raise _HostError(reply["error"])
         self._progress(host, "its node was restarted" if reply.get("restarted") else "up to date")
 
@@ -193,7 +198,7 @@ class _Rollout:
 
     def _run(self, host: str, script: str, request: dict[str, Any] | None = None, files: Sequence[Path] = ()) -> str:
         """Run a script in the node's directory, with the request and the files as its input. Return its output."""
-        enter = f'{ssh.locate(self._name)}mkdir -p "$installed" && cd -P "$installed" || exit\n'
+        enter = f'{ssh.locate(self._name)}mkdir -p "$installed" && cd -P "$installed" && chmod 700 . || exit\n'
         stdin = [json.dumps(request).encode() + b"\n"] if request else []
         result = ssh.run(host, enter + script, [*stdin, *files], STEP_TIMEOUT_S)
         if result.error:

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from zmesh import _system, lifecycle
+from zmesh import _system, keys, lifecycle
 from zmesh._install.build import ARCHIVES, READY_FILE, locked
 from zmesh._runtime.host import processes, rundir
 from zmesh.exceptions import MeshError
@@ -43,7 +43,14 @@ def main(request: dict[str, Any]) -> None:
     with locked():
         if not Path(sys.prefix, READY_FILE).exists():
             sys.exit("another installation has replaced this one")
-        reply = _switch(request["name"], request["settings"])
+        with contextlib.chdir(Path.home()):  # where `up --hosts` starts a node
+            settings = processes.resolved(request["settings"])
+        try:
+            keys.import_text(request["key"], settings.get("key_file"))  # this refuses a host of another mesh
+        except MeshError as error:
+            reply: dict[str, Any] = {"error": str(error)}
+        else:
+            reply = _switch(request["name"], settings)
         _remove_unused()
     print(json.dumps(reply))
 
@@ -55,7 +62,7 @@ def _switch(name: str, changes: dict[str, Any]) -> dict[str, Any]:
     if record is None:
         return {}
     if _python_of(record) == sys.executable:
-        requested = json.loads(json.dumps(processes.resolved(changes)))
+        requested = json.loads(json.dumps(changes))
         differs = any(value not in (record["settings"].get(key), record.get(key)) for key, value in requested.items())
         return {"notes": ["its node keeps its options: stop it first to change them"] * differs}
     parent = _system.parent_of(record["pid"])
@@ -67,7 +74,7 @@ def _switch(name: str, changes: dict[str, Any]) -> dict[str, Any]:
         if not (error := _restart_unit(name, record)):
             return {"notes": notes, "restarted": True}
         _link(old)
-        return {"error": _describe_failure(error, _restart_unit(name, record))}
+        return _failure(error, _restart_unit(name, record))
     # Whatever supervises this node would start it again with its own command, or take its exit for the end of a job.
     command = _CURRENT.absolute() / "bin/zmesh"
     return {"error": f"its node runs with --foreground, so it was left running: restart it with {command}"}
@@ -92,15 +99,17 @@ def _restart(name: str, record: dict[str, Any], changes: dict[str, Any], old: st
         _link(old)
         return {"error": f"its node was not restarted: {failure}"}
     notes = [*[f"{stopped.lost} object(s) were lost"] * bool(stopped.lost), *stopped.notes]
+    if old_variables.get("PYTHONPATH") and "PYTHONPATH" not in variables:
+        notes.append(f"the new node does not get the old one's PYTHONPATH, {old_variables['PYTHONPATH']}")
     if not (error := _start(sys.executable, name, settings | changes, variables)):
         return {"notes": notes, "restarted": True}
     _link(old)
-    return {"notes": notes, "error": _describe_failure(error, _start(old_python, name, settings, old_variables))}
+    return {"notes": notes} | _failure(error, _start(old_python, name, settings, old_variables))
 
 
-def _describe_failure(new_error: str, old_error: str) -> str:
+def _failure(new_error: str, old_error: str) -> dict[str, Any]:
     outcome = f"Nor did the old one: {old_error}" if old_error else "The old one is running again."
-    return f"the new node did not start: {new_error}\n{outcome}"
+    return {"error": f"the new node did not start: {new_error}\n{outcome}", "is_down": bool(old_error)}
 
 
 def _link(environment: str | None) -> None:
@@ -166,9 +175,12 @@ def _systemctl(*arguments: str) -> str:
 def _remove_unused() -> None:
     """Remove the environments that are neither current nor used by a node, and the archives that only they need."""
     used = {_CURRENT.resolve(), *(Path(_python_of(record)).parent.parent.resolve() for record in rundir.list_running())}
+    # A node with another XDG_RUNTIME_DIR, as cron starts it, is not among the records.
+    pids = [int(path.name) for path in Path("/proc").glob("[0-9]*")]
+    commands = [_system.command_of(pid, _COMMAND_BYTES_MAX) for pid in pids if pid != os.getpid()]
     archives: set[str] = set()
     for environment in Path().glob("env-*"):
-        if environment.resolve() in used:
+        if environment.resolve() in used or any(line.startswith(f"{environment.resolve()}/") for line in commands):
             with contextlib.suppress(FileNotFoundError):
                 archives.update(json.loads((environment / READY_FILE).read_text())["archives"])
         else:
