@@ -243,7 +243,7 @@ def test_tables_and_messages_show_host_names_and_commands_accept_them():
         for command in "status", "doctor", "tasks":
             output = project.run(f"zmesh {command}").stdout
             assert {"host-0", "host-1", "host-2"} <= set(output.split()), output
-        assert [project.run(f"zmesh logs --on {name}").returncode == 0 for name in ("host-2", "host-9")] == [
+        assert [project.run(f"zmesh logs --on {name}").returncode == 0 for name in ("default@host-2", "host-9")] == [
             True,
             False,
         ]

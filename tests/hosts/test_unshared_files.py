@@ -83,7 +83,7 @@ print(json.dumps(list(found.values())))
 
 
 def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
-    found, _ = run("""
+    found, errors = run("""
 from zmesh.data._engine.formats import sent_files
 
 def read(name):
@@ -96,11 +96,17 @@ for name, there in {"same-size": "old", "other-size": "older", "copied": "new", 
 small = [read(name) for name in ("same-size", "other-size", "copied", "missing")]
 sent_files.SENT_BYTES_MAX = 2
 large = [read("copied"), error_of(lambda: read("other-size")), error_of(lambda: read("missing"))]
+print("regenerated", file=sys.stderr, flush=True)
+os.utime(own / "same-size", (time.time() + 60,) * 2)
+read("same-size")
+zmesh.data.range(1).write_parquet(own)
 print(json.dumps([small, large]))
 """)
     small, (copied, other_size, missing) = found
     assert small == [["new"]] * 4
     assert copied == ["new"]
+    assert ["older than the program's" in part for part in errors.split("regenerated")] == [False, True]
+    assert "but the files go to the program's" in errors
     assert "has another size on the host host-1" in other_size
     assert "is missing on the host host-1" in missing
 
@@ -166,7 +172,8 @@ def test_a_checkpoint_directory_that_a_host_lacks_is_explained(run):
 from zmesh.tune import Checkpoint
 
 checkpoint = Checkpoint(Checkpoint.from_dict({"x": 1}).to_directory(own))
-uses = [Checkpoint.to_dict, Checkpoint.to_directory, lambda checkpoint: checkpoint.as_directory().__enter__()]
+uses = [Checkpoint.to_dict, Checkpoint.to_directory, Checkpoint.get_metadata]
+uses += [lambda checkpoint: checkpoint.as_directory().__enter__()]
 call = zmesh.remote(lambda use, checkpoint: use(checkpoint))
 errors = [error_of(lambda: zmesh.get(call.remote(use, checkpoint))) for use in uses]
 print(json.dumps([errors, zmesh.get(call.remote(uses[0], checkpoint.shared()))]))

@@ -352,6 +352,7 @@ class Checkpoint:
 
     def get_metadata(self) -> dict[str, Any]:
         """Return the metadata stored by `set_metadata`, or an empty dict."""
+        self._check_host()
         if self._path is None and self._storage is None:
             found = next((piece[METADATA, 0] for piece in self._pieces() if (METADATA, 0) in piece), b"{}")
             return dict(json.loads(bytes(found)))

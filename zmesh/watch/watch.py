@@ -97,6 +97,7 @@ class Watch:
         self._counters = Counters()
         self._scraping: dict[str, threading.Lock] = {}  # per-node locks, held while that node's metrics are read
         self._members: list[dict[str, Any]] = []
+        self._accepted_names: dict[str, tuple[str, ...]] = {}  # by node ID
         self._members_s = -MEMBERS_TTL_S
 
     def close(self) -> None:
@@ -132,7 +133,9 @@ class Watch:
                     "version": __version__,
                     "workers": len(reply.get("workers", ())),
                 }
-                self._members = _with_unique_names(reply.get("members") or [private_node | reply["resources"]])
+                members = reply.get("members") or [private_node | reply["resources"]]
+                self._accepted_names = {one["node"]: names_of(*_identity(one)) for one in members}
+                self._members = _with_unique_names(members)
                 self._members_s = monotonic()
             return self._members
 
@@ -149,9 +152,7 @@ class Watch:
             return self._live_nodes()
         members = self.members()
         matching = [one["node"] for one in members if node in (one["node"], one["name"], one["instance"])]
-        matching = matching or [
-            one["node"] for one in members if node in names_of(one["name"], cluster.host_name(one), one["address"])
-        ]
+        matching = matching or [node_id for node_id, names in self._accepted_names.items() if node in names]
         if not matching:
             known = ", ".join(member["name"] or member["node"] for member in self.members())
             raise ConfigError(f"no node {node!r} is in this mesh; its nodes are: {known}")
@@ -689,10 +690,14 @@ def _parse_id(text: str, what: str, nbytes: int) -> bytes:
     return parsed
 
 
+def _identity(member: dict[str, Any]) -> tuple[str, str, str]:
+    return member["name"], cluster.host_name(member), member["address"]
+
+
 def _with_unique_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the members with unique names. Members that have left are not considered."""
     present = [member for member in members if member["state"] != "left"]
-    names = display_names([(one["name"], cluster.host_name(one), one["address"]) for one in present])
+    names = display_names(list(map(_identity, present)))
     instances = unique_names([(one["name"], cluster.host_of(one["address"]), one["address"]) for one in present])
     by_node = {
         member["node"]: {"name": name, "instance": instance}

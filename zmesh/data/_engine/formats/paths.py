@@ -62,9 +62,14 @@ class File:
     mtime_ns: int | None = None
 
     @property
-    def is_local(self) -> bool:
-        """Whether the file is on a mounted filesystem."""
+    def is_mounted(self) -> bool:
+        """Whether the file was listed on a mounted filesystem."""
         return isinstance(self.filesystem, fs.LocalFileSystem)
+
+    @property
+    def is_local(self) -> bool:
+        """Whether this process can read the file from a mounted filesystem."""
+        return self.is_mounted
 
     def open(self, *, seekable: bool = True) -> Any:
         """Open the file's bytes as they are stored. Failures of a remote store raise ConnectionError."""

@@ -1,11 +1,14 @@
 """Lets tasks read the program's local files on hosts that do not share them.
 
 When a run begins on a mesh with such hosts, the program puts the contents of a small source into the object store. A
-task reads a file in place if its host has the very same one, and otherwise fetches the contents. Each host must have
+task reads a file in place if its host has one with the same contents, and otherwise fetches them. Each host must have
 the files of a larger source: a task fails if one is missing there, or is evidently another file.
 """
 
 import contextlib
+import functools
+import hashlib
+import logging
 import os
 import socket
 import tempfile
@@ -19,9 +22,11 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.data._engine.formats.paths import File
 from zmesh.exceptions import ConfigError
+from zmesh.runtime_context import get_runtime_context
 
 SENT_BYTES_MAX = 64 << 20
 SENT_FILES_MAX = 1000
+MTIME_RESOLUTION_S = 2.0  # some tools and file systems round the time of a copy
 
 
 @dataclass(frozen=True)
@@ -31,10 +36,12 @@ class SentFile(File):
     Attributes:
         status: The result of `os.stat` in the program.
         content: The ref of its bytes, or None if its source is too large.
+        digest: The digest of those bytes.
     """
 
     status: Any = None
     content: Any = None
+    digest: bytes = b""
 
     @property
     def is_local(self) -> bool:
@@ -43,9 +50,16 @@ class SentFile(File):
             here, there = os.stat(self.path), self.status
         except OSError:
             return False
-        if self.content is None:  # a file that is shared but has grown, or a copy that the user has made
-            return bool(here.st_ino == there.st_ino or here.st_size == there.st_size)
-        return (here.st_ino, here.st_size, here.st_mtime_ns) == (there.st_ino, there.st_size, there.st_mtime_ns)
+        if (here.st_ino, here.st_size, here.st_mtime_ns) == (there.st_ino, there.st_size, there.st_mtime_ns):
+            return True
+        if self.content is not None:
+            return bool(here.st_size == there.st_size) and _digest_of(self.path, here.st_ctime_ns) == self.digest
+        is_older = here.st_mtime < there.st_mtime - MTIME_RESOLUTION_S
+        if here.st_size != there.st_size:  # a shared file may have grown
+            return bool(here.st_ino == there.st_ino and not is_older)
+        if is_older:
+            _warn_of_older_copy(os.path.dirname(self.path))
+        return True
 
     def open(self, *, seekable: bool = True) -> Any:
         """Open the file, or its contents.
@@ -65,16 +79,34 @@ class SentFile(File):
         )
 
 
+@functools.lru_cache(SENT_FILES_MAX)
+def _digest_of(path: str, _changed_ns: int) -> bytes:
+    with contextlib.suppress(OSError), open(path, "rb") as stream:
+        return hashlib.file_digest(stream, "sha256").digest()
+    return b""
+
+
+@functools.cache
+def _warn_of_older_copy(directory: str) -> None:
+    logging.getLogger("zmesh.data").warning(
+        "the host %s reads its own files in %s, which are older than the program's. Copy them again if they differ",
+        *(socket.gethostname(), directory),
+    )
+
+
 def for_other_hosts(files: Sequence[File]) -> Sequence[File]:
     """Return the files of a source as its tasks should get them."""
     if not (files and api.is_initialized() and internal.may_use_other_hosts()):
         return files
-    statuses = {}
+    context, statuses = get_runtime_context(), {}
+    is_driver = context.get_task_id() is None and context.get_actor_id() is None
     for file in files:
         if file.is_local:
             with contextlib.suppress(OSError):  # the task that reads it reports that
-                statuses[file.path] = os.stat(file.path)
-    contents = {}
+                # A task or actor may run a source that was listed on another host, and must not send a namesake.
+                if (status := os.stat(file.path)).st_size == file.size or is_driver:
+                    statuses[file.path] = status
+    contents: dict[str, dict[str, Any]] = {}
     if len(statuses) <= SENT_FILES_MAX and sum(status.st_size for status in statuses.values()) <= SENT_BYTES_MAX:
         for path in list(statuses):
             try:
@@ -83,9 +115,9 @@ def for_other_hosts(files: Sequence[File]) -> Sequence[File]:
             except OSError:
                 del statuses[path]
             else:
-                contents[path] = api.put(content)
+                contents[path] = {"content": api.put(content), "digest": hashlib.sha256(content).digest()}
     return [
-        SentFile(**vars(file), status=statuses[file.path], content=contents.get(file.path))
+        SentFile(**vars(file), status=statuses[file.path], **contents.get(file.path, {}))
         if file.path in statuses
         else file
         for file in files

@@ -1,6 +1,8 @@
 """Encodes blocks as files or SQL rows, in workers. A file has a temporary name until it is complete."""
 
+import functools
 import io
+import logging
 import os
 import re
 import tempfile
@@ -81,6 +83,8 @@ class FileSink:
         if self.partition_cols or self.rows_max or self.ending != "parquet":
             table = kernels.as_table(table)
         written, is_shared = [], not self.marker or os.path.exists(self.marker)
+        if not is_shared and os.path.isdir(directory := os.path.dirname(self.marker)):
+            _warn_of_own_directory(directory)
         for folder, part in self._by_folder(table):
             parts = list(rebatch([part], self.rows_max)) if self.rows_max else [part]
             for number, some in enumerate(parts):
@@ -344,3 +348,12 @@ def insert_rows(statement: str, connection_factory: Callable[[], Any], table: Ta
     finally:
         connection.close()
     return table.slice(0, 0)
+
+
+@functools.cache
+def _warn_of_own_directory(directory: str) -> None:
+    logging.getLogger("zmesh.data").warning(
+        "the host %s has its own directory %s, but the files go to the program's; zmesh 0.3 and earlier left them "
+        "there. To keep data on each host, write it in map_batches",
+        *(os.uname().nodename, directory),
+    )

@@ -240,7 +240,7 @@ def chunks(
         yield from _streamed(file, storage, first, size)
         return
     with file.open() as stream:
-        if not file.is_local and stream.size() != file.size:  # see `refresh_files`
+        if not file.is_mounted and stream.size() != file.size:  # see `refresh_files`
             raise changed_error(file)
         start = first if start <= first else _next_line(stream, start, file, storage)
         while start < end:
