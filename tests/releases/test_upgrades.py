@@ -271,3 +271,27 @@ def test_jobs_can_be_submitted_from_a_machine_with_another_python(host, tmp_path
 def test_each_release_has_its_own_build_directory():
     """Otherwise `pip install .` in an updated clone would also install the modules that have been moved since."""
     assert f"build_base = build/{zmesh.__version__}\n" in (ROOT / "setup.cfg").read_text()
+
+
+CAPTURED_POOL = """
+import types, zmesh
+from zmesh.util.multiprocessing import Pool
+
+zmesh.init("new")
+for kind in Pool, zmesh.Executor:
+    with kind(1, options={"resources": {"old": 1}}) as pool:
+        toolbox = types.SimpleNamespace(scale=2, map=pool.map)
+        print(*toolbox.map(lambda number: toolbox.scale * number, [1, 2]))
+        try:
+            list(pool.map(lambda number: toolbox.map(abs, [number]), [1]))
+        except RuntimeError as error:
+            print("only in the process that created it" in str(error))
+"""
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_a_captured_pool_is_a_stub_on_a_released_node(host, commit, tmp_path):
+    host.up(extract_release(commit, tmp_path), "old", "--resources", '{"old": 2}')
+    host.up(CURRENT, "new", "--join", "old")
+    done = host.python(CURRENT, "-c", CAPTURED_POOL)
+    assert done.stdout == "2 4\nTrue\n" * 2, done.stderr

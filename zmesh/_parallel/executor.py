@@ -3,25 +3,30 @@
 Each worker is an actor, so a call runs at most once and in the main thread of a process. For each busy worker, a thread
 in this program sends calls and resolves their futures. While calls are short they are sent in batches. If one takes
 long, the unstarted calls of its batch are withdrawn and requeued, so no call is stuck behind another.
+
+`Executor` inherits from `ProcessPoolExecutor` only because libraries test for that class. It replaces all its public
+methods, and does not call its `__init__`.
 """
 
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
+from concurrent.futures import process as standard
 from functools import partial
 from itertools import chain, islice
 from multiprocessing import process
 from queue import SimpleQueue
 from threading import Condition, Lock
 from time import monotonic
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from zmesh._api import functions as api
 from zmesh._api.cluster import cluster_resources
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import Worker, WorkerExit
 from zmesh._parallel.worker_proxy import STALL_S, Call, WorkerProxy
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -29,16 +34,13 @@ from zmesh._runtime.values import by_value
 from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, TaskCancelledError, TaskError
 from zmesh.remote_function import remote
 
-if TYPE_CHECKING:
-    from concurrent.futures.process import BrokenProcessPool
-
 P = ParamSpec("P")
 R = TypeVar("R")
 
 _NO_KEYWORDS: dict[str, Any] = {}
 
 
-class Executor(futures.Executor):
+class Executor(SentAsStub, standard.ProcessPoolExecutor):
     """A `concurrent.futures.Executor` whose worker processes run on all hosts of the mesh. Thread-safe.
 
     It is a replacement for `ProcessPoolExecutor`, and works with asyncio, dask and tqdm. If a worker dies, only its own
@@ -80,7 +82,7 @@ class Executor(futures.Executor):
             max_tasks_per_child = as_integer("max_tasks_per_child", max_tasks_per_child, 1, INT32_MAX)
         if str(getattr(getattr(initializer, "__self__", None), "__module__", "")).startswith("tqdm."):
             initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
-        self._max_workers = max_workers  # dask reads this name
+        self._max_workers = max_workers  # libraries read this name
         self._destination = by_value.Pool()
         with by_value.for_pool(self._destination, is_initializer=True):
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
@@ -97,7 +99,7 @@ class Executor(futures.Executor):
         self._idle: list[WorkerProxy] = []
         self._active: list[WorkerProxy] = []  # workers that a thread is serving
         self._busy = 0  # number of threads that serve a worker
-        self._broken: str = ""  # why no worker can start
+        self._broken: Any = ""  # why no worker can start
         self._closed = False
         self._killed = False
 
@@ -115,7 +117,7 @@ class Executor(futures.Executor):
     def _add(self, call: Call) -> None:
         with self._changed:
             if self._broken:
-                raise _broken(self._broken)
+                raise standard.BrokenProcessPool(self._broken)
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             self._add_thread()
@@ -357,15 +359,9 @@ class Executor(futures.Executor):
                 self._calls.clear()
         for one in calls:
             if one.begin():
-                broken = _broken(self._broken or str(error))
+                broken = standard.BrokenProcessPool(self._broken or str(error))
                 broken.__cause__ = error
                 one.future.set_exception(broken)
-
-
-def _broken(text: str) -> "BrokenProcessPool":
-    from concurrent.futures.process import BrokenProcessPool  # takes memory that each worker would need
-
-    return BrokenProcessPool(text)
 
 
 def _original(error: TaskError) -> BaseException:
@@ -380,8 +376,6 @@ def _original(error: TaskError) -> BaseException:
 
 def _with_traceback(raised: BaseException, reported: BaseException) -> BaseException:
     """Return an exception with the worker's traceback as its cause, as ProcessPoolExecutor has it."""
-    from concurrent.futures import process
-
-    factory: Any = process._RemoteTraceback
+    factory: Any = standard._RemoteTraceback
     object.__setattr__(raised, "__cause__", factory(f'\n"""{reported.__cause__}"""'))  # it may be a frozen dataclass
     return raised

@@ -1,12 +1,17 @@
-"""`Pool`: the interface of `multiprocessing.Pool`, with workers in the mesh."""
+"""`Pool`: the interface of `multiprocessing.Pool`, with workers in the mesh.
+
+`Pool` and `AsyncResult` inherit from the standard classes only because libraries test for those. They replace all their
+public methods, and do not call their `__init__`.
+"""
 
 import itertools
 import queue
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
-from functools import partial
+from functools import cached_property, partial
 from multiprocessing import TimeoutError as PoolTimeoutError
+from multiprocessing import pool as standard
 from typing import Any
 
 from zmesh._api import functions as api
@@ -14,13 +19,14 @@ from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.chunks import call_each, chunks_of
 from zmesh._parallel.executor import Executor
+from zmesh._parallel.stub import SentAsStub
 
 __all__ = ["AsyncResult", "IMapIterator", "Pool"]
 
 IN_FLIGHT_MAX = 4096  # maximum number of unfinished calls of one `imap`
 
 
-class AsyncResult:
+class AsyncResult(standard.AsyncResult[Any]):
     """The result of an asynchronous Pool call. Thread-safe.
 
     Args:
@@ -40,7 +46,7 @@ class AsyncResult:
         self._joined = joined
         self._callbacks = callback, error_callback
         self._futures = futures
-        self._unfinished = len(futures)
+        self._number_left = len(futures)  # progress bars read this name
         self._lock = threading.Lock()
         self._done = threading.Event()
         self._value: Any = None
@@ -52,8 +58,8 @@ class AsyncResult:
 
     def _on_part_done(self, _: "Future[Any]") -> None:
         with self._lock:
-            self._unfinished -= 1
-            if self._unfinished:
+            self._number_left -= 1
+            if self._number_left:
                 return
         self._finish()
 
@@ -186,7 +192,11 @@ class _Feeder:
                 self._put(None)
 
 
-class Pool:
+class _RemoteWorker:
+    """An item of `Pool._pool`. It has no `pid`, which would name an unrelated process on this host."""
+
+
+class Pool(SentAsStub, standard.Pool):
     """A replacement for `multiprocessing.Pool` whose worker processes run on all hosts of the mesh. Thread-safe.
 
     If a worker dies, its calls raise BrokenProcessPool instead of hanging, and the worker is replaced.
@@ -224,7 +234,25 @@ class Pool:
             options=options,
         )
         self._feeders: list[_Feeder] = []
-        self._closed = False
+        self._state = standard.RUN
+
+    # Libraries find the number of workers under these names. A program may assign them, and a subclass replace them.
+
+    @cached_property
+    def size(self) -> int:
+        """The maximum number of workers."""
+        return self._executor._max_workers
+
+    @cached_property
+    def _processes(self) -> int:
+        return self._executor._max_workers
+
+    @cached_property
+    def _pool(self) -> list[_RemoteWorker]:
+        return [_RemoteWorker() for _ in range(self._executor._max_workers)]
+
+    def __del__(self) -> None:
+        """Do not warn about an open pool: its workers exit after its last call."""
 
     def __enter__(self) -> "Pool":
         self._check_running()
@@ -234,7 +262,7 @@ class Pool:
         self.terminate()
 
     def _check_running(self) -> None:
-        if self._closed:
+        if self._state != standard.RUN:
             raise ValueError("Pool not running")
 
     # One call.
@@ -270,7 +298,7 @@ class Pool:
         """Return `func(*item)` for each item, in order."""
         return self.starmap_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
 
-    def map_async(
+    def map_async(  # type: ignore[override]
         self,
         func: Callable[[Any], Any],
         iterable: Iterable[Any],
@@ -307,11 +335,11 @@ class Pool:
         futures = [self._executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
         return AsyncResult(futures, _chained, callback, error_callback)
 
-    def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:
+    def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
         """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
         return self._imap(func, iterable, chunksize, ordered=True)
 
-    def imap_unordered(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:
+    def imap_unordered(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]
         """Like `imap`, but yield results in the order in which the calls finish."""
         return self._imap(func, iterable, chunksize, ordered=False)
 
@@ -330,18 +358,19 @@ class Pool:
 
     def close(self) -> None:
         """Stop accepting calls."""
-        self._closed = True
+        if self._state == standard.RUN:
+            self._state = standard.CLOSE
 
     def terminate(self) -> None:
         """Kill the workers immediately, along with their running calls, and cancel all other calls."""
-        self._closed = True
+        self._state = standard.TERMINATE
         for feeder in self._feeders:
             feeder.stopped = True
         self._executor.kill_workers()
 
     def join(self) -> None:
         """Wait until all calls have finished and the workers have exited. Call `close` or `terminate` first."""
-        if not self._closed:
+        if self._state == standard.RUN:
             raise ValueError("Pool is still running")
         for feeder in self._feeders:
             feeder.thread.join()
