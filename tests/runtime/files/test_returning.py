@@ -14,6 +14,7 @@ from zmesh._runtime.files import cache as caches
 from zmesh._runtime.files import copies, host_tasks, merge
 from zmesh._runtime.files.cache import Cache
 from zmesh._runtime.files.copies import Change, Kind
+from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.worker.environments import unzip
 from zmesh.exceptions import MeshError
 
@@ -29,6 +30,7 @@ class Lab:
         for name, text in files.items():
             write(self.root / name, text)
         self.roots = {str(self.root)}
+        self.originals = Originals()
         self.hosts = {}
         self.revision = 0
         self.before_call = lambda node, function: None
@@ -37,6 +39,7 @@ class Lab:
         """Create or update a host's copy, and return its path."""
         self.revision += 1
         selection = archives.select_beside(str(self.root), [])
+        self.originals.add(selection.files)
         digest, data = archives.pack(selection.files)
         cache = Cache(str(self.top / host))
         package = cache.get(f"files-{digest}", lambda path: unzip(data, path))
@@ -171,13 +174,60 @@ def test_a_copy_is_writable_and_leaves_the_cached_package_unchanged(tmp_path):
     assert not list(tmp_path.glob("h/work-*"))
 
 
-def test_bytecode_and_rewritten_equal_contents_are_no_changes(tmp_path):
+def test_bytecode_and_permissions_other_than_execute_are_no_changes(tmp_path):
     copy = Lab(tmp_path, {"a": "one", "b": "two"}).send("h")
     write(copy / "__pycache__/a.pyc", "")
-    write(copy / "a", "one")
+    (copy / "a").chmod(0o400)
     assert not list(copies.changes(str(copy)))
     (copy / "a").rename(copy / "b")
     assert {(one.name, one.kind) for one in copies.changes(str(copy))} == {("a", Kind.DELETED), ("b", Kind.FILE)}
+
+
+@pytest.mark.parametrize("retry", ["other host", "silent host", "here", "here, and sent again"])
+def test_the_partial_file_of_a_crashed_attempt_does_not_replace_an_equal_result_of_the_retry(tmp_path, retry):
+    def fail(node, function):
+        if node == b"b" and retry == "silent host":
+            raise MeshError("that host is gone")
+
+    lab = Lab(tmp_path, {"out.csv": "complete"})
+    os.utime(lab.root / "out.csv", (1, 1))
+    first, second = lab.send("a"), lab.send("b")
+    write(first / "out.csv", "comp")
+    write((second if retry.endswith("host") else lab.root) / "out.csv", "complete")
+    if retry.endswith("again"):
+        lab.send("a")
+    lab.before_call = fail
+    assert lab.fetch() == {"out.csv": "complete", "out.a.csv": "comp"}
+
+
+def test_a_write_protected_file_is_not_replaced(tmp_path):
+    lab = Lab(tmp_path, {"raw.csv": "sent"})
+    (lab.root / "raw.csv").chmod(0o444)
+    write(lab.send("h") / "raw.csv", "task")
+    assert lab.fetch() == {"raw.csv": "sent", "raw.h.csv": "task"}
+
+
+def test_installed_packages_stay_on_their_host(tmp_path):
+    lab, names = Lab(tmp_path, {}), {".venv/pyvenv.cfg", "venv/bin/python", "web/node_modules/a/index.js"}
+    copy = lab.send("h")
+    for name in names:
+        write(copy / name, "task")
+    assert lab.fetch() == {}
+    assert (os.listdir(lab.root), os.listdir(lab.root / "web"), kept(copy)) == (["web"], [], names)
+
+
+@pytest.mark.parametrize(("total", "free", "reason"), [(6, 1 << 40, "fetches at most"), (100, 12, "too full")])
+def test_the_largest_files_stay_if_all_do_not_fit(tmp_path, monkeypatch, caplog, total, free, reason):
+    usage = shutil.disk_usage(tmp_path)._replace(free=free)
+    monkeypatch.setattr(merge, "TOTAL_BYTES_MAX", total)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    lab = Lab(tmp_path, {})
+    first, second = lab.send("h1"), lab.send("h2")
+    for path, size in ((first / "a", 4), (first / "b", 3), (second / "c", 2), (second / "d", 1)):
+        write(path, "x" * size)
+    assert set(lab.fetch()) == {"b", "c", "d"}
+    assert kept(first) == {"a"}
+    assert reason in caplog.text
 
 
 def test_an_earlier_revision_does_not_undo_a_later_one(tmp_path):
@@ -253,7 +303,7 @@ def test_links_are_not_followed_out_of_either_directory(tmp_path):
 @pytest.mark.parametrize("kind", [Kind.FILE, Kind.DIRECTORY, Kind.LINK])
 def test_names_that_lead_out_of_the_directory_are_refused(tmp_path, name, kind):
     lab = Lab(tmp_path, {})
-    with merge.Merge() as merging:
+    with merge.Merge(Originals()) as merging:
         version = merging.add("h", str(lab.root), Change(name.replace("ABSOLUTE", f"{tmp_path}/x"), kind, target="a"))
         merging.append(version, b"")
         merging.finish()
@@ -301,8 +351,8 @@ def test_files_stay_on_their_host_if_fetching_fails(tmp_path, caplog, step, erro
     else:
         with pytest.raises(KeyboardInterrupt):
             lab.fetch()
-        assert os.listdir(lab.root) == []
-        assert "h1:" in caplog.text
+        assert os.listdir(lab.root) == (["first"] if step is host_tasks.read else [])
+        assert ("h1:/" in caplog.text) == (step is host_tasks.list_changes)
     assert kept(copy) == {"second"}
     assert f"h2:{copy}, because" in caplog.text
 

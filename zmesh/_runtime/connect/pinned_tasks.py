@@ -6,10 +6,12 @@ from time import monotonic
 from typing import Any
 
 from zmesh._core.shapes import host_of
+from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import NodeID
+from zmesh._wire.messages import PENDING
 from zmesh.exceptions import GetTimeoutError, MeshError, TaskError
 
 _WAIT_MIN_S = 0.5  # a result that is ready at its deadline may still have to be copied to this host
@@ -25,11 +27,13 @@ class PinnedTasks:
 
     Attributes:
         roots: The directories of which the session has sent copies.
+        originals: The files that it has sent from them.
     """
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self.roots = session.environments.roots
+        self.originals = session.environments.originals or Originals()
         session.environments.forget_program()
 
     def submit(self, node: NodeID, function: Callable[..., Any], *args: Any) -> ObjectRef[Any] | None:
@@ -54,10 +58,13 @@ class PinnedTasks:
         if request is None:
             raise MeshError("that host is no longer connected")
         try:
-            return self._session.get([request._entry], max(_WAIT_MIN_S, deadline - monotonic()))[0]
+            self._session.wait([request._entry], 1, max(0.0, deadline - monotonic()))
+            if request._entry.status != PENDING:
+                return self._session.get([request._entry], max(_WAIT_MIN_S, deadline - monotonic()))[0]
         except GetTimeoutError:
-            raise MeshError("that host did not respond in time") from None
+            pass
         except TaskError as error:
             raise MeshError(f"that host failed with {error.cause!r}") from None
         except MeshError as error:
             raise MeshError(f"that host could not be asked: {error}") from None
+        raise MeshError("that host did not respond in time")

@@ -51,15 +51,19 @@ def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], *, was_announced: bo
     """
     copies = _copies_of(hosts)
     try:
-        with Merge() as merge:
+        with Merge(tasks.originals) as merge:
             _list(tasks, hosts, copies, merge)
+            merge.apply_limits()
             sizes = [version.change.metadata.size for copy in copies for version in _to_download(copy)]
             if sum(sizes) > ANNOUNCED_BYTES or len(sizes) > ANNOUNCED_FILES:
                 amount = f"{_files(len(sizes))} ({sum(sizes) / (1 << 20):,.1f} MiB)"
-                warn(f"fetching {amount} that tasks wrote. Ctrl-C leaves them on their hosts")
-            for copy in copies:
-                _download(tasks, copy, merge)
-            merge.finish()
+                warn(f"fetching {amount} that tasks wrote. Ctrl-C leaves the rest on their hosts")
+            try:
+                for copy in copies:
+                    _download(tasks, copy, merge)
+            finally:  # Ctrl-C keeps the files that have arrived
+                unknown = [copy for copy in copies if copy.problem and copy.host.has_written]
+                merge.finish(has_all_versions=not any(copy.host.copies[copy.path] for copy in unknown))
         _release(tasks, copies)
     finally:
         _report(copies, was_announced=was_announced)

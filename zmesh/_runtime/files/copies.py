@@ -200,7 +200,10 @@ def changes(copy: str) -> Iterator[Change]:
             if entry.kind is Kind.DIRECTORY:
                 is_known = entry.name in directories
             elif digest:
-                is_known = _is_unchanged(os.path.join(copy, entry.name), entry.metadata, digest, before)
+                # A file that was rewritten with equal contents counts, so that it competes with other hosts' versions.
+                is_known = entry.metadata.mtime_ns == before.mtime_ns and _is_unchanged(
+                    os.path.join(copy, entry.name), entry.metadata, digest, before
+                )
             else:
                 is_known = entry.kind is Kind.LINK and _is_own_link(copy, entry.name, record)
             if not is_known:

@@ -1,24 +1,30 @@
 """Puts the files that tasks wrote on other hosts into the program's directory, without losing any version.
 
 A file gets its own name if the hosts have only one new version of it, and the program's directory either has no such
-file or still has the version that was sent. Otherwise each new version is kept under a name that includes its host.
+file or still has the one that was sent, writable and untouched. Otherwise each new version is kept under a name that
+includes its host.
 Files are downloaded into a hidden directory first, and renamed when they are complete. Nothing is deleted, and nothing
 is written outside the program's directory.
 """
 
 import contextlib
+import math
 import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.files import copies
 from zmesh._runtime.files.copies import Change, Kind
+from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.program.files import is_below
 
 FILE_BYTES_MAX = 100 << 20  # a larger file stays on its host
+TOTAL_BYTES_MAX = 2 << 30  # of all the files that one program fetches
+FREE_BYTES_MIN = 100 << 20  # downloads leave this much of the disk free, or half of what is free if that is less
+_ENVIRONMENTS = frozenset({".venv", "venv", "node_modules"})
 
 
 @dataclass(slots=True)
@@ -38,7 +44,8 @@ class Version:
 class Merge:
     """The files that return at the end of one program. Leaving the `with` block removes unfinished downloads."""
 
-    def __init__(self) -> None:
+    def __init__(self, originals: Originals) -> None:
+        self._originals = originals
         self._staging: dict[str, str] = {}  # the directory for downloads, by the program's directory
         self._by_path: dict[str, list[Version]] = {}
         self._count = 0
@@ -62,6 +69,8 @@ class Merge:
         self._by_path.setdefault(os.path.join(root, change.name), []).append(version)
         if ".git" in map(str.lower, parts):
             version.problem = "it belongs to a Git repository"
+        elif _ENVIRONMENTS.intersection(parts):
+            version.problem = "it belongs to the packages that were installed there"
         elif change.kind is Kind.UNREADABLE:
             version.problem = "it cannot be read"
         elif change.kind is Kind.FILE and change.metadata.size > FILE_BYTES_MAX:
@@ -78,6 +87,19 @@ class Merge:
                     os.symlink(change.target, version.staged)
                     version.digest = copies.digest_of(version.staged)
         return version
+
+    def apply_limits(self) -> None:
+        """Give a `problem` to the largest files, until the others fit within the total limit and the free space."""
+        files = [version for versions in self._by_path.values() for version in versions if version.staged]
+        total_bytes, free_bytes = 0, {root: _free_bytes(root) for root in self._staging}
+        for version in sorted(files, key=lambda version: version.change.metadata.size):
+            size = version.change.metadata.size
+            if total_bytes + size > TOTAL_BYTES_MAX:
+                version.problem = f"a program fetches at most {TOTAL_BYTES_MAX >> 30} GiB"
+            elif total_bytes + size > max(free_bytes[version.root] - FREE_BYTES_MIN, free_bytes[version.root] / 2):
+                version.problem = "the disk here is too full"
+            else:
+                total_bytes += size
 
     @staticmethod
     def append(version: Version, data: bytes | None) -> None:
@@ -97,8 +119,17 @@ class Merge:
             version.digest = copies.digest_of(version.staged)
             os.chmod(version.staged, version.change.metadata.mode & 0o777 | stat.S_IRUSR)
 
-    def finish(self) -> None:
-        """Move the complete downloads to their places, and wait until they are on disk."""
+    def finish(self, *, has_all_versions: bool = True) -> None:
+        """Move the complete downloads to their places, and wait until they are on disk.
+
+        Args:
+            has_all_versions: False if the changes of a host are unknown. No local file is replaced then.
+        """
+
+        def may_replace(path: str, digest: str) -> bool:
+            is_writable = os.stat(path).st_mode & 0o222 and os.access(path, os.W_OK)
+            return has_all_versions and bool(is_writable) and not self._originals.is_rewritten(path, digest)
+
         conflicts: list[Version] = []
         for _, versions in sorted(self._by_path.items()):
             for version in versions:
@@ -109,7 +140,7 @@ class Merge:
             for version in files:
                 if version.digest and not version.problem:
                     with _noting_errors(version):
-                        if not _take_own_name(version, files):
+                        if not _take_own_name(version, files, may_replace):
                             conflicts.append(version)
         # These come last, so that they do not take a name that another returning file has.
         for version in conflicts:
@@ -137,6 +168,14 @@ def _noting_errors(version: Version) -> Iterator[None]:
         version.problem = f"it cannot be written here: {error.strerror}"
 
 
+def _free_bytes(directory: str) -> float:
+    with contextlib.suppress(OSError):
+        usage = shutil.disk_usage(directory)
+        if usage.total:  # some file systems do not tell
+            return usage.free
+    return math.inf
+
+
 def _leads_outside(link: Change) -> bool:
     target = os.path.normpath(os.path.join(os.path.dirname(link.name), link.target))
     return os.path.isabs(target) or target.split(os.sep)[0] == os.pardir
@@ -157,7 +196,7 @@ def _destination(version: Version) -> str:
     return os.path.join(folder, name)
 
 
-def _take_own_name(version: Version, all_versions: Sequence[Version]) -> bool:
+def _take_own_name(version: Version, all_versions: Sequence[Version], may_replace: Callable[[str, str], bool]) -> bool:
     """Store a version under the name that the task gave it. Return False if that would lose or hide another."""
     path = _destination(version)
     if version.change.kind is Kind.FILE and version.change.sent and os.path.islink(path):
@@ -168,7 +207,7 @@ def _take_own_name(version: Version, all_versions: Sequence[Version]) -> bool:
     if local == version.digest:
         if is_only and local == version.change.sent and not os.path.islink(path):
             os.chmod(path, _merged_mode(path, version))
-    elif is_only and local and local in (other.change.sent for other in all_versions):
+    elif is_only and local and local in (other.change.sent for other in all_versions) and may_replace(path, local):
         if version.change.kind is Kind.FILE:
             os.chmod(version.staged, _merged_mode(path, version))
         os.replace(version.staged, path)

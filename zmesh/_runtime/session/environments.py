@@ -21,6 +21,7 @@ from zmesh._runtime.values import change_detection, importability
 if TYPE_CHECKING:
     from zmesh._options.archives import File
     from zmesh._options.environments import Package
+    from zmesh._runtime.files.originals import Originals
     from zmesh._runtime.session.interface import SessionInterface
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
@@ -47,6 +48,7 @@ class Environments:
         self._sends_program = True
         # In a driver: the last revision of each directory that was sent to other hosts, and its contents then.
         self.roots: dict[str, tuple[int, Any]] = {}
+        self.originals: Originals | None = None  # in a driver: the files that were sent, once there are any
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
         # recomputed only when the state changes.
@@ -183,7 +185,7 @@ class Environments:
         if not (is_needed and self._sends_program):
             return self._program
         from zmesh._options import archives
-        from zmesh._runtime.files import layout
+        from zmesh._runtime.files import layout, originals
         from zmesh._runtime.program import outdated_files, outdated_modules, package_versions
 
         paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
@@ -198,6 +200,8 @@ class Environments:
             names = [file.name for file in selection.files]
             summary = tuple(outdated_files.fingerprint(root, names)) if names else None
             package = self._packed(root, selection.files)
+            self.originals = self.originals or originals.Originals()
+            self.originals.add(selection.files)
             revision, contents = self.roots.get(root, (0, None))
             revision += contents != (package, selection.directories)
             self.roots[root] = revision, (package, selection.directories)
