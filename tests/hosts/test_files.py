@@ -150,7 +150,11 @@ def test_one_notice_comes_while_tasks_still_run_and_ctrl_c_fetches_their_files(c
     code = "zmesh.get([on(h, lambda h: (save('out.txt', str(h)), time.sleep(600))).remote(h) for h in (1, 2)])"
     with project.start(code) as process:
         assert "changed out.txt" in process.stderr.readline()
-        until(lambda: all(list(pathlib.Path(cluster.hosts.home(h)).glob(".cache/zmesh/*/out.txt")) for h in (1, 2)))
+        until(
+            lambda: all(
+                list(pathlib.Path(cluster.hosts.home(h)).glob(".cache/zmesh/projects/*/out.txt")) for h in (1, 2)
+            )
+        )
         process.send_signal(signal.SIGINT)
         _, err = process.communicate(timeout=120)
     assert project.files() == {"out.host-1.txt": "1", "out.host-2.txt": "2"}
@@ -219,6 +223,62 @@ def test_a_write_in_a_hosts_own_equal_directory_gets_a_warning(cluster):
     write(own / "main.py", PREAMBLE + code)
     assert f"{project.path}/out was written on the host host-1" in project.run(code)
     assert (own / "out").exists()
+
+
+def test_tasks_write_into_an_ignored_directory_in_every_run_and_can_start_there(cluster):
+    project = Project(cluster, {".gitignore": "results/\n.*/", "results/old": "old", ".scratch/a": "old"})
+    code = """
+zmesh.get([on(host, save).remote(f"results/{host}") for host in (1, 2)])
+os.chdir(".scratch")
+zmesh.get(on(1, save).remote("b"))
+"""
+    assert project.run(code).count("the files of results are too large or ignored") == 1
+    assert {name for name, text in project.files().items() if text == "task"} == {
+        "results/1",
+        "results/2",
+        ".scratch/b",
+    }
+
+
+def test_a_relative_write_outside_the_programs_directory_gets_a_warning(cluster):
+    project, other = Project(cluster), Project(cluster)
+    pathlib.Path(cluster.hosts.directory_of(1) + other.path).mkdir()
+    err = project.run(f"os.chdir({other.path!r}); zmesh.get(on(1, save).remote('out'))")
+    assert f"{other.path}/out was written on the host host-1" in err
+
+
+def test_the_files_of_a_forked_program_come_back_after_its_threads_have_ended(cluster):
+    code = """
+import multiprocessing, threading
+
+def child():
+    ref = on(1, save).remote("first")
+    threading.Timer(0.5, lambda: zmesh.get([ref, on(1, save).remote("late")])).start()
+
+multiprocessing.get_context("fork").Process(target=child).start()
+"""
+    project = Project(cluster)
+    project.run(code)
+    assert project.files() == {"first": "task", "late": "task"}
+
+
+def test_files_of_a_detached_actor_and_of_a_local_working_dir_are_announced(cluster):
+    code = """
+class Writer:
+    def write(self):
+        save("detached")
+
+actor = on(1, Writer, name="writer", lifetime="detached").remote()
+zmesh.get(actor.write.remote())
+input()
+zmesh.kill(actor)
+"""
+    with Project(cluster).start(code) as process:
+        logs = pathlib.Path(cluster.hosts.runtime(1))
+        until(lambda: any("a detached actor wrote" in log.read_text() for log in logs.glob("zmesh/*/detached.log")))
+        process.communicate("\n", timeout=120)
+    code = "zmesh.init('local', runtime_env={'working_dir': '.'}); zmesh.get(zmesh.remote(save).remote('own'))"
+    assert "own stays in host-0:/" in Project(cluster).run(code)
 
 
 def test_a_missing_input_is_explained_in_every_interface(cluster):

@@ -265,6 +265,15 @@ def _start_session(
         on_error.pop_all()
     _session, _pid, _init_site, _init_arguments = session, os.getpid(), call_site(), arguments
     _is_for_jobs = any_python
+    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process() is not None:
+        # A process that `multiprocessing` has forked skips `atexit`. This finalizer is the last to run there.
+        sys.modules["multiprocessing.util"].Finalize(None, _fetch_files_of_child, exitpriority=-sys.maxsize)
+
+
+def _fetch_files_of_child() -> None:
+    if _session is not None and _has_own_session() and _session.environments.roots:
+        vars(threading)["_shutdown"]()  # join the other threads first, as they may still submit tasks
+        _shutdown_at_exit()
 
 
 def _set_ray_semantics(value: object) -> None:

@@ -2,10 +2,12 @@
 
 import contextlib
 import functools
+import heapq
 import io
 import itertools
 import math
 import os
+import re
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -22,6 +24,9 @@ _IGNORED_BESIDE = (".*", "venv/", "env/", "node_modules/")
 BESIDE_BYTES_MAX = 16 << 20  # read and copied once in a program, in some 20 ms
 BESIDE_FILES_MAX = 1000
 _WALKS_MAX = 4  # a walk that finds this many times BESIDE_FILES_MAX is abandoned
+_ENTRIES_MAX = 20_000  # how many entries are read in search of directories
+# Empty directories with these names would pass for broken installations.
+_NEVER_CREATED = r"\..*|__pycache__|v?env|node_modules|.*\.(pyc|egg-info|dist-info)"
 _OMITTED_MAX = 1000  # how many names of ignored files workers are told
 # The reasons why a file is not sent. Workers of other releases receive these strings.
 HIDDEN, IGNORED, TOO_LARGE, UNREADABLE = "hidden", "ignored", "too large", "unreadable"
@@ -48,12 +53,14 @@ class Selection:
     """What is sent of a script's directory.
 
     Attributes:
-        directories: The empty directories, into which tasks may expect to write.
+        directories: The directories without selected files, into which tasks may expect to write.
+        emptied: The topmost of those that do have files, which are left out.
         omitted: Why each name or group of files is left out, except for hidden ones. The key "" stands for all others.
     """
 
     files: list[File] = field(default_factory=list)
     directories: list[str] = field(default_factory=list)
+    emptied: set[str] = field(default_factory=set)
     omitted: dict[str, str] = field(default_factory=dict)
 
     def omit(self, name: str, reason: str) -> None:
@@ -63,20 +70,13 @@ class Selection:
         else:
             self.omitted.setdefault("", PERHAPS_IGNORED)
 
+    def incomplete(self) -> list[str]:
+        """Return the directories and patterns for which a task may find fewer files than the program does."""
+        return sorted(self.emptied | {name or "*" for name, reason in self.omitted.items() if reason == TOO_LARGE})
+
     def is_too_large(self, name: str) -> bool:
         """Return whether the group of a file is left out because of the limits."""
         return TOO_LARGE in (self.omitted.get(_group_of(name)), self.omitted.get(""))
-
-    def note(self, root: str, name: str, *, is_directory: bool, is_kept: bool) -> None:
-        """Record an entry of the directory if it is ignored or an empty directory."""
-        if os.path.basename(name).startswith((".", "__pycache__")):
-            return
-        room = BESIDE_FILES_MAX - len(self.directories)
-        is_new = is_directory and room > 0 and name not in self.directories
-        if is_new and (empty := _empty_directories(root, name, room)):
-            self.directories += empty
-        elif not is_kept:
-            self.omit(name, IGNORED)
 
 
 def files_of(path: str, *, module: bool, excludes: Sequence[str] = (), as_ray: bool = True) -> list[File]:
@@ -117,17 +117,21 @@ def files_beside(root: str, loaded: Iterable[str], *, as_ray: bool = True) -> li
     return select_beside(root, loaded, as_ray=as_ray).files
 
 
-def select_beside(root: str, loaded: Iterable[str], *, as_ray: bool = True) -> Selection:
+def select_beside(
+    root: str, loaded: Iterable[str], *, as_ray: bool = True, previous: Selection | None = None
+) -> Selection:
     """Select the files in a script's directory that are sent to other hosts automatically: all, if they are small.
 
     From a large directory, the largest groups of files are left out. A group is a subdirectory of `root`, or the files
-    in `root` with one suffix. A task that lists a subdirectory or matches `*.csv` thus never gets only some of them.
+    in `root` with one suffix. A task that lists a subdirectory or matches `*.csv` thus gets all of them or none.
 
     Args:
         root: The directory.
         loaded: Paths of the modules that the program has imported. These are sent even if their group is left out, and
             only these if the directory is "/" or a home directory, or is world-writable.
         as_ray: As for `files_of`.
+        previous: What the program sent last. Running tasks may still need it, so its directories stay selected, as do
+            its unchanged files if their group has since become too large.
     """
     selection = Selection()
 
@@ -155,9 +159,18 @@ def select_beside(root: str, loaded: Iterable[str], *, as_ray: bool = True) -> S
             names = [name for name in inside.keys() - known if not (name.startswith(".") or excluded(name))]
             selection.files += [_file(name, inside[name]) for name in names if os.path.isfile(inside[name])]
     except (OSError, ConfigError):
-        return Selection(omitted={"": UNREADABLE})
+        selection = Selection(omitted={"": UNREADABLE})
+    if previous is not None:
+        dropped = set(previous.files) - set(selection.files)
+        is_unreadable = selection.omitted.get("") == UNREADABLE  # as when a directory is deleted during the walk
+        selection.files += _unchanged_files(one for one in dropped if is_unreadable or selection.is_too_large(one.name))
     selection.files.sort()
-    selection.directories = sorted(name for name in selection.directories if not selection.is_too_large(name + os.sep))
+    if selection.omitted.get("") not in (NOT_A_PROJECT, UNREADABLE):
+        _select_directories(root, selection)
+    if previous is not None:
+        dropped_directories = set(previous.directories) - set(selection.directories)
+        selection.directories += [name for name in dropped_directories if os.path.isdir(os.path.join(root, name))]
+    selection.directories.sort()
     return selection
 
 
@@ -191,26 +204,53 @@ def _select_small_groups(files: Iterator[File], selection: Selection) -> None:
 
 def why_omitted(name: str, omitted: Mapping[str, str]) -> tuple[str, str]:
     """Return the name, directory or pattern with which a file was left out, and the reason, or "" if there is none."""
-    names = list(itertools.accumulate(name.split(os.sep), os.path.join))
+    names = list(_with_parents(name))
     if hidden := [one for one in names if os.path.basename(one).startswith(".")]:
         return hidden[0], HIDDEN
     key = next((key for key in (*names, _group_of(name)) if key in omitted), "")
     return key or name, omitted.get(key, "")
 
 
-def _empty_directories(root: str, name: str, limit: int) -> list[str]:
-    """Return a directory and those below it, if they contain only hidden entries such as `.gitkeep`."""
-    found = [name]
-    try:
-        for folder in found:
-            with os.scandir(os.path.join(root, folder)) as entries:
-                for entry in (entry for entry in entries if not entry.name.startswith(".")):
-                    if len(found) >= limit or not entry.is_dir(follow_symlinks=False):
-                        return []
-                    found.append(os.path.join(folder, entry.name))
-    except OSError:
-        return []
-    return found
+def _select_directories(root: str, selection: Selection) -> None:
+    """Add the directories that have no selected files, so that tasks can write there. Omitted ones come last."""
+    with_files = {name for file in selection.files for name in _with_parents(os.path.dirname(file.name))}
+    queue, seen, budget = [(False, 0, "")], set(), _ENTRIES_MAX
+    while queue:
+        _, depth, folder = heapq.heappop(queue)
+        if (real := os.path.realpath(os.path.join(root, folder))) in seen:  # links may form cycles
+            continue
+        seen.add(real)
+        limit, entries = min(budget, _WALKS_MAX * BESIDE_FILES_MAX), []
+        with contextlib.suppress(OSError), os.scandir(real) as listing:
+            entries = [(entry.name, _is_directory(entry)) for entry in itertools.islice(listing, limit)]
+        budget -= len(entries)
+        is_incomplete = len(entries) == limit
+        for base, is_directory in sorted(entries):
+            if re.fullmatch(_NEVER_CREATED, base):
+                continue
+            name = os.path.join(folder, base) if is_directory else ""
+            if is_directory and (name in with_files or len(selection.directories) < BESIDE_FILES_MAX):
+                selection.directories += [] if name in with_files else [name]
+                heapq.heappush(queue, (bool(why_omitted(name, selection.omitted)[1]), depth + 1, name))
+            else:
+                is_incomplete = True
+        if is_incomplete and folder and folder not in with_files:
+            selection.emptied.add(next(name for name in _with_parents(folder) if name not in with_files))
+
+
+def _is_directory(entry: os.DirEntry[str]) -> bool:
+    return os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()  # `is_dir` raises on a cycle of links
+
+
+def _with_parents(name: str) -> Iterator[str]:
+    return itertools.accumulate(name.split(os.sep), os.path.join)
+
+
+def _unchanged_files(files: Iterable[File]) -> Iterator[File]:
+    for file in files:
+        with contextlib.suppress(OSError):
+            if _file(file.name, file.path) == file:
+                yield file
 
 
 def _despite_rayignore(
@@ -271,8 +311,8 @@ def _walk(
 
     def is_kept(name: str, *, is_directory: bool, is_linked: bool) -> bool:
         kept = is_allowed(name, is_directory=is_directory, is_linked=is_linked)
-        if selection is not None and (is_directory or not kept):
-            selection.note(root, name, is_directory=is_directory, is_kept=kept)
+        if not (selection is None or kept or os.path.basename(name).startswith((".", "__pycache__"))):
+            selection.omit(name, IGNORED)
         return kept
 
     def is_skipped(name: str) -> bool:

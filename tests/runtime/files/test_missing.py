@@ -53,7 +53,7 @@ def note_for(function, *args):
         (".env", ".env was not sent, because it is hidden"),
         ("secret.key", "secret.key was not sent, because it is ignored"),
         ("logs/1", "logs was not sent, because it is ignored"),
-        ("logs/2", "first create its directory"),
+        ("logs/new/2", "first create its directory"),
         ("big.bin", "*.bin was not sent, because the directory exceeds the limit"),
         ("data/small", "data was not sent, because the directory exceeds the limit"),
         ("later.txt", "did not exist"),
@@ -103,11 +103,36 @@ def test_many_files_leave_out_only_their_directory_until_the_walk_is_too_long(tm
     assert (selection.files, archives.why_omitted("a.txt", selection.omitted)) == ([], ("a.txt", archives.TOO_LARGE))
 
 
-def test_only_directories_without_visible_files_are_sent_empty(tmp_path):
-    lab = Lab(tmp_path, {".gitignore": "out/\ndata/\n*.csv", "kept/.gitkeep": "", "data/a": "", "tables/a.csv": ""})
-    for name in ("out/inner", "plain", ".hidden"):
+def test_directories_whose_files_are_left_out_are_sent_empty_and_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    names = ["kept/.gitkeep", "data/2/a", "src/a.py", "src/logs/a.log", "venv/bin/a", "a.egg-info/a", "big/in/small"]
+    large = dict.fromkeys(["big/large", "a.bin"], "x" * 200)
+    lab = Lab(tmp_path, {".gitignore": "out/\ndata/\n*.log\n*.egg-info", **dict.fromkeys(names, ""), **large})
+    for name in ("out/inner", ".hidden"):
         (lab.root / name).mkdir(parents=True)
-    assert archives.select_beside(str(lab.root), []).directories == ["kept", "out", "out/inner", "plain"]
+    (lab.root / "out/cycle").symlink_to("..")
+    selection = archives.select_beside(str(lab.root), [])
+    assert selection.directories == [
+        "big",
+        "big/in",
+        "data",
+        "data/2",
+        "kept",
+        "out",
+        "out/cycle",
+        "out/inner",
+        "src/logs",
+    ]
+    assert selection.incomplete() == ["*.bin", "big", "data", "src/logs"]
+
+
+def test_ignored_directories_do_not_displace_others_at_the_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 5)
+    lab = Lab(tmp_path, {".gitignore": "data/"})
+    for name in ("out/a/b", *(f"data/{number}" for number in range(9))):
+        (lab.root / name).mkdir(parents=True)
+    selection = archives.select_beside(str(lab.root), [])
+    assert (selection.directories, selection.incomplete()) == (["data", "data/0", "out", "out/a", "out/a/b"], ["data"])
 
 
 def test_the_note_allows_for_more_ignored_files_than_workers_are_told(lab, monkeypatch):

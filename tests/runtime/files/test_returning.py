@@ -31,6 +31,7 @@ class Lab:
             write(self.root / name, text)
         self.roots = {str(self.root)}
         self.originals = Originals()
+        self.selection = None
         self.hosts = {}
         self.revision = 0
         self.before_call = lambda node, function: None
@@ -38,7 +39,7 @@ class Lab:
     def send(self, host, *, link=""):
         """Create or update a host's copy, and return its path."""
         self.revision += 1
-        selection = archives.select_beside(str(self.root), [])
+        selection = self.selection = archives.select_beside(str(self.root), [], previous=self.selection)
         self.originals.add(selection.files)
         digest, data = archives.pack(selection.files)
         cache = Cache(str(self.top / host))
@@ -47,9 +48,11 @@ class Lab:
         def update(path):
             copies.update(path, package, link or str(self.root), self.revision, selection.directories, link=bool(link))
 
-        copy = cache.get(f"work-{'0' * 32}-{JOB}-project", update)
+        projects = Cache(str(self.top / host / copies.PROJECTS))
+        copy = projects.get(f"work-{'0' * 32}-{JOB}-project", update)
         update(copy)
         release(cache)
+        release(projects)
         self.hosts[host.encode()] = Host(host, {copy: str(self.root)}, has_written=True)
         return pathlib.Path(copy)
 
@@ -171,7 +174,7 @@ def test_a_copy_is_writable_and_leaves_the_cached_package_unchanged(tmp_path):
     (copy / "a").write_text("new")
     assert [read(path) for path in tmp_path.glob("h/files-*/a")] == ["old"]
     assert lab.fetch() == {"a": "new"}
-    assert not list(tmp_path.glob("h/work-*"))
+    assert not list(tmp_path.glob("h/**/work-*"))
 
 
 def test_bytecode_and_permissions_other_than_execute_are_no_changes(tmp_path):
@@ -385,16 +388,42 @@ def test_only_copies_with_files_of_tasks_are_never_evicted_and_are_listed(tmp_pa
     for path in (*written, launcher / ".venv/file", unchanged / "__pycache__/a.pyc"):
         write(path, "task")
     monkeypatch.setattr(caches, "WORKING_COPIES_MAX", 1)
-    for number in range(4):
-        cache = Cache(str(tmp_path / "h"), bytes_max)
+    for number in range(8):
+        cache = Cache(str(tmp_path / "h" / copies.PROJECTS if number % 2 else tmp_path / "h"), bytes_max)
         cache.get(f"work-{number}", os.mkdir)
         release(cache)
     assert not unchanged.exists()
     assert not launcher.exists()
     expected = (os.uname().nodename, sorted((str(path), 4) for path in written))
     assert host_tasks.leftovers() == expected
-    assert {*expected[1]} <= {*host_tasks.leftovers_on_old_host()()[1]}
+    assert {*expected[1]} - {*host_tasks.leftovers_on_old_host()()[1]} == {(str(automatic / "out"), 4)}
     for path in written:
         path.unlink()
-    Cache(str(tmp_path / "h"), bytes_max).get("last", os.mkdir)
+    for root in (tmp_path / "h", automatic.parent):
+        Cache(str(root), bytes_max).get("last", os.mkdir)
     assert [path for path in written if path.parent.exists()] == []
+
+
+def test_copies_that_cannot_be_evicted_do_not_displace_other_entries(tmp_path):
+    names = [f"work-{'0' * 32}-{JOB}", "venv-1", "venv-2"]
+    for name, size in zip(names, (200, 1, 1), strict=True):
+        cache = Cache(str(tmp_path / "h"), 100)
+        cache.get(name, lambda path, size=size: write(pathlib.Path(path, "file"), "x" * size))
+        release(cache)
+    assert all((tmp_path / "h" / name).exists() for name in names)
+
+
+@pytest.mark.parametrize("cause", ["too large", "unreadable"])
+def test_an_update_removes_only_files_that_the_program_has_changed_or_deleted(tmp_path, monkeypatch, cause):
+    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    lab = Lab(tmp_path, dict.fromkeys(["input.csv", "changed.csv", "deleted.csv"], "sent"))
+    (lab.root / "out").mkdir()
+    lab.send("h")
+    write(lab.root / "all.csv", "x" * 200)
+    write(lab.root / "changed.csv", "later")
+    (lab.root / "deleted.csv").unlink()
+    if cause == "unreadable":
+        monkeypatch.setattr(archives, "_walk", lambda *args: os.rmdir("/"))
+    for _ in range(2):
+        assert tree(copy := lab.send("h")) == {"input.csv": "sent"}
+        assert (copy / "out").is_dir()

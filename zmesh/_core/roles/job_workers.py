@@ -7,12 +7,13 @@ from zmesh._core.effects import DropUnused, Effect, KillProcess, ReadOutput, Sen
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import END_S, TASKS_END_S
 from zmesh._core.roles.clients import Clients
+from zmesh._core.roles.waiting_files import WaitingFiles
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.memory_monitor import IDLE_BYTES_MIN, Inspect, MemoryMonitor
 from zmesh._core.scheduling.workers import IDLE, SERVING, Worker
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import KILL_JOB_ENDED, Ack, Blocked, EndJob, Kill, Stop, Unblocked, WorkerFree
+from zmesh._wire.messages import KILL_JOB_ENDED, Ack, Blocked, CopyReport, EndJob, Kill, Stop, Unblocked, WorkerFree
 
 
 class JobWorkers:
@@ -37,12 +38,14 @@ class JobWorkers:
         # The exited workers of each live job. Their shared-memory segments may still hold objects.
         self._ended: dict[PeerID, list[PeerID]] = {}
         self._ending: dict[PeerID, int] = {}  # EndJob request ID of each job that is waiting for its workers to exit
+        self.files = WaitingFiles(host)
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             WorkerFree: self._free,
             Blocked: self._blocked,
             Unblocked: self._unblocked,
             Kill: self._kill,
             EndJob: self._end_job,
+            CopyReport: self._copy_report,
         }
 
     # Messages from workers and clients.
@@ -55,6 +58,12 @@ class JobWorkers:
             if worker.state is IDLE and job_ended:  # the worker may have been detaching when its job ended
                 # The objects that the worker has shared outlive it, because the node keeps them.
                 self._matchmaking.stop(worker, job_ended=True)
+
+    def _copy_report(self, peer: PeerID, message: CopyReport, now: float) -> None:
+        del now
+        worker = self._matchmaking.workers.get(peer)
+        if worker is not None and worker.job not in (b"", peer) and self._clients.alive(worker.job):
+            self.files.reported(worker, message)
 
     def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
         del message
@@ -175,7 +184,9 @@ class JobWorkers:
 
     def worker_ended(self, worker: Worker) -> None:
         """Handle a worker's exit. The shared-memory segments that hold its results are kept while its job is alive."""
-        if worker.job and self._clients.alive(worker.job):
+        is_alive = bool(worker.job) and self._clients.alive(worker.job)
+        self.files.worker_ended(worker, is_job_running=is_alive and worker.job not in self._ending)
+        if is_alive:
             ended = self._ended.setdefault(worker.job, [])
             ended[:] = [*filter(self._host.has_segments, ended), worker.peer]
         else:
@@ -185,6 +196,7 @@ class JobWorkers:
     def job_ended(self, job: PeerID) -> None:
         """Stop the workers of a finished local or remote job, and free the workers' unshared objects."""
         self._clients.job_ended(job)
+        self.files.job_ended(job)
         self._ending.pop(job, None)
         ended = self._ended.pop(job, [])
         if ended:

@@ -139,6 +139,7 @@ class NodeCore:
             groups=self.groups,
             directory=self.directory,
             copies=self.copies,
+            files=self.job_workers.files,
             accepts_work=lambda now: self.remote_work.accepts_work(now),
             has_pools=lambda: bool(self.pools.known),
         )

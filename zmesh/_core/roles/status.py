@@ -15,6 +15,7 @@ from zmesh._core.host_names import node_text
 from zmesh._core.objects.directory import Directory
 from zmesh._core.records import ClientKind
 from zmesh._core.roles.clients import Clients
+from zmesh._core.roles.waiting_files import WaitingFiles
 from zmesh._core.scheduling.matchmaking import IN_USE, Matchmaking
 from zmesh._core.scheduling.memory_monitor import MemoryMonitor
 from zmesh._core.scheduling.resource_users import rows
@@ -93,6 +94,7 @@ class NodeStatus:
         groups: NodeGroups,
         directory: Directory,
         copies: Copies,
+        files: WaitingFiles,
         has_pools: Callable[[], bool],
         accepts_work: Callable[[float], bool],
     ) -> None:
@@ -107,6 +109,7 @@ class NodeStatus:
         self._groups = groups
         self._directory = directory
         self._copies = copies
+        self._files = files
         self._has_pools = has_pools
         self._accepts_work = accepts_work
         self._timers = timers
@@ -241,7 +244,7 @@ class NodeStatus:
         return {name: amount for name, amount in kept.items() if amount}
 
     def _in_use(self) -> int:
-        """Return the total number of jobs, bundles and resource-holding workers on this node.
+        """Return the total number of jobs, bundles, resource-holding workers and jobs with files on this node.
 
         The autoscaler may stop a host on which this number is zero.
         """
@@ -254,7 +257,7 @@ class NodeStatus:
             worker.allocation is not None and worker.victim not in spared
             for worker in self._matchmaking.workers.values()
         )
-        return programs + workers + len(self._resources.bundles)
+        return programs + workers + len(self._resources.bundles) + len(self._files.jobs)
 
     def _spared(self) -> dict[PeerID, bool]:
         """Return the owner processes that should not prevent the autoscaler from stopping this host.

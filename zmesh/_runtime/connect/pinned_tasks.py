@@ -10,7 +10,7 @@ from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._wire.constraints import NODE
-from zmesh._wire.ids import NodeID
+from zmesh._wire.ids import NodeID, node_peer
 from zmesh._wire.messages import PENDING
 from zmesh.exceptions import GetTimeoutError, MeshError, TaskError
 
@@ -40,7 +40,7 @@ class PinnedTasks:
         """Start a task on a node. Return None if the node is not a member, or this process has lost its own."""
         session = self._session
         with contextlib.suppress(MeshError):
-            if node in map(host_of, session.core.victim.totals):
+            if node_peer(node) == session.core.node or node in map(host_of, session.core.victim.totals):
                 name = f"zmesh.{function.__name__}"
                 session.core.tasks.unhandled.hidden[name] = True
                 shape = {f"{NODE}{node.hex()}": 1}

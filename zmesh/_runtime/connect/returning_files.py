@@ -13,7 +13,7 @@ from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
-from zmesh._runtime.connect.written_files import Host, warn
+from zmesh._runtime.connect.written_files import Host, some, warn
 from zmesh._runtime.files import host_tasks
 from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.merge import Merge, Version
@@ -27,7 +27,6 @@ BRIEF_TIMEOUT_S = 5.0  # for a host that is not known to have files, and for rem
 BATCH_BYTES_MAX, BATCH_PARTS_MAX = 1 << 20, 1000  # a batch arrives in time at 35 kB/s
 BATCHES_IN_FLIGHT = 2
 ANNOUNCED_BYTES, ANNOUNCED_FILES = 32 << 20, 500  # the user is told why a larger transfer delays the exit
-NAMED_MAX = 3  # how many files a message names
 
 Part = tuple[Version, int, int]  # (file, offset, length)
 
@@ -163,18 +162,18 @@ def _report(copies: Sequence[_Copy], *, was_announced: bool) -> None:
     versions = [version for copy in copies for version in copy.versions]
     lines = []
     if placed := [version for version in versions if version.path]:
-        hosts = _some({version.host for version in placed})
+        hosts = some({version.host for version in placed})
         count = _files(len({version.path for version in placed}))
         late = "" if was_announced else " (not here while the program ran)"
-        lines.append(f"fetched {count} that tasks wrote on {hosts}{late}: {_some(map(_local_name, placed))}")
+        lines.append(f"fetched {count} that tasks wrote on {hosts}{late}: {some(map(_local_name, placed))}")
     if renamed := [version for version in placed if version.is_renamed]:
         lines.append(
-            f"there are different versions of {_some(version.change.name for version in renamed)}, here or on several "
-            f"hosts. Nothing was overwritten: those of the tasks are kept as {_some(map(_local_name, renamed))}"
+            f"there are different versions of {some(version.change.name for version in renamed)}, here or on several "
+            f"hosts. Nothing was overwritten: those of the tasks are kept as {some(map(_local_name, renamed))}"
         )
     deleted = [version for version in versions if version.change.kind is Kind.DELETED]
     if names := [one.change.name for one in deleted if os.path.lexists(os.path.join(one.root, one.change.name))]:
-        lines.append(f"tasks on {_some(one.host for one in deleted)} deleted {_some(names)}, which stays here")
+        lines.append(f"tasks on {some(one.host for one in deleted)} deleted {some(names)}, which stays here")
     for copy in copies:
         lines += _what_stays(copy)
     for line in lines:
@@ -191,7 +190,7 @@ def _what_stays(copy: _Copy) -> list[str]:
         if version.change.holds_data and not version.path:
             reasons.setdefault(version.problem or "the program was interrupted", []).append(version.change.name)
     return [
-        f"{_some(names)} stays in {location}, because {reason}. See `zmesh leftovers`"
+        f"{some(names)} stays in {location}, because {reason}. See `zmesh leftovers`"
         for reason, names in reasons.items()
     ]
 
@@ -202,12 +201,6 @@ def _local_name(version: Version) -> str:
 
 def _files(count: int) -> str:
     return "1 file" if count == 1 else f"{count:,} files"
-
-
-def _some(names: Iterable[str]) -> str:
-    ordered = sorted(set(names))
-    more = f" and {len(ordered) - NAMED_MAX:,} more" if len(ordered) > NAMED_MAX else ""
-    return ", ".join(ordered[:NAMED_MAX]) + more
 
 
 def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> None:
@@ -226,5 +219,5 @@ def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> 
         if files:
             warn(
                 f"the host {host} runs zmesh {member['version']}, which does not return what tasks write, and deletes "
-                f"it in time. Copy these files from there: {_some(path for path, _ in files)}"
+                f"it in time. Copy these files from there: {some(path for path, _ in files)}"
             )

@@ -5,6 +5,7 @@ exited without finding a write, the driver has nothing to fetch there. Otherwise
 """
 
 import os
+from collections.abc import Iterable
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.escaping import escape_unprintable
@@ -13,12 +14,21 @@ from zmesh._core import effects as fx
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
 
+NAMED_MAX = 3  # how many files a message names
+
 _log = Log("zmesh.files")
 
 
 def warn(text: str) -> None:
     """Log one line, which may contain any file name."""
     _log.warning("zmesh: %s", escape_unprintable(text))
+
+
+def some(names: Iterable[str]) -> str:
+    """Join the first few of these names for a message."""
+    ordered = sorted(set(names))
+    more = f" and {len(ordered) - NAMED_MAX:,} more" if len(ordered) > NAMED_MAX else ""
+    return ", ".join(ordered[:NAMED_MAX]) + more
 
 
 @dataclass(slots=True)
@@ -38,7 +48,7 @@ class WrittenFiles:
         self.hosts: dict[NodeID, Host] = {}
         self.is_ending = False  # if so, the files are about to be fetched, and need no notice
         self.has_announced = False  # whether the user was told that files are on other hosts
-        self._has_warned = False  # of a write by absolute path
+        self._warned: set[int] = set()  # the kinds of events of which the user was warned
 
     def reported(self, effect: fx.CopyReported) -> None:
         """Handle a worker's report."""
@@ -55,13 +65,9 @@ class WrittenFiles:
             if not (self.has_announced or self.is_ending):
                 self.has_announced = True
                 warn(_notice(host, path, detail))
-        elif effect.event == CopyEvent.WRITTEN_OUTSIDE and not self._has_warned:
-            self._has_warned = True
-            warn(
-                f"{path} was written on the host {host.name}, which does not share the directory {detail}. Files at "
-                "that absolute path stay on their host, and this program does not see them. Use a file system that all "
-                "hosts share, or see docs/guides/files.md for which files come back"
-            )
+        elif effect.event not in self._warned and (warning := _warning(effect.event, host.name, path, detail)):
+            self._warned.add(effect.event)
+            warn(warning)
 
     def unsettled(self) -> dict[NodeID, Host]:
         """Return a snapshot of the hosts on which tasks have written files, or may have."""
@@ -69,6 +75,30 @@ class WrittenFiles:
             (node, host) for node, host in self.hosts.items() if host.has_written or (host.workers and host.copies)
         ]
         return {node: Host(host.name, dict(host.copies), set(), host.has_written) for node, host in hosts}
+
+
+def _warning(event: int, host: str, path: str, detail: str) -> str:
+    advice = (
+        "Files come back if the program runs in its script's directory, and tasks use relative paths in a copy of it; "
+        "see docs/guides/files.md"
+    )
+    if event == CopyEvent.WRITTEN_OUTSIDE:
+        return (
+            f"{path} was written on the host {host}, which does not share the directory {detail}. Files there stay on "
+            f"their host, and this program does not see them. {advice}"
+        )
+    if event == CopyEvent.UNSEARCHED:
+        return (
+            f"the host {host} has a directory {detail} of its own, which has too many other files to be watched. If "
+            f"tasks write there, their files stay on that host. {advice}"
+        )
+    if event == CopyEvent.INCOMPLETE:
+        names = some(detail.split("\0"))
+        return (
+            f"the files of {names} are too large or ignored, and were not sent to the host {host}. Tasks there can "
+            "write such files, but do not find yours if they list or match them; see docs/guides/files.md"
+        )
+    return ""
 
 
 def _notice(host: Host, copy: str, name: str) -> str:

@@ -4,12 +4,13 @@ $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      mode 0700, ow
     files-<digest>/     an unpacked package
     venv-<digest>/      a virtual environment
     work-<digest>-<job>/  one job's copy of a `working_dir`; the job's tasks run here and may create files
-    work-<digest>-<job>-project/  one job's copy of the program's directory, with a record in <same name>.sent
+    projects/           a cache of its own, with the same locks
+        work-<digest>-<job>-project/  one job's copy of the program's directory, with a record in <same name>.sent
     <any>.making        locked while the cache entry is built or validated; lists the files that must exist
     <any>.lock          locked by every worker that uses the entry; contains the entry's size once the build is done
     unlocked/           contains the entries if the file system does not support locks
 
-A copy in which tasks have written files is never evicted; see copies.py.
+A copy in which tasks have written files is never evicted, and does not count towards the size limit; see copies.py.
 """
 
 import contextlib
@@ -186,6 +187,8 @@ class Cache:
                         _CacheEntry(lock.name.removesuffix(_LOCK), int(file.read() or 0), lock.stat().st_mtime)
                     )
         entries.sort(key=lambda entry: (entry.used_s, entry.nbytes, entry.name))
+        if sum(entry.nbytes for entry in entries) > self._bytes_max:
+            entries = [entry for entry in entries if not (entry.nbytes and holds_data(f"{self._root}/{entry.name}"))]
         total_bytes = sum(entry.nbytes for entry in entries)
         old_copies = [entry.name for entry in entries if entry.name.startswith(WORK)][:-WORKING_COPIES_MAX]
         for entry in entries:

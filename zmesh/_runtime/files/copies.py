@@ -24,6 +24,8 @@ from zmesh._runtime.program import outdated_files
 
 WORK = "work-"  # starts the name of a copy in which tasks run
 AUTOMATIC = "-project"  # ends the name of a copy that has a record
+# The subdirectory of the cache for such copies. A node of zmesh 0.3 that shares the cache evicts whatever it finds.
+PROJECTS = "projects"
 RECORD, MAKING = ".sent", ".making"  # appended to the path of a copy; see cache.py
 
 # The files of a copy are dated back, so that a write changes their time even on a file system with a coarse clock.

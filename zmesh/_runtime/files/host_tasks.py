@@ -53,8 +53,9 @@ def release(copy: str, returned: Iterable[tuple[Change, str]]) -> None:
 
 def leftovers() -> Leftovers:
     """List the files that tasks have written in this host's copies, and that no program has fetched."""
-    root = glob.escape(cache_root())
-    paths = [*glob.glob(f"{root}/{copies.WORK}*"), *glob.glob(f"{root}/unlocked/*.*/{copies.WORK}*")]
+    roots = [glob.escape(cache_root()), f"{glob.escape(cache_root())}/{copies.PROJECTS}"]
+    patterns = [f"{root}/{folder}{copies.WORK}*" for root in roots for folder in ("", "unlocked/*.*/")]
+    paths = [path for pattern in patterns for path in glob.glob(pattern)]
     return os.uname().nodename, sorted(
         (os.path.join(copy, change.name), change.metadata.size if change.kind is Kind.FILE else 0)
         for copy in paths

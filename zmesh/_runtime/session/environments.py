@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
 from zmesh._options.limits import is_text
+from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import ray_mode
-from zmesh._runtime.program.files import program_context, program_root
+from zmesh._runtime.program.files import is_below, program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
 
 if TYPE_CHECKING:
-    from zmesh._options.archives import File
+    from zmesh._options.archives import File, Selection
     from zmesh._options.environments import Package
     from zmesh._runtime.files.originals import Originals
     from zmesh._runtime.session.interface import SessionInterface
@@ -48,6 +49,8 @@ class Environments:
         self._sends_program = True
         # In a driver: the last revision of each directory that was sent to other hosts, and its contents then.
         self.roots: dict[str, tuple[int, Any]] = {}
+        self._selections: dict[str, Selection] = {}  # in a driver: what was last sent of each directory
+        self._stamps: dict[str, tuple[int, int]] = {}  # in a driver: see `layout.stamp`
         self.originals: Originals | None = None  # in a driver: the files that were sent, once there are any
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
@@ -196,7 +199,12 @@ class Environments:
             if not (os.path.isdir(root) and is_text(root)):
                 return others
             # Even an empty package is sent, because the files of tasks come back only from a copy.
-            selection = archives.select_beside(root, filter(None, paths), as_ray=ray_mode.has_semantics())
+            selection = self._selections[root] = archives.select_beside(
+                root, filter(None, paths), as_ray=ray_mode.has_semantics(), previous=self._selections.get(root)
+            )
+            cwd = current_directory()
+            if cwd != root and is_below(cwd, root):  # tasks start there, even if none of its files are sent
+                selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
             names = [file.name for file in selection.files]
             summary = tuple(outdated_files.fingerprint(root, names)) if names else None
             package = self._packed(root, selection.files)
@@ -205,7 +213,9 @@ class Environments:
             revision, contents = self.roots.get(root, (0, None))
             revision += contents != (package, selection.directories)
             self.roots[root] = revision, (package, selection.directories)
-            sent = layout.Layout(revision, os.stat(root).st_ino, selection.directories, selection.omitted)
+            self._stamps |= {path: layout.stamp(path) for path in {root, cwd} - self._stamps.keys()}
+            stamps = {path: self._stamps[path] for path in (root, cwd)}
+            sent = layout.Layout(revision, stamps, selection.directories, selection.omitted, selection.incomplete())
             return others | {"program": (*package, root), "fingerprint": summary, "layout": layout.encode(sent)}
 
     def _packed(self, key: Any, files: "list[File]") -> "Package":

@@ -4,7 +4,7 @@ import os
 import stat
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import sleep, thread_time, time_ns  # imported by name, so gevent's monkey-patching cannot replace them
 
 from zmesh._runtime.files import copies
@@ -16,6 +16,7 @@ from zmesh._wire.messages import CopyEvent, CopyReport
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.2, 3.0
 CPU_SHARE_MAX = 0.005
 ENTRIES_MAX = 5000  # how much of the host's own directory is searched, as it may hold large data sets
+_SKIPPED = ("__pycache__", "venv", "node_modules", "site-packages")
 _TICK_NS = 10_000_000  # the times of files may lag behind the clock by this much
 
 
@@ -28,33 +29,51 @@ class CopyWatcher:
 
     def __init__(self, send: Callable[[CopyReport], None]) -> None:
         self._send = send
-        self._known: set[tuple[str, str]] = set()  # (copy, root)
+        self._known: set[str] = set()  # the copies and other directories
         self._lock = threading.Lock()  # held during a check
         self._unchanged: list[str] = []  # the copies in which no write has been found yet
-        # The paths of the program's directory at which no write has been found yet, and since when they are watched.
+        # The host's own directories in which no write has been found yet, and since when they are watched.
         self._unshared: dict[str, int] = {}
         self._is_running = False
 
-    def watch(self, copy: str, root: str = "", inode: int = 0) -> None:
+    def watch(self, copy: str, root: str = "", incomplete: Sequence[str] = ()) -> None:
         """Start watching a copy, before a task runs in it.
 
         Args:
-            copy: "" if tasks run in this host's own directory at `root`.
-            root, inode: The path and inode number of the program's directory, unless this is a `working_dir`.
+            root: The path of the program's directory, unless this is a `working_dir`.
+            incomplete: The directories and patterns whose files the copy lacks.
         """
-        is_unshared = bool(root) and not _is_shared_or_public(root, inode)
-        if (copy, root) in self._known or not (copy or is_unshared):
-            return
-        self._known.add((copy, root))
-        self._report(CopyEvent.OPENED, copy, root)
-        with self._lock:
-            if copy:
+        if copy not in self._known:
+            self._known.add(copy)
+            self._report(CopyEvent.OPENED, copy, root)
+            with self._lock:
                 self._unchanged.append(copy)
-            if is_unshared:
-                self._unshared.setdefault(root, time_ns() - _TICK_NS)
-            if not self._is_running:
-                self._is_running = True
-                threading.Thread(target=self._run, name="zmesh-copies", daemon=True).start()
+                self._start()
+        if incomplete:
+            self._report(CopyEvent.INCOMPLETE, copy, "\0".join(incomplete))
+
+    def watch_own(self, directory: str, *, is_current: bool = False) -> None:
+        """Start watching a directory of this host that the program does not share, and that need not exist yet.
+
+        Args:
+            is_current: Whether tasks run there.
+        """
+        is_public = _is_public(directory)  # other programs write there too
+        if directory in self._known or (is_public and not (is_current and os.access(directory, os.W_OK))):
+            return
+        self._known.add(directory)
+        self._report(CopyEvent.OPENED)
+        if is_public:
+            self._report(CopyEvent.UNSEARCHED, "", directory)
+            return
+        with self._lock:
+            self._unshared[directory] = time_ns() - _TICK_NS
+            self._start()
+
+    def _start(self) -> None:
+        if not self._is_running:
+            self._is_running = True
+            threading.Thread(target=self._run, name="zmesh-copies", daemon=True).start()
 
     def finish(self) -> bool:
         """Make the last check, after all files have been closed. Return whether a report was sent."""
@@ -87,24 +106,23 @@ class CopyWatcher:
                 self._unchanged.remove(copy)
                 self._report(CopyEvent.WRITTEN, copy, change.name)
         for root, since_ns in list(self._unshared.items()):
-            if path := _written_file(root, since_ns):
+            if (path := _written_file(root, since_ns)) != "":
                 del self._unshared[root]
-                self._report(CopyEvent.WRITTEN_OUTSIDE, path, root)
+                self._report(CopyEvent.WRITTEN_OUTSIDE if path else CopyEvent.UNSEARCHED, path or "", root)
 
     def _report(self, event: CopyEvent, path: str = "", detail: str = "") -> None:
         self._send(CopyReport(event, os.uname().nodename, os.fsencode(path), os.fsencode(detail)))
 
 
-def _is_shared_or_public(root: str, inode: int) -> bool:
+def _is_public(directory: str) -> bool:
     try:
-        status = os.stat(root)
+        return directory == os.sep or bool(os.stat(directory).st_mode & stat.S_IWOTH)
     except OSError:
         return False
-    return root == os.sep or status.st_ino == inode or bool(status.st_mode & stat.S_IWOTH)
 
 
-def _written_file(root: str, since_ns: int) -> str:
-    """Return a file below `root` that was written since a time, or "".
+def _written_file(root: str, since_ns: int) -> str | None:
+    """Return a file below `root` that was written since a time, "" if there is none, or None if `root` is too large.
 
     Hidden entries are skipped. They are where other programs write, and where Tune and Train keep files in transit.
     """
@@ -115,8 +133,8 @@ def _written_file(root: str, since_ns: int) -> str:
                 for entry in entries:
                     count += 1
                     if count > ENTRIES_MAX:
-                        return ""
-                    if entry.name.startswith(".") or entry.name == "__pycache__" or entry.path == cache:
+                        return None
+                    if entry.name.startswith(".") or entry.name in _SKIPPED or entry.path == cache:
                         continue
                     status = entry.stat(follow_symlinks=False)
                     if stat.S_ISDIR(status.st_mode):

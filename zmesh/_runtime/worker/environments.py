@@ -6,6 +6,7 @@ Each host caches files and packages; see _runtime/files/cache.py.
 """
 
 import contextlib
+import glob
 import importlib.util
 import io
 import os
@@ -23,11 +24,12 @@ from zmesh._runtime.files import copies, missing
 from zmesh._runtime.files import layout as layouts
 from zmesh._runtime.files.cache import Cache, cache_root, copy_tree
 from zmesh._runtime.files.copies import WORK
+from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import outdated_files, package_versions, ray_mode
-from zmesh._runtime.program.files import ProgramFiles
+from zmesh._runtime.program.files import ProgramFiles, is_below
 from zmesh._runtime.worker import virtual_environments as venvs
 from zmesh._runtime.worker.copy_watcher import CopyWatcher
-from zmesh._wire.messages import CopyReport
+from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import RuntimeEnvError
 
 RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before setup is retried
@@ -46,11 +48,14 @@ class Environment:
     ) -> None:
         self._fetch = fetch
         self._cache = Cache(cache_root())
+        self._projects = Cache(os.path.join(cache_root(), copies.PROJECTS))
+        self._send_report = report
         self.program = ProgramFiles()
         self._entered_id = ""  # the ID of the environment that is set up
-        self.watcher = CopyWatcher(report)
+        self.watcher = CopyWatcher(self._report)
         self._entered_program: tuple[Any, ...] = ()  # identifies the last package of the driver's directory
         self._serves_driver = False  # whether the job has a driver that fetches the files of its tasks
+        self._is_detached = False  # whether the job is that of detached actors, which have outlived their driver
         self._last_error = ""  # the error message of the last failed setup
         self._retry_at_s = 0.0
         self._job_id = b""
@@ -67,8 +72,17 @@ class Environment:
         self._job_config = self._config = config
         self._job_id = job_id
         self._serves_driver = config.get("driver") == job_id
+        self._is_detached = "driver" in config and not self._serves_driver
         self._apply_config()
         missing.place = missing.Place() if self.program.elsewhere else None
+
+    def _report(self, report: CopyReport) -> None:
+        if self._serves_driver:
+            self._send_report(report)
+        elif self._is_detached and report.event == CopyEvent.WRITTEN:
+            path = os.fsdecode(os.path.join(report.path, report.detail))
+            problem = f"a detached actor wrote {path} on the host {report.host}"
+            print(f"zmesh: {problem}. Such files stay on their host: `zmesh leftovers` lists them", file=sys.stderr)
 
     def follow(self, config: dict[str, Any] | None) -> None:
         """Apply the directory, import path and settings that the driver had when it registered a function.
@@ -151,8 +165,8 @@ class Environment:
             effective["working_dir"] = packages[0]
             if self.program.elsewhere:
                 missing.place = missing.Place(os.fsdecode(self._config["cwd"]), packages[0])
-                if self._serves_driver:
-                    self.watcher.watch(packages[0])
+            if (self._serves_driver or self._is_detached) and os.path.basename(packages[0]).startswith(WORK):
+                self.watcher.watch(packages[0])
         if "py_modules" in description:
             effective["py_modules"] = packages["working_dir" in description :][: len(description["py_modules"])]
         _set_variables(variables)
@@ -190,9 +204,18 @@ class Environment:
             self._replace_outdated(package, summary, encoded_layout)
         if missing.place is not None and not missing.place.copy:
             missing.place = missing.Place(root)
-            if self._serves_driver and encoded_layout is not None:
-                self.watcher.watch("", root, layouts.decode(encoded_layout).inode)
+        if self._serves_driver and self.program.elsewhere and encoded_layout is not None:
+            self._watch_own_directories(root, layouts.decode(encoded_layout))
         self._entered_program = digest, root, encoded_layout
+
+    def _watch_own_directories(self, root: str, layout: layouts.Layout) -> None:
+        """Watch the directories of this host in which tasks may write files that the program does not see."""
+        if not layout.is_shared(root):
+            self.watcher.watch_own(root)
+        # Outside the program's directory, tasks run at the same path on this host, or else where the node started.
+        is_outside = not is_below(os.fsdecode(self._config["cwd"]), root)
+        if is_outside and (cwd := current_directory()) and not layout.is_shared(cwd):
+            self.watcher.watch_own(cwd, is_current=True)
 
     def _replace_outdated(
         self, package: Sequence[Any], fingerprint: outdated_files.Fingerprint | None, encoded_layout: bytes | None
@@ -222,10 +245,13 @@ class Environment:
             differing: If this host has a directory of its own at `root`, the files that differ there.
         """
         layout, host = layouts.decode(encoded_layout), socket.gethostname()
+        link = differing is not None
+        # What the package lacks, but this host has, is linked into the copy as a whole.
+        own = [name for name in layout.incomplete if link and _has_own(root, name)]
+        directories = [name for name in layout.directories if not any(is_below(name, top) for top in own)]
 
         def update(path: str) -> None:
-            link = differing is not None
-            for old, new in copies.update(path, unpacked, root, layout.revision, layout.directories, link=link):
+            for old, new in copies.update(path, unpacked, root, layout.revision, directories, link=link):
                 problem = f"both the program and a task on {host} have written {old}"
                 print(f"zmesh: {problem}. Tasks now see the program's version, and the other is {new}", file=sys.stderr)
 
@@ -239,7 +265,7 @@ class Environment:
         # Only the revisions of one driver can be compared. Without them, each package gets a copy of its own.
         is_updated = self._serves_driver and encoded_layout is not None
         key = archives.digest_of(os.fsencode(root if is_updated else f"{root} {digest}"))
-        copy = self._cache.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", build)
+        copy = self._projects.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", build)
         if is_updated:
             try:
                 with copies.locked(copy):
@@ -250,8 +276,8 @@ class Environment:
             importlib.invalidate_caches()
         self.program.use_copy(root, copy)
         missing.place = missing.Place(root, copy, layout.omitted)
-        if self._serves_driver:
-            self.watcher.watch(copy, root, layout.inode)
+        if self._serves_driver or self._is_detached:
+            self.watcher.watch(copy, root, [name for name in layout.incomplete if name not in own])
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
         """Return the copy of `working_dir` in which the `py_executable` command starts.
@@ -274,6 +300,11 @@ class Environment:
             unzip(data, path)
 
         return self._cache.get(f"files-{digest}", unpack)
+
+
+def _has_own(root: str, name: str) -> bool:
+    """Return whether this host's directory at `root` has an entry with this name, or one that matches it."""
+    return os.path.exists(os.path.join(root, name)) or any(glob.iglob(name, root_dir=root))
 
 
 def _job_directory(description: Mapping[str, Any]) -> str:

@@ -433,6 +433,7 @@ class Worker:
     def _report_copy(self, report: CopyReport) -> None:
         with contextlib.suppress(MeshError), self.reactor.turn(poll=False):  # the node may have died
             self.core.effects.append(fx.Send(self.session.job, report))
+            self.core.effects.append(fx.Send(self.core.node, report))
 
     def arguments(self, running: Running) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Deserialize the arguments of an actor call.
