@@ -194,3 +194,28 @@ print(json.dumps("ZMESH_NODE" in os.environ))
 """)
     warning = f"works only on the host {cluster.hosts.address(1)}, where Serve runs. To connect from here, {remedy}"
     assert errors.count(warning) == is_client
+
+
+def test_a_manager_proxy_that_fails_on_another_host_gets_a_note(run):
+    found, _ = run("""
+import multiprocessing.managers, traceback
+from zmesh.util.multiprocessing import Pool
+
+def text_of(function):
+    try:
+        function()
+    except Exception as error:
+        return "".join(traceback.format_exception(error))
+
+found = []
+for address in None, ("127.0.0.1", 0):
+    with multiprocessing.managers.SyncManager(address) as manager:
+        queue = manager.Queue()
+        with Pool(1) as plain, Pool(1, id, (queue,)) as initialized:
+            found.append(text_of(lambda: plain.map(id, [queue])))
+            found.append(text_of(lambda: initialized.map(id, [1])))
+            found.append(text_of(lambda: zmesh.get(zmesh.remote(lambda: queue.put(1)).remote())))
+print(json.dumps(found))
+""")
+    for text in found:
+        assert "a Manager() serves only its own host. Use zmesh.util.queue.Queue" in text

@@ -64,3 +64,9 @@ def test_a_writable_memmap_is_refused(run):
     done = run("mne_clusters", "mesh")
     assert done.returncode == 1
     assert "cannot share the writable numpy.memmap" in done.stderr
+
+
+def test_a_manager_on_another_host_is_explained(run):
+    done = run("pipefunc_manager", "mesh")
+    assert done.returncode == 1
+    assert "a Manager() serves only its own host" in done.stderr

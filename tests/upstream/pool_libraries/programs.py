@@ -211,6 +211,10 @@ def run_pipefunc_folder():
     return run_pipefunc(run_folder="run")
 
 
+def run_pipefunc_manager():
+    return run_pipefunc(storage="shared_memory_dict")
+
+
 def use_joblib():
     import joblib
 

@@ -1,4 +1,4 @@
-"""Explains a FileNotFoundError in a task that runs on another host than its program."""
+"""Explains a missing file or manager in a task that runs on another host than its program."""
 
 import contextlib
 import os
@@ -15,6 +15,10 @@ from zmesh.exceptions import TaskError
 _BEGINNING = "The task ran on the host "
 _WORKING_DIR = 'zmesh.init(runtime_env={"working_dir": "."})'
 _OTHER_WAYS = "pass its contents as an argument, or keep it on a file system that all hosts share"
+_MANAGER = (
+    "It cannot connect to the multiprocessing manager behind a proxy: a Manager() serves only its own host. Use "
+    "zmesh.util.queue.Queue, or keep the shared state in an actor"
+)
 _LIMIT = f"{archives.BESIDE_BYTES_MAX >> 20} MiB in {archives.BESIDE_FILES_MAX:,} files"
 _REASONS = {
     archives.HIDDEN: f"it is hidden. {_WORKING_DIR} sends hidden files too",
@@ -48,18 +52,22 @@ place: Place | None = None  # of this process
 
 
 def add_note(error: BaseException) -> None:
-    """If an exception is about a file that this host lacks, add a note with the host, the reason and the remedy."""
-    if place is None or not isinstance(error, FileNotFoundError) or isinstance(error, TaskError):
+    """If an exception is about a file or manager that this host lacks, add a note with the reason and the remedy."""
+    if place is None or not isinstance(error, FileNotFoundError | ConnectionRefusedError):
+        return
+    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    is_manager = "multiprocessing.managers" in modules and modules[-1] == "multiprocessing.connection"
+    if isinstance(error, TaskError) or not (is_manager or isinstance(error, FileNotFoundError)):
         return
     # `add_note` fails on an exception with frozen attributes, and `abspath` if the directory has been deleted.
     with contextlib.suppress(AttributeError, OSError, ValueError):
         if not any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ())):
-            error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {_explain(error, place)}")
+            reason = _MANAGER if is_manager else _explain(error, place, modules)
+            error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")
 
 
-def _explain(error: FileNotFoundError, place: Place) -> str:
+def _explain(error: OSError, place: Place, modules: list[str | None]) -> str:
     name = _file_name(error)
-    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]
     if modules[-1:] == ["subprocess"] and os.sep not in name:
         return f"If {name} is a command, install it there, on the PATH of the node"
     path = os.path.abspath(name)
@@ -87,7 +95,7 @@ def _explain(error: FileNotFoundError, place: Place) -> str:
     )
 
 
-def _file_name(error: FileNotFoundError) -> str:
+def _file_name(error: OSError) -> str:
     if isinstance(error.filename, str | bytes | os.PathLike):
         return os.fsdecode(error.filename)
     text = error.args[-1] if error.args and type(error.args[-1]) is str else ""
