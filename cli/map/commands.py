@@ -87,7 +87,9 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     )
     submitter.warn_if_overloaded()
     submitter.wait()
-    return runner.run()
+    code = runner.run()
+    submitter.finish()
+    return code
 
 
 def run_once(command: str, on: Sequence[str]) -> int:

@@ -261,8 +261,7 @@ class Settings:
         metavar="NODE,...",
         shell_complete=members,
         multiple=True,
-        help="Run only on these members, given by host, name, address or ID as in `zmesh status`. Default: all that "
-        "share the current directory.",
+        help="Run only on these members, given by host, name, address or ID as in `zmesh status`. Default: all.",
     )
     workdir: str | None = flag(
         HOSTS, "--wd", "--workdir", metavar="DIR", help="Working directory of the jobs. Default: the current directory."

@@ -108,6 +108,9 @@ class Submitter:
 
     def submit(self, tasks: Sequence[Task]) -> "zmesh.ObjectRefGenerator":
         """Submit a batch."""
+        if any(self._selection.narrow_for(task.command) for task in tasks):
+            # With -j, as many jobs still run at once. Otherwise each takes one CPU, and the spare slots wait.
+            self._submit, self._job_cpus = None, None if self._settings.jobs else cpus_per_job(1, self._cpus)
         if self._submit is None:
             self._submit = self._prepare()
         return self._submit(tasks)
@@ -138,6 +141,10 @@ class Submitter:
         cpus = [max(1, int(node["Resources"]["CPU"])) for node in nodes]
         order = sorted(((turn + 0.5) / count, index) for index, count in enumerate(cpus) for turn in range(count))
         return lambda tasks: targets[order[(tasks[0].slot - 1) % len(order)][1]][1].remote(tasks)
+
+    def finish(self) -> None:
+        """Tell the user about files that jobs have left on other hosts."""
+        self._selection.report_files_left()
 
     def select_again(self) -> None:
         """Select the nodes again, because one has joined or died."""

@@ -120,13 +120,20 @@ def meeting(lab, count):
     return f"mkdir -p {met}; touch {met}/$(hostname); until set -- {met}/*; [ $# = {count} ]; do sleep 0.05; done"
 
 
-@pytest.mark.parametrize(("host", "flags"), [(MEMBER, "--wd ."), (MEMBER, "--pipe -N1"), (CLIENT, "")])
+@pytest.mark.parametrize(("host", "flags"), [(MEMBER, ""), (MEMBER, "--wd ."), (MEMBER, "--pipe -N1"), (CLIENT, "")])
 def test_command_lines_that_need_no_directory_use_all_hosts_with_one_warning(lab, host, flags):
     project = Project(lab, host)
     done = project.run(f"seq 6 | zmesh map {flags} '{meeting(lab, 3)}; hostname; : {{#}}'")
     assert set(done.stdout.split()) == {"host-0", "host-1", "host-2"}
     (message,) = done.stderr.splitlines()
     assert f"the directory {project.path} is not shared with host-" in message
+
+
+def test_files_that_a_command_does_not_name_are_reported_if_they_stay_on_a_host(lab):
+    project = Project(lab, MEMBER)
+    done = project.run(f"cd results; seq 6 | zmesh map '{meeting(lab, 3)}; truncate -s 1 out{{}}'")
+    (message,) = done.stderr.splitlines()
+    assert f"jobs have left files in {project.path}/results on host-1, host-2" in message
 
 
 def test_hosts_that_share_the_directory_are_used(lab):
@@ -184,6 +191,9 @@ def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs
     done = project.run(line)
     assert done.stdout == "own\nhost-1\n"
     assert "is not shared with host-1" in done.stderr
+    done = project.run(f"echo new > settings.ini; {line}")
+    assert done.stdout == "new\nhost-3\n"
+    assert "leaving out host-1, where settings.ini is older than here" in done.stderr
 
 
 def test_variables_of_a_host_are_kept(lab):
