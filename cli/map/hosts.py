@@ -99,7 +99,8 @@ def report_files_left(hosts: Sequence[Host], directory: str) -> None:
     """Warn that jobs have written to the directory on hosts that do not share it."""
     if hosts:
         _say(
-            f"jobs have left files in {directory} on {_listed(hosts)}, where that directory is not shared. --return copies them"
+            f"jobs have left files in {directory} on {_listed(hosts)}, where that directory is not shared. "
+            "--return copies them"
         )
 
 
