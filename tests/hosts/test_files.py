@@ -110,7 +110,9 @@ list(zmesh.map(save, [f"results/{number}" for number in range(20)]))
     err = project.run(code, env={"ZMESH_NODE": f"{cluster.hosts.address(1)}:27700"} if role == "client" else None)
     names = ["trial.txt", "nested.txt", "exit.txt", *(f"results/{number}" for number in range(20))]
     assert project.files() == dict.fromkeys(names, "task") | {"actor.log": "never closed", "shell.txt": "shell\n"}
-    assert [line.split()[1] for line in err.splitlines()] in (["fetched"], ["a", "fetched"]), err
+    assert [line.split()[1] for line in err.splitlines()] in (["fetched", "replaced"], ["a", "fetched", "replaced"]), (
+        err
+    )
     assert not [path for _, path in leftovers(cluster).values() if path.endswith("trial.txt")]
 
 
@@ -212,7 +214,7 @@ zmesh.get([on(host, chunk).remote(os.path.abspath("out.zarr/0")) for host in (1,
 """
     for _ in range(2):
         err = project.run(code)
-        assert len(err.splitlines()) == 1
+        assert len([line for line in err.splitlines() if "directory lacks: out.zarr" not in line]) == 1
         assert f"{project.path}/out.zarr/0 was written on the host host-" in err
         assert project.files() == {}
 
@@ -245,6 +247,44 @@ def test_a_relative_write_outside_the_programs_directory_gets_a_warning(cluster)
     pathlib.Path(cluster.hosts.directory_of(1) + other.path).mkdir()
     err = project.run(f"os.chdir({other.path!r}); zmesh.get(on(1, save).remote('out'))")
     assert f"{other.path}/out was written on the host host-1" in err
+
+
+def test_files_come_back_to_a_working_directory_that_the_host_lacks(cluster):
+    project, other = Project(cluster), Project(cluster, {"input": "here"})
+    code = f"""
+os.chdir({other.path!r})
+assert zmesh.get(on(1, lambda: os.getcwd()).remote()) != "/"
+zmesh.get(on(1, save).remote("out"))
+zmesh.get(on(1, lambda: open("input")).remote())
+"""
+    err = project.run(code, 1)
+    assert (project.files(), other.files()) == ({}, {"input": "here", "out": "task"})
+    assert f"the files of the working directory {other.path} were not sent" in err
+    assert f"working directory, {other.path}, are not sent" in err
+
+
+def test_a_file_that_is_edited_between_calls_gets_one_warning(cluster):
+    code = """
+read = on(1, lambda: open("params").read())
+for text in "abc":
+    save("params", text)
+    zmesh.get(read.remote())
+"""
+    assert Project(cluster).run(code).count("params changed here between calls") == 1
+
+
+def test_a_write_above_the_copy_gets_a_warning_and_is_listed(cluster):
+    err = Project(cluster).run("zmesh.get(on(1, lambda: (os.mkdir('../up'), save('../up/above'))).remote())")
+    assert "host-1 wrote ../up/above, outside its copy" in err
+    assert leftovers(cluster)["above"][0] == "host-1"
+
+
+def test_a_hosts_own_files_in_the_copy_are_named(cluster):
+    project = Project(cluster)
+    write(pathlib.Path(cluster.hosts.directory_of(1) + project.path, "left"), "old")
+    err = project.run("zmesh.get(on(1, save).remote('left'))")
+    assert "has files that the program's directory lacks: left." in err
+    assert "was linked into the tasks' copy" in err
 
 
 def test_the_files_of_a_forked_program_come_back_after_its_threads_have_ended(cluster):

@@ -27,6 +27,7 @@ _WALKS_MAX = 4  # a walk that finds this many times BESIDE_FILES_MAX is abandone
 _ENTRIES_MAX = 20_000  # how many entries are read in search of directories
 # Empty directories with these names would pass for broken installations.
 _NEVER_CREATED = r"\..*|__pycache__|v?env|node_modules|.*\.(pyc|egg-info|dist-info)"
+_BUILD_PRODUCTS = r"_?build|cmake-build-.*|s?dist|wheels|wheelhouse|htmlcov|.*\.egg"  # not created if they are ignored
 _OMITTED_MAX = 1000  # how many names of ignored files workers are told
 # The reasons why a file is not sent. Workers of other releases receive these strings.
 HIDDEN, IGNORED, TOO_LARGE, UNREADABLE = "hidden", "ignored", "too large", "unreadable"
@@ -229,6 +230,12 @@ def _select_directories(root: str, selection: Selection) -> None:
             if re.fullmatch(_NEVER_CREATED, base):
                 continue
             name = os.path.join(folder, base) if is_directory else ""
+            if (
+                name not in with_files
+                and selection.omitted.get(name) == IGNORED
+                and re.fullmatch(_BUILD_PRODUCTS, base)
+            ):
+                continue
             if is_directory and (name in with_files or len(selection.directories) < BESIDE_FILES_MAX):
                 selection.directories += [] if name in with_files else [name]
                 heapq.heappush(queue, (bool(why_omitted(name, selection.omitted)[1]), depth + 1, name))

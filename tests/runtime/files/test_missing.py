@@ -71,6 +71,7 @@ def test_the_note_explains_absolute_paths_and_commands(lab):
     lab.root.rename(lab.top / "moved")
     assert "use a relative path instead of an absolute one: settings.txt" in note_for(open, lab.root / "settings.txt")
     assert "it is hidden" in note_for(open, lab.root / ".env")
+    assert "absolute one: out.txt" in note_for(open, lab.root / "out.txt", "w")
     assert "is a command" in note_for(subprocess.run, ["no-such-command"])
 
 
@@ -124,6 +125,14 @@ def test_directories_whose_files_are_left_out_are_sent_empty_and_named(tmp_path,
         "src/logs",
     ]
     assert selection.incomplete() == ["*.bin", "big", "data", "src/logs"]
+
+
+def test_ignored_build_products_are_neither_created_nor_named(tmp_path):
+    names = ["build/lib/a", "dist/a", "htmlcov/a", "docs/_build/a", "docs/a", "a.egg-info/a"]
+    lab = Lab(tmp_path, {".gitignore": "/build\ndist/\nhtmlcov\n_build\n*.egg-info", **dict.fromkeys(names, "")})
+    (lab.root / "docs/build").mkdir()
+    selection = archives.select_beside(str(lab.root), [])
+    assert (selection.directories, selection.incomplete()) == (["docs/build"], [])
 
 
 def test_ignored_directories_do_not_displace_others_at_the_limit(tmp_path, monkeypatch):

@@ -133,7 +133,7 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
             assert written <= set(now.values())
             assert all(now[name] == text for name, text in sent[host].items() if before.get(name) != text)
             assert all(text.startswith("task") for name, text in now.items() if name not in sent[host])
-    local = tree(lab.root)
+    local, remaining = tree(lab.root), {host: tree(copy) for host, copy in hosts.items()}
     changed = {h: {n: text for n, text in tree(copy).items() if text.startswith("task")} for h, copy in hosts.items()}
 
     after = lab.fetch()
@@ -144,7 +144,12 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
         versions = {files[name] for files in changed.values() if name in files}
         was_sent = any(sent[host].get(name) == text for host in hosts if name in changed[host])
         is_replaced = was_sent and len(versions) == 1 and len(min(versions)) <= 20
-        assert after[name] == (min(versions) if is_replaced else text)
+        if name in after:
+            assert after[name] == (min(versions) if is_replaced else text)
+        else:
+            assert not versions
+            assert any(sent[host].get(name) == text and name not in remaining[host] for host in hosts)
+            assert [read(path) for path in lab.root.glob(f"{merge.DELETED}/*/{name}")] == [text]
     for host, files in changed.items():
         stayed = kept(hosts[host])
         assert hosts[host].exists() or not stayed
@@ -249,19 +254,57 @@ def test_conflicts_and_deletions_are_reported(tmp_path, caplog):
         write(copy / "same.txt", "same")
     write(first / "edited.txt", "task")
     (second / "gone").unlink()
+    write(lab.root / "gone", "local")
     write(lab.root / "edited.txt", "local")
     write(lab.root / "edited.h1.txt", "earlier")
     assert lab.fetch() == {
         "both.h1.txt": "1",
         "both.h2.txt": "2",
         "same.txt": "same",
-        "gone": "",
+        "gone": "local",
         "edited.txt": "local",
         "edited.h1.txt": "earlier",
         "edited.h1.2.txt": "task",
     }
     assert "kept as both.h1.txt, both.h2.txt, edited.h1.2.txt" in caplog.text
-    assert "tasks on h2 deleted gone" in caplog.text
+    assert "tasks on h2 deleted gone, which stays" in caplog.text
+    assert "only files that were sent" not in caplog.text
+
+
+@pytest.mark.parametrize("obstacle", ["", "other version", "silent host", "protected", "link", "unreadable"])
+def test_a_renamed_file_is_moved_aside_unless_it_may_be_needed(tmp_path, monkeypatch, caplog, obstacle):
+    def fail(node, function):
+        if node == b"b" and obstacle == "silent host":
+            raise MeshError("that host is gone")
+
+    lab = Lab(tmp_path, {"inbox/1": "sent", "other": "sent"})
+    if obstacle == "link":
+        (lab.root / "inbox/1").unlink()
+        (lab.root / "inbox/1").symlink_to("../other")
+    first, second = lab.send("a"), lab.send("b")
+    (first / "inbox/1").rename(first / "done")
+    if obstacle == "other version":
+        write(second / "inbox/1", "task")
+    elif obstacle == "protected":
+        (lab.root / "inbox/1").chmod(0o444)
+    elif obstacle == "unreadable":
+        changes = copies.changes
+        monkeypatch.setattr(copies, "changes", lambda copy: [*changes(copy), Change("inbox", Kind.UNREADABLE)])
+    lab.before_call = fail
+    assert lab.fetch().items() >= {"done": "sent", "other": "sent"}.items()
+    assert (lab.root / "inbox/1").exists() == bool(obstacle)
+    assert [read(path) for path in lab.root.glob(f"{merge.DELETED}/*/inbox/1")] == ([] if obstacle else ["sent"])
+    assert ("which stays here" if obstacle else f"moved to {lab.root / merge.DELETED}") in caplog.text
+
+
+def test_the_report_explains_old_versions_and_files_that_were_not_sent(tmp_path, caplog):
+    lab = Lab(tmp_path, {".gitignore": "*.log", "a.log": "old", "out": "old"})
+    copy = lab.send("h")
+    for name in ("a.log", "out", "new"):
+        write(copy / name, "task")
+    lab.fetch()
+    assert "replaced out only now" in caplog.text
+    assert "your a.log keeps its contents, because only files that were sent" in caplog.text
 
 
 @pytest.mark.parametrize("has_links", [True, False])
@@ -335,7 +378,7 @@ def test_nodes_that_share_a_cache_return_each_file_once(tmp_path, caplog):
     write(lab.send("h") / "a", "task")
     lab.hosts[b"other"] = Host("other", lab.hosts[b"h"].copies)
     assert lab.fetch() == {"a": "task"}
-    assert caplog.messages == ["zmesh: fetched 1 file that tasks wrote on h: a"]
+    assert caplog.messages[:-1] == ["zmesh: fetched 1 file that tasks wrote on h: a"]
 
 
 @pytest.mark.parametrize("error", [MeshError("that host is gone"), KeyboardInterrupt()])

@@ -110,6 +110,13 @@ class DriverSession(Session):
             remote_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
             log_to_driver=log_to_driver,
         )
+        self.tasks.check_files = self._check_files
+
+    def _check_files(self, digest: str) -> None:
+        if self.environments.edits and (names := self.environments.edits.before_call(digest)):
+            self.check_open()  # a forked child may have inherited the lock in its locked state
+            with self.reactor.lock:
+                self._written.edited(names)
 
     def _compare_versions(self, effect: fx.CompareVersions) -> None:
         if warning := self._version_warnings.warning(effect.host, effect.differences):

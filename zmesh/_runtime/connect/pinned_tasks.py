@@ -26,13 +26,13 @@ class PinnedTasks:
     """Submits tasks that need no resources. From then on, the session no longer sends the program's files.
 
     Attributes:
-        roots: The directories of which the session has sent copies.
+        roots: The directories of which hosts may have copies.
         originals: The files that it has sent from them.
     """
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self.roots = session.environments.roots
+        self.roots = session.environments.directories()
         self.originals = session.environments.originals or Originals()
         session.environments.forget_program()
 

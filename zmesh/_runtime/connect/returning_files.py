@@ -166,14 +166,33 @@ def _report(copies: Sequence[_Copy], *, was_announced: bool) -> None:
         count = _files(len({version.path for version in placed}))
         late = "" if was_announced else " (not here while the program ran)"
         lines.append(f"fetched {count} that tasks wrote on {hosts}{late}: {some(map(_local_name, placed))}")
+    if replaced := [version for version in placed if version.has_replaced]:
+        lines.append(
+            f"replaced {some(map(_local_name, replaced))} only now. The program, and tasks on all hosts but the one "
+            "that wrote a file, saw its old version, so whatever they computed from it is outdated. To pass data on "
+            "during a run, return it from the task"
+        )
     if renamed := [version for version in placed if version.is_renamed]:
         lines.append(
             f"there are different versions of {some(version.change.name for version in renamed)}, here or on several "
             f"hosts. Nothing was overwritten: those of the tasks are kept as {some(map(_local_name, renamed))}"
         )
+    if unsent := [one.change.name for one in renamed if not one.change.sent and _exists_here(one)]:
+        lines.append(
+            f"your {some(unsent)} keeps its contents, because only files that were sent are replaced, and ignored, "
+            "hidden, large or later ones are not sent. Delete such outputs before a run, or rename the tasks' versions"
+        )
     deleted = [version for version in versions if version.change.kind is Kind.DELETED]
-    if names := [one.change.name for one in deleted if os.path.lexists(os.path.join(one.root, one.change.name))]:
-        lines.append(f"tasks on {some(one.host for one in deleted)} deleted {some(names)}, which stays here")
+    if moved := [version for version in deleted if version.moved_to]:
+        lines.append(
+            f"tasks on {some(one.host for one in moved)} deleted or renamed {some(one.change.name for one in moved)}. "
+            f"Yours were moved to {some(one.moved_to for one in moved)}, which you can remove"
+        )
+    if kept := [version for version in deleted if _exists_here(version)]:
+        lines.append(
+            f"tasks on {some(one.host for one in kept)} deleted {some(one.change.name for one in kept)}, which stays "
+            "here, as it is protected or may have another version. Delete it if later runs must not read it"
+        )
     for copy in copies:
         lines += _what_stays(copy)
     for line in lines:
@@ -193,6 +212,10 @@ def _what_stays(copy: _Copy) -> list[str]:
         f"{some(names)} stays in {location}, because {reason}. See `zmesh leftovers`"
         for reason, names in reasons.items()
     ]
+
+
+def _exists_here(version: Version) -> bool:
+    return os.path.lexists(os.path.join(version.root, version.change.name))
 
 
 def _local_name(version: Version) -> str:

@@ -4,6 +4,7 @@ A worker reports when it opens a copy, when it first finds a write, and when it 
 exited without finding a write, the driver has nothing to fetch there. Otherwise returning_files.py asks that host.
 """
 
+import contextlib
 import os
 from collections.abc import Iterable
 
@@ -48,7 +49,8 @@ class WrittenFiles:
         self.hosts: dict[NodeID, Host] = {}
         self.is_ending = False  # if so, the files are about to be fetched, and need no notice
         self.has_announced = False  # whether the user was told that files are on other hosts
-        self._warned: set[int] = set()  # the kinds of events of which the user was warned
+        self._warned: set[str] = set()  # the kinds of warnings that the user has had
+        self._edited: set[str] = set()  # the files that were edited here after they had been sent
 
     def reported(self, effect: fx.CopyReported) -> None:
         """Handle a worker's report."""
@@ -58,6 +60,7 @@ class WrittenFiles:
             if path:
                 host.copies[path] = detail
             host.workers.add(effect.worker)
+            self.edited(())
         elif effect.event == CopyEvent.CLOSED:
             host.workers.discard(effect.worker)
         elif effect.event == CopyEvent.WRITTEN:
@@ -65,8 +68,23 @@ class WrittenFiles:
             if not (self.has_announced or self.is_ending):
                 self.has_announced = True
                 warn(_notice(host, path, detail))
-        elif effect.event not in self._warned and (warning := _warning(effect.event, host.name, path, detail)):
-            self._warned.add(effect.event)
+        else:
+            self._warn_once(*_warning(effect.event, host, path, detail))
+
+    def edited(self, names: Iterable[str]) -> None:
+        """Warn that a function was called after these files had changed, as soon as any host uses a copy."""
+        self._edited.update(names)
+        if self._edited and any(root for host in self.hosts.values() for root in host.copies.values()):
+            self._warn_once(
+                "edited",
+                f"{some(self._edited)} changed here between calls of a remote function. Files are sent only at a "
+                "function's first call, so tasks on other hosts may read the old version. If they need the new one, "
+                "pass its contents as an argument",
+            )
+
+    def _warn_once(self, kind: str, warning: str) -> None:
+        if warning and kind not in self._warned:
+            self._warned.add(kind)
             warn(warning)
 
     def unsettled(self) -> dict[NodeID, Host]:
@@ -77,35 +95,63 @@ class WrittenFiles:
         return {node: Host(host.name, dict(host.copies), set(), host.has_written) for node, host in hosts}
 
 
-def _warning(event: int, host: str, path: str, detail: str) -> str:
+def _warning(event: int, host: Host, path: str, detail: str) -> tuple[str, str]:
+    """Return the kind and the text of the warning for an event. The text is empty if there is none."""
     advice = (
         "Files come back if the program runs in its script's directory, and tasks use relative paths in a copy of it; "
         "see docs/guides/files.md"
     )
+    if event == CopyEvent.WRITTEN_OUTSIDE and detail in map(os.path.dirname, host.copies):
+        return "parent", (
+            f"a task on the host {host.name} wrote {os.path.join(os.pardir, os.path.relpath(path, detail))}, outside "
+            f"its copy of the program's directory. Such files do not come back: they stay in {detail}, where other "
+            "programs may overwrite them, and `zmesh leftovers` lists them. Start the program in a directory that "
+            "contains both the script and these files"
+        )
+    if event == CopyEvent.WRITTEN_OUTSIDE and detail in host.copies.values():
+        return "outside", (
+            f"{path} was written on the host {host.name}, in its own directory at that path. Files there stay on their "
+            "host, and this program does not see them. Either a task used an absolute path, so use a relative one, or "
+            "the file or its directory was there before and was linked into the tasks' copy, so delete it there"
+        )
     if event == CopyEvent.WRITTEN_OUTSIDE:
-        return (
-            f"{path} was written on the host {host}, which does not share the directory {detail}. Files there stay on "
-            f"their host, and this program does not see them. {advice}"
+        return "outside", (
+            f"{path} was written on the host {host.name}, which does not share the directory {detail}. Files there "
+            f"stay on their host, and this program does not see them. {advice}"
         )
     if event == CopyEvent.UNSEARCHED:
-        return (
-            f"the host {host} has a directory {detail} of its own, which has too many other files to be watched. If "
-            f"tasks write there, their files stay on that host. {advice}"
+        return "unsearched", (
+            f"the host {host.name} has a directory {detail} of its own, which has too many other files to be "
+            f"watched. If tasks write there, their files stay on that host. {advice}"
         )
+    if event == CopyEvent.INCOMPLETE and detail == os.curdir:
+        cwd = host.copies.get(path, "")
+        warning = (
+            f"the files of the working directory {cwd} were not sent to the host {host.name}, as it is not the "
+            "program's directory. Tasks there can write files, but do not find yours; see docs/guides/files.md"
+        )
+        return "cwd", warning if _has_files(cwd) else ""
     if event == CopyEvent.INCOMPLETE:
         names = some(detail.split("\0"))
-        return (
-            f"the files of {names} are too large or ignored, and were not sent to the host {host}. Tasks there can "
-            "write such files, but do not find yours if they list or match them; see docs/guides/files.md"
+        return "incomplete", (
+            f"the files of {names} are too large or ignored, and were not sent to the host {host.name}. Tasks there "
+            "can write such files, but do not find yours if they list or match them; see docs/guides/files.md"
         )
-    return ""
+    return "", ""
+
+
+def _has_files(directory: str) -> bool:
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
+        return any(not entry.name.startswith(".") for entry in entries)
+    return False
 
 
 def _notice(host: Host, copy: str, name: str) -> str:
     if host.copies.get(copy):
         return (
             f"a task on the host {host.name} changed {name} in its copy of this directory. What tasks write on such "
-            "hosts is not here yet: it comes back when the program ends or calls zmesh.shutdown()"
+            "hosts is not here yet: it comes back when the program ends or calls zmesh.shutdown(). If the program is "
+            "killed, as by SIGTERM, it stays there, and `zmesh leftovers` lists it"
         )
     return (
         f"a task on the host {host.name} wrote {name} in its copy of the working_dir. Such files are not here, and "

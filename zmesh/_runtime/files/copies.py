@@ -31,6 +31,7 @@ RECORD, MAKING = ".sent", ".making"  # appended to the path of a copy; see cache
 # The files of a copy are dated back, so that a write changes their time even on a file system with a coarse clock.
 _BACKDATE_NS = 3_000_000_000
 _IGNORED = r"__pycache__|\.nfs[0-9a-f]{16,}"  # NFS gives the second name to a deleted file that is still open
+OWN_ENTRIES = rf"{WORK}[0-9a-f]+\b.*|unlocked|manifest"  # all else beside a copy was written through `..`
 _UNRECORDED = rf"{WORK}([0-9a-f]{{32}})-[0-9a-f]*(-linked)?"
 
 
@@ -153,15 +154,15 @@ def names_for_host(path: str, host: str) -> Iterator[str]:
 # Finding changes.
 
 
-def _entries(top: str) -> Iterator[Change]:
-    """Yield the files, links and directories below `top`, without following links."""
+def _entries(top: str, skipped: str = "") -> Iterator[Change]:
+    """Yield the files, links and directories below `top`, without following links or entering the `skipped` pattern."""
     folders = [""]
     while folders:
         folder = folders.pop()
         try:
             with os.scandir(os.path.join(top, folder)) as entries:
                 for entry in entries:
-                    if re.fullmatch(_IGNORED, entry.name):
+                    if re.fullmatch(_IGNORED, entry.name) or (not folder and re.fullmatch(skipped, entry.name)):
                         continue
                     name = os.path.join(folder, entry.name)
                     with contextlib.suppress(FileNotFoundError):
@@ -210,7 +211,7 @@ def changes(copy: str) -> Iterator[Change]:
                 is_known = entry.kind is Kind.LINK and _is_own_link(copy, entry.name, record)
             if not is_known:
                 yield entry._replace(sent=digest)
-        yield from (Change(name, Kind.DELETED) for name in missing)
+        yield from (Change(name, Kind.DELETED, sent=digest) for name, (digest, _) in missing.items())
 
 
 def _changes_without_record(copy: str, package: str) -> Iterator[Change]:
@@ -237,7 +238,23 @@ def holds_data(copy: str) -> bool:
     return any(change.holds_data for change in changes(copy))
 
 
+def links(copy: str) -> list[str]:
+    """Return the names of the links in a copy."""
+    return sorted(entry.name for entry in _entries(copy) if entry.kind is Kind.LINK)
+
+
+def strays(directory: str) -> Iterator[Change]:
+    """Yield the files that tasks wrote beside the copies in a directory, through paths that start with `..`."""
+    return (entry for entry in _entries(directory, skipped=OWN_ENTRIES) if entry.holds_data)
+
+
 # Updating.
+
+
+def create_empty(copy: str, root: str) -> None:
+    """Create a copy of a directory whose files are not sent."""
+    os.mkdir(copy, 0o700)
+    write_record(copy, Record(os.urandom(8).hex(), root))
 
 
 def update(

@@ -52,14 +52,16 @@ def release(copy: str, returned: Iterable[tuple[Change, str]]) -> None:
 
 
 def leftovers() -> Leftovers:
-    """List the files that tasks have written in this host's copies, and that no program has fetched."""
+    """List the files that tasks have written in or beside this host's copies, and that no program has fetched."""
     roots = [glob.escape(cache_root()), f"{glob.escape(cache_root())}/{copies.PROJECTS}"]
     patterns = [f"{root}/{folder}{copies.WORK}*" for root in roots for folder in ("", "unlocked/*.*/")]
     paths = [path for pattern in patterns for path in glob.glob(pattern)]
+    projects = os.path.join(cache_root(), copies.PROJECTS)
+    found = [(projects, copies.strays(projects)), *((copy, copies.changes(copy)) for copy in paths)]
     return os.uname().nodename, sorted(
-        (os.path.join(copy, change.name), change.metadata.size if change.kind is Kind.FILE else 0)
-        for copy in paths
-        for change in copies.changes(copy)
+        (os.path.join(directory, change.name), change.metadata.size if change.kind is Kind.FILE else 0)
+        for directory, changes in found
+        for change in changes
         if change.holds_data
     )
 

@@ -3,8 +3,9 @@
 A file gets its own name if the hosts have only one new version of it, and the program's directory either has no such
 file or still has the one that was sent, writable and untouched. Otherwise each new version is kept under a name that
 includes its host.
-Files are downloaded into a hidden directory first, and renamed when they are complete. Nothing is deleted, and nothing
-is written outside the program's directory.
+Files are downloaded into a hidden directory first, and renamed when they are complete. A file that a task deleted
+is moved into another hidden directory, if it could have been replaced and no host has a new version. Nothing is
+deleted, and nothing is written outside the program's directory.
 """
 
 import contextlib
@@ -13,6 +14,7 @@ import os
 import shutil
 import stat
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 
 from zmesh._base.dataclass import dataclass
@@ -24,6 +26,7 @@ from zmesh._runtime.program.files import is_below
 FILE_BYTES_MAX = 100 << 20  # a larger file stays on its host
 TOTAL_BYTES_MAX = 2 << 30  # of all the files that one program fetches
 FREE_BYTES_MIN = 100 << 20  # downloads leave this much of the disk free, or half of what is free if that is less
+DELETED = ".zmesh-deleted"  # in the program's directory; has one subdirectory for each run
 _ENVIRONMENTS = frozenset({".venv", "venv", "node_modules"})
 
 
@@ -39,6 +42,8 @@ class Version:
     digest: str = ""  # set when the download is complete
     path: str = ""  # where it is now; set when it is on disk
     is_renamed: bool = False  # whether `path` includes the name of the host
+    has_replaced: bool = False  # whether it took the place of the file that was sent
+    moved_to: str = ""  # of a deletion: the directory that now has the local file
 
 
 class Merge:
@@ -48,6 +53,7 @@ class Merge:
         self._originals = originals
         self._staging: dict[str, str] = {}  # the directory for downloads, by the program's directory
         self._by_path: dict[str, list[Version]] = {}
+        self._deletions: list[Version] = []
         self._count = 0
 
     def __enter__(self) -> "Merge":
@@ -60,11 +66,12 @@ class Merge:
     def add(self, host: str, root: str, change: Change) -> Version:
         """Register a change. If the result has no `problem` and is a file, the caller must `append` its contents."""
         version = Version(host, root, change)
-        if change.kind is Kind.DELETED:
-            return version
         parts = change.name.split(os.sep)
         if "\0" in change.name or {"", os.curdir, os.pardir}.intersection(parts):
             version.problem = "its name is invalid"
+            return version
+        if change.kind is Kind.DELETED:
+            self._deletions.append(version)
             return version
         self._by_path.setdefault(os.path.join(root, change.name), []).append(version)
         if ".git" in map(str.lower, parts):
@@ -146,12 +153,35 @@ class Merge:
         for version in conflicts:
             with _noting_errors(version):
                 _keep_beside(version, self._by_path[os.path.join(version.root, version.change.name)])
+        self._apply_deletions(may_replace)
         placed = [version.path for versions in self._by_path.values() for version in versions if version.path]
         for directory in set(map(os.path.dirname, placed)):
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # some file systems do not support it
                 fd = os.open(directory, os.O_RDONLY)
                 stack.callback(os.close, fd)
                 os.fsync(fd)
+
+    def _apply_deletions(self, may_replace: Callable[[str, str], bool]) -> None:
+        if any(one.change.kind is Kind.UNREADABLE for versions in self._by_path.values() for one in versions):
+            return  # the files in such a directory only seem to be deleted
+        directories: dict[str, str] = {}  # by the program's directory
+        for version in self._deletions:
+            root, name = version.root, version.change.name
+            with _noting_errors(version):
+                path = _resolved(version, name)
+                is_direct = path == os.path.join(os.path.realpath(root), name)  # a link's target has other users
+                is_as_sent = is_direct and version.change.sent and copies.digest_of(path) == version.change.sent
+                if os.path.join(root, name) in self._by_path or not (
+                    is_as_sent and may_replace(path, version.change.sent)
+                ):
+                    continue
+                if root not in directories:
+                    os.makedirs(parent := _resolved(version, DELETED), exist_ok=True)
+                    directories[root] = tempfile.mkdtemp(prefix=time.strftime("%Y-%m-%d-"), dir=parent)
+                target = os.path.join(directories[root], name)
+                os.makedirs(os.path.dirname(target), exist_ok=True)
+                os.rename(path, target)
+                version.moved_to = directories[root]
 
 
 class _OutsideError(OSError):
@@ -211,6 +241,7 @@ def _take_own_name(version: Version, all_versions: Sequence[Version], may_replac
         if version.change.kind is Kind.FILE:
             os.chmod(version.staged, _merged_mode(path, version))
         os.replace(version.staged, path)
+        version.has_replaced = True
     elif not (is_only and _create(version, path)):
         return False
     version.path = path

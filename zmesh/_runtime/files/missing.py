@@ -73,6 +73,12 @@ def _explain(error: OSError, place: Place, modules: list[str | None]) -> str:
     path = os.path.abspath(name)
     if name and place.copy and is_below(path, place.copy):
         return _why_not_in_copy(os.path.relpath(path, place.copy), place)
+    if name and not os.path.isabs(name) and _is_substitute(cwd := os.getcwd(), place):
+        return (
+            f"The files of the program's working directory, {copies.read_record(cwd).root}, are not sent, only those "
+            f"of {place.root}. To read {name}, start the program in a directory that contains both it and the script, "
+            f"{_OTHER_WAYS}. To write it, first create its directory in the task"
+        )
     if name and place.copy and not (os.path.isabs(name) or is_below(os.getcwd(), place.copy)):
         return f"The task or a library had changed its working directory to {os.getcwd()}, away from {place.copy}"
     if name and place.copy and place.root and is_below(path, place.root):
@@ -83,7 +89,8 @@ def _explain(error: OSError, place: Place, modules: list[str | None]) -> str:
         if os.path.exists(os.path.join(place.copy, name)):
             return f"{advice}: {name} was sent"
         shared = "A library that makes paths absolute needs a file system that all hosts share"
-        return f"{advice}. {shared}. Besides, {_why_not_in_copy(name, place)}"
+        reason = _why_not_in_copy(name, place)
+        return f"{advice}: {name}. {shared}. If the task reads the file rather than writes it: {reason}"
     if name and place.root and not is_below(path, place.root):
         problem = f"{name} is outside the program's directory, {place.root}, so it was not sent"
         return f"{problem}. Move it there and use a relative path, {_OTHER_WAYS}"
@@ -93,6 +100,11 @@ def _explain(error: OSError, place: Place, modules: list[str | None]) -> str:
         f"That host has only a copy of the program's files, {place.copy}, to which relative paths refer. To send a "
         f"file, include it in the working_dir, as with {_WORKING_DIR}, {_OTHER_WAYS}"
     )
+
+
+def _is_substitute(cwd: str, place: Place) -> bool:
+    """Return whether a directory is the empty copy of a working directory outside the program's directory."""
+    return cwd.endswith(copies.AUTOMATIC) and copies.read_record(cwd).root not in ("", place.root)
 
 
 def _file_name(error: OSError) -> str:

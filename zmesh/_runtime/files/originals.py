@@ -4,6 +4,7 @@ That happens if a task crashes on another host while it writes a file, and its r
 bytes as the previous run did. The other host's partial file must not replace them.
 """
 
+import contextlib
 import os
 from collections.abc import Iterable
 
@@ -15,16 +16,23 @@ class Originals:
     """The files that one driver has sent."""
 
     def __init__(self) -> None:
-        self._known: set[File] = set()
+        self._digests: dict[File, str] = {}
         self._written_ns: dict[tuple[str, str], int] = {}  # by (real path, digest), as of the first time it was sent
 
     def add(self, files: Iterable[File]) -> None:
         """Record that these files are being sent."""
         for file in files:
-            if file not in self._known:
-                self._known.add(file)
+            if file not in self._digests:
                 path = os.path.realpath(file.path)
-                self._written_ns.setdefault((path, digest_of(path)), file.changed_ns)
+                digest = self._digests[file] = digest_of(path)
+                self._written_ns.setdefault((path, digest), file.changed_ns)
+
+    def has_same_contents(self, file: File) -> bool:
+        """Return whether a file still has the contents with which it was sent."""
+        path = os.path.realpath(file.path)
+        with contextlib.suppress(OSError):
+            return os.path.getsize(path) == file.nbytes and digest_of(path) == self._digests[file]
+        return False
 
     def is_rewritten(self, path: str, digest: str) -> bool:
         """Return whether the file at a real path has been written since it was first sent with these contents."""

@@ -90,6 +90,7 @@ class ProgramFiles:
         self._added: list[str] = []  # paths that were added to sys.path
         # The path of the driver's directory, and the path of its copy on this host.
         self._copy: tuple[str, str] | None = None
+        self.substitutes: dict[str, str] = {}  # for the driver's working directories that this host lacks
         self.elsewhere = False  # whether the driver runs on another host or in another container
         # Whether `py_executable` started this worker. If so, the driver's installed packages stay off the import path.
         self.has_own_interpreter = False
@@ -124,6 +125,8 @@ class ProgramFiles:
         root, copy = self._copy or ("", "")
         if copy and is_below(cwd, root):
             cwd = copy + cwd[len(root) :]
+        elif cwd in self.substitutes:
+            cwd = self.substitutes[cwd]
         elif not self._may_use(cwd):
             return
         with contextlib.suppress(OSError):  # if the directory was deleted, relative paths fail in tasks
@@ -135,6 +138,11 @@ class ProgramFiles:
     def lacks(self, root: str) -> bool:
         """Return whether the driver's directory is missing on this host, or is unsafe to import from."""
         return not (self._may_use(root) and os.access(root, os.R_OK | os.X_OK))
+
+    def needs_substitute(self, cwd: str) -> bool:
+        """Return whether the driver's working directory is neither on this host nor in the copy."""
+        is_copied = self._copy is not None and is_below(cwd, self._copy[0])
+        return self.elsewhere and not is_copied and (cwd in self.substitutes or self.lacks(cwd))
 
     @property
     def uses_copy(self) -> bool:

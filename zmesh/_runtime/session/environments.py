@@ -22,6 +22,7 @@ from zmesh._runtime.values import change_detection, importability
 if TYPE_CHECKING:
     from zmesh._options.archives import File, Selection
     from zmesh._options.environments import Package
+    from zmesh._runtime.files.edits import Edits
     from zmesh._runtime.files.originals import Originals
     from zmesh._runtime.session.interface import SessionInterface
 
@@ -52,6 +53,7 @@ class Environments:
         self._selections: dict[str, Selection] = {}  # in a driver: what was last sent of each directory
         self._stamps: dict[str, tuple[int, int]] = {}  # in a driver: see `layout.stamp`
         self.originals: Originals | None = None  # in a driver: the files that were sent, once there are any
+        self.edits: Edits | None = None  # likewise
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
         # recomputed only when the state changes.
@@ -89,6 +91,10 @@ class Environments:
             self._program = program
         if for_workers is not None:
             self._for_workers, self.here = for_workers, here
+
+    def directories(self) -> set[str]:
+        """Return the directories to which the files of tasks may return: those sent, and the working directories."""
+        return self._stamps.keys() - {""}
 
     def forget_program(self) -> None:
         """Stop attaching the driver's files to submitted tasks, which may outlive the driver or need no files."""
@@ -188,7 +194,7 @@ class Environments:
         if not (is_needed and self._sends_program):
             return self._program
         from zmesh._options import archives
-        from zmesh._runtime.files import layout, originals
+        from zmesh._runtime.files import edits, layout, originals
         from zmesh._runtime.program import outdated_files, outdated_modules, package_versions
 
         paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
@@ -210,6 +216,8 @@ class Environments:
             package = self._packed(root, selection.files)
             self.originals = self.originals or originals.Originals()
             self.originals.add(selection.files)
+            self.edits = self.edits or edits.Edits(self.originals)
+            self.edits.add(package.digest, selection.files)
             revision, contents = self.roots.get(root, (0, None))
             revision += contents != (package, selection.directories)
             self.roots[root] = revision, (package, selection.directories)

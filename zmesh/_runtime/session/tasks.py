@@ -4,7 +4,7 @@ import sys
 import threading
 import weakref
 from collections import OrderedDict
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -43,6 +43,8 @@ class Tasks:
         self._held_classes: weakref.WeakKeyDictionary[Spec, list[ClassVersions]] = weakref.WeakKeyDictionary()
         # Whether a function or class of the user has been registered. Those of zmesh._jobs do not count.
         self.has_user_code = False
+        # In a driver: called before each call that is sent with the program's files, with the digest of their package.
+        self.check_files: Callable[[str], None] | None = None
 
     def register(
         self,
@@ -95,6 +97,8 @@ class Tasks:
             options["options"] = options.get("options", {}) | {
                 name: value for name, value in sent.items() if value is not None
             }
+            if "program" in sent and self.check_files:  # replacing the method keeps calls on one host free of this
+                self.submit = self._check_files_and_submit  # type: ignore[method-assign]
         with self._reactor.lock:
             # Workers fetch tasks by connecting to the process that submitted them, so start accepting connections. This
             # is delayed until now because many workers never submit a task.
@@ -166,6 +170,17 @@ class Tasks:
             for entry in entries:
                 entry.refs += 1
         return [ObjectRef(entry, self._session) for entry in entries]
+
+    def _check_files_and_submit(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        captured: change_detection.CapturedGlobals | None = None,
+    ) -> Any:
+        if self.check_files and (program := spec.options.get("program")):
+            self.check_files(program[0])
+        return Tasks.submit(self, spec, args, kwargs, captured)
 
     def submit(
         self,

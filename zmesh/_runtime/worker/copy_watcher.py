@@ -1,6 +1,7 @@
 """Tells a driver that this worker uses a copy of its files, and whether tasks have written there."""
 
 import os
+import re
 import stat
 import threading
 from collections import deque
@@ -48,6 +49,8 @@ class CopyWatcher:
             self._report(CopyEvent.OPENED, copy, root)
             with self._lock:
                 self._unchanged.append(copy)
+                if root and copy.startswith(cache_root()):  # a path such as ../results leads there
+                    self._unshared.setdefault(os.path.dirname(copy), time_ns() - _TICK_NS)
                 self._start()
         if incomplete:
             self._report(CopyEvent.INCOMPLETE, copy, "\0".join(incomplete))
@@ -131,6 +134,8 @@ def _written_file(root: str, since_ns: int) -> str | None:
         try:
             with os.scandir(folders.popleft()) as entries:
                 for entry in entries:
+                    if root.startswith(cache) and re.fullmatch(copies.OWN_ENTRIES, entry.name):
+                        continue
                     count += 1
                     if count > ENTRIES_MAX:
                         return None

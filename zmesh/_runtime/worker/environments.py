@@ -192,7 +192,8 @@ class Environment:
             encoded_layout: None if the task was submitted by a process that runs zmesh 0.2 or 0.3.
         """
         digest, oid, root = package
-        if self._entered_program == (digest, root, encoded_layout):
+        cwd = os.fsdecode(self._config.get("cwd", root))
+        if self._entered_program == (digest, root, encoded_layout, cwd):
             return
         if self.program.lacks(root):
             try:
@@ -204,16 +205,33 @@ class Environment:
             self._replace_outdated(package, summary, encoded_layout)
         if missing.place is not None and not missing.place.copy:
             missing.place = missing.Place(root)
+        if self.program.needs_substitute(cwd):
+            self._use_substitute(cwd)
         if self._serves_driver and self.program.elsewhere and encoded_layout is not None:
             self._watch_own_directories(root, layouts.decode(encoded_layout))
-        self._entered_program = digest, root, encoded_layout
+        self._entered_program = digest, root, encoded_layout, cwd
+
+    def _use_substitute(self, cwd: str) -> None:
+        """Run tasks in an empty copy of the driver's working directory, so that what they write there comes back."""
+        key = archives.digest_of(os.fsencode(f"cwd {cwd}"))
+        name = f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}"
+        try:
+            copy = self._projects.get(name, lambda path: copies.create_empty(path, cwd))
+        except RuntimeEnvError as error:  # the task may not use files
+            print(f"zmesh: continuing in {current_directory()} instead of {cwd}: {error}", file=sys.stderr)
+            return
+        self.program.substitutes[cwd] = copy
+        self.program.restore_directory()
+        if self._serves_driver or self._is_detached:
+            self.watcher.watch(copy, cwd, [os.curdir])
 
     def _watch_own_directories(self, root: str, layout: layouts.Layout) -> None:
         """Watch the directories of this host in which tasks may write files that the program does not see."""
         if not layout.is_shared(root):
             self.watcher.watch_own(root)
-        # Outside the program's directory, tasks run at the same path on this host, or else where the node started.
-        is_outside = not is_below(os.fsdecode(self._config["cwd"]), root)
+        # Outside the program's directory, tasks run at the same path if this host has it.
+        wanted = os.fsdecode(self._config["cwd"])
+        is_outside = not (is_below(wanted, root) or wanted in self.program.substitutes)
         if is_outside and (cwd := current_directory()) and not layout.is_shared(cwd):
             self.watcher.watch_own(cwd, is_current=True)
 
@@ -261,6 +279,14 @@ class Environment:
             for name in [name for name in differing or () if os.path.exists(os.path.join(root, name))][:1]:
                 problem = f"{os.path.join(root, name)} on {host} differs from the program's file"
                 print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
+            links = copies.links(path) if link and layout.omitted is not None else []
+            if extra := [name for name in links if not archives.why_omitted(name, layout.omitted or {})[1]]:
+                names = ", ".join(extra[:3]) + (" and others" if extra[3:] else "")
+                problem = f"{root} on {host} has files that the program's directory lacks: {names}"
+                effect = (
+                    "Tasks there see them, and what they write to them stays there. Delete them if they are outdated"
+                )
+                print(f"zmesh: {problem}. {effect}", file=sys.stderr)
 
         # Only the revisions of one driver can be compared. Without them, each package gets a copy of its own.
         is_updated = self._serves_driver and encoded_layout is not None

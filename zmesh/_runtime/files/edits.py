@@ -1,0 +1,66 @@
+"""Notices that a driver calls a function after editing files that were sent with that function's first call.
+
+Such files are not sent again, because a growing file would be packed and stored for every call. They are checked
+before a call, as long as checks have taken a small share of the time. At exit, the last unchecked call is made up for.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from time import monotonic, time_ns
+
+from zmesh._options.archives import File
+from zmesh._runtime.files.originals import Originals
+
+TIME_FREE_S, TIME_SHARE_MAX = 0.01, 0.01  # checks may take the first, plus this share of the time that has passed
+_LOGS = (".log", ".out")  # these change all the time, and are not inputs
+
+
+class Edits:
+    """The packages of one driver's directories, and the calls that have used them."""
+
+    def __init__(self, originals: Originals) -> None:
+        self._originals = originals
+        self._files: dict[str, list[File]] = {}  # by the digest of their package
+        self._unchecked_ns: dict[str, int] = {}  # the time of each package's last call, unless it was checked
+        self._next_check_s = 0.0
+
+    def add(self, digest: str, files: Sequence[File]) -> None:
+        """Record that these files are being sent."""
+        self._files[digest] = [file for file in files if not file.name.endswith(_LOGS)]
+
+    def before_call(self, digest: str) -> list[str]:
+        """Return the names of a package's files that have been edited, if there is time to check."""
+        began_s = monotonic()
+        if began_s < self._next_check_s:
+            self._unchecked_ns[digest] = time_ns()
+            return []
+        self._unchecked_ns.pop(digest, None)
+        names = list(self._edited(digest, None))
+        earliest_s = max(self._next_check_s, began_s - TIME_FREE_S / TIME_SHARE_MAX)
+        self._next_check_s = earliest_s + (monotonic() - began_s) / TIME_SHARE_MAX
+        return names
+
+    def at_exit(self) -> list[str]:
+        """Return the names of the files that were edited before a call that was not checked."""
+        return [name for digest, ns in self._unchecked_ns.copy().items() for name in self._edited(digest, ns)]
+
+    def _edited(self, digest: str, before_ns: int | None) -> Iterator[str]:
+        for file in self._files.get(digest, ()):
+            try:
+                status = os.stat(file.path)
+            except OSError:
+                if before_ns is None:
+                    yield file.name
+                continue
+            is_touched = (status.st_size, status.st_mtime_ns) != (file.nbytes, file.changed_ns)
+            is_in_time = before_ns is None or status.st_mtime_ns <= before_ns
+            if is_touched and is_in_time and not (_is_output(status) or self._originals.has_same_contents(file)):
+                yield file.name
+
+
+def _is_output(status: os.stat_result) -> bool:
+    """Return whether standard output or standard error is redirected to a file."""
+    with contextlib.suppress(OSError):
+        return any(os.path.samestat(status, os.fstat(fd)) for fd in (1, 2))
+    return False
