@@ -211,7 +211,8 @@ found = []
 for address in None, ("127.0.0.1", 0):
     with multiprocessing.managers.SyncManager(address) as manager:
         queue = manager.Queue()
-        with Pool(1) as plain, Pool(1, id, (queue,)) as initialized:
+        there = {"num_cpus": 0.1}  # or a worker may start on the program's own node
+        with Pool(1, options=there) as plain, Pool(1, id, (queue,), options=there) as initialized:
             found.append(text_of(lambda: plain.map(id, [queue])))
             found.append(text_of(lambda: initialized.map(id, [1])))
             found.append(text_of(lambda: zmesh.get(zmesh.remote(lambda: queue.put(1)).remote())))
