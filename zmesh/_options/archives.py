@@ -28,6 +28,8 @@ _ENTRIES_MAX = 20_000  # how many entries are read in search of directories
 # Empty directories with these names would pass for broken installations.
 _NEVER_CREATED = r"\..*|__pycache__|v?env|node_modules|.*\.(pyc|egg-info|dist-info)"
 _BUILD_PRODUCTS = r"_?build|cmake-build-.*|s?dist|wheels|wheelhouse|htmlcov|.*\.egg"  # not created if they are ignored
+# Other directories whose files are left out are not created: a task may download its data if the directory is missing.
+_OUTPUTS = r"(?i)(.*[-_/])?(results?|out|outputs?|logs?|fig(ure)?s|plots?|reports?|runs|checkpoints?)([-_/\d].*)?"
 _OMITTED_MAX = 1000  # how many names of ignored files workers are told
 # The reasons why a file is not sent. Workers of other releases receive these strings.
 HIDDEN, IGNORED, TOO_LARGE, UNREADABLE = "hidden", "ignored", "too large", "unreadable"
@@ -55,7 +57,7 @@ class Selection:
 
     Attributes:
         directories: The directories without selected files, into which tasks may expect to write.
-        emptied: The topmost of those that do have files, which are left out.
+        emptied: The topmost directories whose files are all left out, whether or not they are created.
         omitted: Why each name or group of files is left out, except for hidden ones. The key "" stands for all others.
     """
 
@@ -236,13 +238,22 @@ def _select_directories(root: str, selection: Selection) -> None:
                 and re.fullmatch(_BUILD_PRODUCTS, base)
             ):
                 continue
-            if is_directory and (name in with_files or len(selection.directories) < BESIDE_FILES_MAX):
+            is_omitted = is_directory and name not in with_files and why_omitted(name, selection.omitted)[1]
+            if is_omitted and not re.fullmatch(_OUTPUTS, name) and _has_entries(os.path.join(root, name)):
+                selection.emptied.add(next(one for one in _with_parents(name) if one not in with_files))
+            elif is_directory and (name in with_files or len(selection.directories) < BESIDE_FILES_MAX):
                 selection.directories += [] if name in with_files else [name]
                 heapq.heappush(queue, (bool(why_omitted(name, selection.omitted)[1]), depth + 1, name))
             else:
                 is_incomplete = True
         if is_incomplete and folder and folder not in with_files:
             selection.emptied.add(next(name for name in _with_parents(folder) if name not in with_files))
+
+
+def _has_entries(directory: str) -> bool:
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
+        return any(not entry.name.startswith(".") for entry in entries)
+    return False
 
 
 def _is_directory(entry: os.DirEntry[str]) -> bool:

@@ -104,7 +104,7 @@ def test_many_files_leave_out_only_their_directory_until_the_walk_is_too_long(tm
     assert (selection.files, archives.why_omitted("a.txt", selection.omitted)) == ([], ("a.txt", archives.TOO_LARGE))
 
 
-def test_directories_whose_files_are_left_out_are_sent_empty_and_named(tmp_path, monkeypatch):
+def test_directories_whose_files_are_left_out_are_named_and_those_for_outputs_are_sent_empty(tmp_path, monkeypatch):
     monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
     names = ["kept/.gitkeep", "data/2/a", "src/a.py", "src/logs/a.log", "venv/bin/a", "a.egg-info/a", "big/in/small"]
     large = dict.fromkeys(["big/large", "a.bin"], "x" * 200)
@@ -113,17 +113,7 @@ def test_directories_whose_files_are_left_out_are_sent_empty_and_named(tmp_path,
         (lab.root / name).mkdir(parents=True)
     (lab.root / "out/cycle").symlink_to("..")
     selection = archives.select_beside(str(lab.root), [])
-    assert selection.directories == [
-        "big",
-        "big/in",
-        "data",
-        "data/2",
-        "kept",
-        "out",
-        "out/cycle",
-        "out/inner",
-        "src/logs",
-    ]
+    assert selection.directories == ["kept", "out", "out/cycle", "out/inner", "src/logs"]
     assert selection.incomplete() == ["*.bin", "big", "data", "src/logs"]
 
 
@@ -137,11 +127,11 @@ def test_ignored_build_products_are_neither_created_nor_named(tmp_path):
 
 def test_ignored_directories_do_not_displace_others_at_the_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 5)
-    lab = Lab(tmp_path, {".gitignore": "data/"})
-    for name in ("out/a/b", *(f"data/{number}" for number in range(9))):
+    lab = Lab(tmp_path, {".gitignore": "logs/"})
+    for name in ("out/a/b", *(f"logs/{number}" for number in range(9))):
         (lab.root / name).mkdir(parents=True)
     selection = archives.select_beside(str(lab.root), [])
-    assert (selection.directories, selection.incomplete()) == (["data", "data/0", "out", "out/a", "out/a/b"], ["data"])
+    assert (selection.directories, selection.incomplete()) == (["logs", "logs/0", "out", "out/a", "out/a/b"], ["logs"])
 
 
 def test_the_note_allows_for_more_ignored_files_than_workers_are_told(lab, monkeypatch):

@@ -4,6 +4,8 @@ import os
 import pathlib
 import random
 import shutil
+import sys
+import types
 
 import pytest
 
@@ -271,7 +273,9 @@ def test_conflicts_and_deletions_are_reported(tmp_path, caplog):
     assert "only files that were sent" not in caplog.text
 
 
-@pytest.mark.parametrize("obstacle", ["", "other version", "silent host", "protected", "link", "unreadable"])
+@pytest.mark.parametrize(
+    "obstacle", ["", "other version", "silent host", "protected", "link", "unreadable", "too large", "module"]
+)
 def test_a_renamed_file_is_moved_aside_unless_it_may_be_needed(tmp_path, monkeypatch, caplog, obstacle):
     def fail(node, function):
         if node == b"b" and obstacle == "silent host":
@@ -290,6 +294,11 @@ def test_a_renamed_file_is_moved_aside_unless_it_may_be_needed(tmp_path, monkeyp
     elif obstacle == "unreadable":
         changes = copies.changes
         monkeypatch.setattr(copies, "changes", lambda copy: [*changes(copy), Change("inbox", Kind.UNREADABLE)])
+    elif obstacle == "too large":
+        monkeypatch.setattr(merge, "FILE_BYTES_MAX", 4)
+        write(first / "copy", "renamed")
+    elif obstacle == "module":
+        monkeypatch.setitem(sys.modules, "inbox", types.SimpleNamespace(__file__=str(lab.root / "inbox/1")))
     lab.before_call = fail
     assert lab.fetch().items() >= {"done": "sent", "other": "sent"}.items()
     assert (lab.root / "inbox/1").exists() == bool(obstacle)

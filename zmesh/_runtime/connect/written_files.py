@@ -135,7 +135,7 @@ def _warning(event: int, host: Host, path: str, detail: str) -> tuple[str, str]:
         names = some(detail.split("\0"))
         return "incomplete", (
             f"the files of {names} are too large or ignored, and were not sent to the host {host.name}. Tasks there "
-            "can write such files, but do not find yours if they list or match them; see docs/guides/files.md"
+            "do not find them, also not if they list or match them; see docs/guides/files.md"
         )
     return "", ""
 

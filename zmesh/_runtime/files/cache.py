@@ -109,7 +109,8 @@ class Cache:
         return os.path.join(os.readlink(link), name)
 
     def _open_root(self) -> None:
-        os.makedirs(self._root, mode=0o700, exist_ok=True)
+        for directory in (os.path.dirname(self._root), self._root):  # the parent may be a cache too
+            os.makedirs(directory, mode=0o700, exist_ok=True)
         info = os.lstat(self._root)
         if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid() or info.st_mode & 0o022:
             raise RuntimeEnvError(

@@ -13,6 +13,7 @@ import math
 import os
 import shutil
 import stat
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -162,8 +163,13 @@ class Merge:
                 os.fsync(fd)
 
     def _apply_deletions(self, may_replace: Callable[[str, str], bool]) -> None:
-        if any(one.change.kind is Kind.UNREADABLE for versions in self._by_path.values() for one in versions):
-            return  # the files in such a directory only seem to be deleted
+        others = [one for versions in self._by_path.values() for one in versions]
+        if any(one.change.kind is not Kind.DIRECTORY and not one.path for one in others):
+            return  # a file that has not arrived may be a renamed one, or a directory that cannot be read
+        modules = {getattr(module, "__file__", None) for module in sys.modules.copy().values()}
+        if any(os.path.join(one.root, one.change.name) in modules for one in self._deletions):
+            return  # no task would delete the program, so something has cleaned the host's cache
+        arrived = {one.path.lower() for one in others}  # a file system may ignore the case of a new name
         directories: dict[str, str] = {}  # by the program's directory
         for version in self._deletions:
             root, name = version.root, version.change.name
@@ -171,9 +177,8 @@ class Merge:
                 path = _resolved(version, name)
                 is_direct = path == os.path.join(os.path.realpath(root), name)  # a link's target has other users
                 is_as_sent = is_direct and version.change.sent and copies.digest_of(path) == version.change.sent
-                if os.path.join(root, name) in self._by_path or not (
-                    is_as_sent and may_replace(path, version.change.sent)
-                ):
+                has_version = os.path.join(root, name) in self._by_path or path.lower() in arrived
+                if has_version or not (is_as_sent and may_replace(path, version.change.sent)):
                     continue
                 if root not in directories:
                     os.makedirs(parent := _resolved(version, DELETED), exist_ok=True)
