@@ -10,7 +10,6 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from zmesh._core.actors.outgoing import SENT_MAX
-from zmesh._core.host_names import node_text
 from zmesh._core.records import Entry, Handle, Inputs, MethodCall, Spec
 from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.session.detached import Detached, records_of
@@ -226,7 +225,7 @@ class Actors:
                 try:
                     names += self._session.status(node=member["node"])["names"]
                 except GetTimeoutError as error:
-                    where = f"{node_text(bytes.fromhex(member['node']))} at {member['address']}"
+                    where = f"node {member['node']} ({member.get('host') or member['name']}, {member['address']})"
                     raise GetTimeoutError(f"{where} did not respond with its actors: {error}") from None
         return sorted((str(namespace), str(name)) for namespace, name in names)
 
