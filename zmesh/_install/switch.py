@@ -172,12 +172,19 @@ def _systemctl(*arguments: str) -> str:
         return ""
 
 
+def _other_commands() -> list[str]:
+    """Return the command lines of all other processes, or none if this host lacks `ps`."""
+    try:
+        pids = subprocess.run(["ps", "-A", "-o", "pid="], capture_output=True, check=False).stdout.split()
+    except FileNotFoundError:
+        return []
+    return [_system.command_of(pid, _COMMAND_BYTES_MAX) for pid in map(int, pids) if pid != os.getpid()]
+
+
 def _remove_unused() -> None:
     """Remove the environments that are neither current nor used by a node, and the archives that only they need."""
     used = {_CURRENT.resolve(), *(Path(_python_of(record)).parent.parent.resolve() for record in rundir.list_running())}
-    # A node with another XDG_RUNTIME_DIR, as cron starts it, is not among the records.
-    pids = [int(path.name) for path in Path("/proc").glob("[0-9]*")]
-    commands = [_system.command_of(pid, _COMMAND_BYTES_MAX) for pid in pids if pid != os.getpid()]
+    commands = _other_commands()  # a node with another XDG_RUNTIME_DIR, as cron starts it, is not among the records
     archives: set[str] = set()
     for environment in Path().glob("env-*"):
         if environment.resolve() in used or any(line.startswith(f"{environment.resolve()}/") for line in commands):
