@@ -256,8 +256,10 @@ class ActorClass(Generic[C]):
             session = api.auto_init()
             self._register(session)
         if options.name is None:
-            first = session.actors.create(self._spec, args, kwargs, name=description.name, ordered=description.ordered)
-            return ActorHandle(first, session, description)
+            wrap = functools.partial(ActorHandle, session=session, description=description)
+            return session.actors.create(
+                self._spec, args, kwargs, wrap, name=description.name, ordered=description.ordered
+            )
         full_name = (options.namespace or session.actors.namespace, options.name)
         entry, description, created = session.actors.create_named(
             self._spec,
@@ -417,7 +419,7 @@ def _borrow(oid: bytes, description: Description) -> ActorHandle:
     from zmesh._runtime.session import session
 
     current = session.current()
-    return ActorHandle(current.values.borrow(oid), current, description)
+    return current.values.borrow_as(ActorHandle, oid, description)
 
 
 @has_ray_attributes("_remote")

@@ -172,6 +172,5 @@ def test_ctrl_c_during_put_or_get_of_an_array_leaves_the_store_usable(call: str,
             pass
         kept = run = None  # noqa: F841  # not before: Python loses what is raised in a finalizer
         zmesh.status()  # frees the object
-    if call == "get":  # an interrupted put may leak a segment: see docs/reference/limitations.md
-        until(is_empty)
+    until(is_empty)
     assert zmesh.get(zmesh.put(array)).sum() == array.size

@@ -41,9 +41,7 @@ def test_thread_that_consumes_a_socket_event_wakes_the_waiting_thread(mesh: Any)
     def meddle() -> None:
         while not stop.is_set():
             with reactor.lock:
-                reactor.holder = threading.get_ident()
                 reactor.pump(time.monotonic())
-                reactor.holder = 0
             time.sleep(0.00005)
 
     meddlers = [threading.Thread(target=meddle, daemon=True) for _ in range(2)]
@@ -90,11 +88,9 @@ def test_get_with_zero_timeout_returns_a_result_that_was_already_received(mesh: 
     reactor = mesh.reactor
     ref = same.remote(1)
     with reactor.lock:
-        reactor.holder = threading.get_ident()
         deadline = time.monotonic() + 60
         while ref._entry.status == 0 and time.monotonic() < deadline:
             reactor.pump(time.monotonic())
-        reactor.holder = 0
     assert zmesh.get(ref, timeout=0) == 1
 
 

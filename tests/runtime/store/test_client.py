@@ -853,7 +853,7 @@ def test_views_stay_pinned_while_a_forked_child_may_read_them(alice: Store, bob:
 def test_forked_child_can_neither_use_nor_disturb_its_parents_store(node: Node, alice: Store) -> None:
     array = get(alice, put(alice, np.full(100_000, 7)), lambda: os.write(writer, b"unpinned"))
     reader, writer = os.pipe()
-    alice._lock.acquire()  # another thread might hold it just then
+    alice._lock.raw.acquire()  # another thread might hold it just then
     child = os.fork()
     if child == 0:
         code = 1
@@ -868,7 +868,7 @@ def test_forked_child_can_neither_use_nor_disturb_its_parents_store(node: Node, 
             code = 0 if ok else 2
         finally:
             os._exit(code)
-    alice._lock.release()
+    alice._lock.raw.release()
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     os.set_blocking(reader, False)
     with pytest.raises(BlockingIOError):

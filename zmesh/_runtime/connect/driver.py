@@ -14,7 +14,7 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.connect.node_link import NodeLink
 from zmesh._runtime.connect.shutdown import end_work, end_work_and_fetch
 from zmesh._runtime.connect.written_files import WrittenFiles
-from zmesh._runtime.host import descriptors, machine, processes, trace
+from zmesh._runtime.host import descriptors, interrupts, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.program.package_versions import VersionWarnings
 from zmesh._runtime.reactor.reactor import Reactor
@@ -142,10 +142,10 @@ class DriverSession(Session):
             NotRunningError: the node does not respond.
             MeshError: the node has another version of the protocol or of Python.
         """
-        is_driver = self._kind == "driver"
-        if is_driver:
+        if self._kind == "driver":
+            interrupts.wrap_handlers()
             self.reactor.sockets.listen()
-        self.reactor.start(handle_sigint=is_driver)
+        self.reactor.start()
         core = self.core
         with self.reactor.lock:
             core.effects.append(fx.Send(core.node, self._first_message))

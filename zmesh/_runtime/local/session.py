@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from time import monotonic, sleep
@@ -16,6 +17,7 @@ from zmesh._core.shapes import add_to
 from zmesh._core.timers import Timers
 from zmesh._options.limits import DEFAULT_NAMESPACE, STREAMING
 from zmesh._runtime.connect.shutdown import end_work
+from zmesh._runtime.host import interrupts
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.local.environments import LocalEnvironments
 from zmesh._runtime.local.mesh import NODE, LocalClient, LocalLinks, LocalMesh
@@ -50,6 +52,7 @@ class LocalReactor(Reactor):
     """The reactor of local mode, which runs pending tasks in whichever thread calls zmesh."""
 
     sockets: LocalLinks
+    _pumped_by = 0  # the thread that must run the pending tasks
 
     def send_out(self, now: float) -> None:
         """Send pending messages by calling `pump`."""
@@ -58,7 +61,14 @@ class LocalReactor(Reactor):
     def pump(self, now: float, *, everything: bool = True, single_frame: bool = False, some: bool = False) -> None:
         """See Reactor.pump. Pending tasks run as soon as this thread has released the lock."""
         super().pump(now)
-        self.note_signal(0, None, lambda number, frame: self.sockets.mesh.run())
+        self.deferred, self._pumped_by = True, self.lock.holder
+
+    def run_deferred(self) -> None:
+        """See Reactor.run_deferred. Also run the pending tasks."""
+        super().run_deferred()
+        if self._pumped_by == threading.get_ident():
+            self._pumped_by = 0
+            self.sockets.mesh.run()
 
     def wait(
         self,
@@ -131,6 +141,7 @@ class LocalSession(Session):
         self.actors = Actors(self, namespace, LocalDetached)
         self.futures = LocalFutures(self)
         self.streams = LocalStreams(self)
+        interrupts.wrap_handlers()
         self.mesh.join(me, LocalClient(links, reactor))
         core.effects.append(fx.Send(core.node, Hello("driver", os.getpid(), {"namespace": namespace})))
         self.mesh.run_until_idle()

@@ -8,8 +8,7 @@ The reactor follows three rules, each enforced by a test (tests/runtime/reactor/
   sleeper's wait, the thread wakes the sleeper through a descriptor. If there is no sleeper, the next thread to sleep
   reads the sockets first.
 - Signals are deferred. A KeyboardInterrupt between the two frames of a message would merge that message with the next
-  one. While the main thread holds the lock, the handler only records the signal, which is raised after the lock is
-  released.
+  one. The lock is therefore a GuardedLock: no signal handler runs in a thread that holds it.
 - Finalizers take no lock. They append to a deque, and wake the sleeper if the item should be handled soon.
 
 At most one thread, the *leader*, sleeps on the sockets: a thread in `wait`, or else the background thread. Other
@@ -20,20 +19,18 @@ It takes over sooner if it finds several unfinished tasks while the program is d
 
 import enum
 import os
-import signal
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 from time import monotonic, sleep
-from types import FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry
 from zmesh._core.roles.client import ClientCore
-from zmesh._runtime.host.interrupts import defer_if_entering, defer_signal
+from zmesh._runtime.host.interrupts import DEFERRED, GuardedLock, has_deferred, run_deferred
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.reactor.spinning import Spinning
 from zmesh._runtime.reactor.switch_interval import SLOW_POLL_S, SwitchInterval
@@ -72,15 +69,6 @@ class _Leader(enum.Enum):
 _NOBODY, _FOREGROUND, _BACKGROUND = _Leader.NOBODY, _Leader.FOREGROUND, _Leader.BACKGROUND
 
 
-class _DeferredSignal(NamedTuple):
-    """A signal that arrived while `thread` held the lock."""
-
-    number: int
-    frame: FrameType | None
-    handler: Callable[[int, Any], None]
-    thread: int
-
-
 class Reactor:
     """Connects a ClientCore with its sockets. Any thread may call it, unless a method says otherwise.
 
@@ -109,10 +97,8 @@ class Reactor:
         # Number of waits in progress in the running task; with greenlets, one thread can have several.
         self._task_waits = 0
         self.sockets = sockets
-        self.lock = threading.Lock()
-        # The ident of the thread that holds the lock, or 0. The SIGINT handler reads it to decide whether to defer the
-        # signal.
-        self.holder = 0
+        self.lock = GuardedLock()
+        self.deferred: object = DEFERRED  # true if `run_deferred` may have work to do
         self.dropped: deque[Entry] = deque()  # objects for which a ref was deleted; finalizers append them
         # Callbacks that finalizers have queued to run under the lock. Most release the object behind a deleted array.
         self.unpinned: deque[Callable[[], None]] = deque()
@@ -122,7 +108,6 @@ class Reactor:
         self._watch_s = WATCH_S
         self._last_full = 0.0  # when all sockets were polled last
         self.pumps = 0  # number of calls of `pump`, for tests
-        self.signalled: _DeferredSignal | None = None
         self._error: MeshError | None = None
         self._node_pidfd, self._describe_node_death = node_pidfd, describe_node_death
         self._leader = _NOBODY
@@ -152,23 +137,12 @@ class Reactor:
             fx.Disconnect: lambda effect: sockets.disconnect(effect.peer),
             **handlers,
         }
-        self._previous_handler: Callable[[int, Any], Any] | None = None
-        self._main_ident = 0
 
-    def start(self, *, handle_sigint: bool) -> None:
-        """Start the background thread.
-
-        If `handle_sigint` is true and the caller is the main thread, also wrap the SIGINT handler.
-        """
+    def start(self) -> None:
+        """Start the background thread."""
         self._front_wake, self._back_wake = open_wakeup(), open_wakeup()
         self._thread = threading.Thread(target=self._background, name="zmesh", daemon=True)
         self._thread.start()
-        if handle_sigint and threading.current_thread() is threading.main_thread():
-            previous = signal.getsignal(signal.SIGINT)
-            if callable(previous):
-                self._previous_handler = previous
-                self._main_ident = threading.get_ident()
-                signal.signal(signal.SIGINT, self._on_signal)
 
     def watch_closely(self) -> None:
         """Make the background thread start polling sooner, because no other thread polls on behalf of a future."""
@@ -197,17 +171,11 @@ class Reactor:
         """
         if self._closed or self._disowned:  # check before locking: in a forked child, the lock may be held forever
             self.check_usable()
-        try:
-            with self.lock:
-                self.holder = threading.get_ident()
-                try:
-                    yield monotonic()
-                    (self.pump if poll else self.send_out)(monotonic())
-                finally:
-                    self.holder = 0
-        finally:
-            if self.signalled is not None:
-                self.raise_signal()
+        with self.lock:
+            yield monotonic()
+            (self.pump if poll else self.send_out)(monotonic())
+        if self.deferred:
+            self.run_deferred()
 
     def send_out(self, now: float) -> None:
         """Execute effects, and read the sockets only if another thread is blocked polling them. Requires the lock."""
@@ -238,7 +206,7 @@ class Reactor:
             everything = True
             self._last_full = now
         core, effects = self.core, self.core.effects
-        if self._leader == _BACKGROUND and self.holder != self._thread.ident:
+        if self._leader == _BACKGROUND and self.lock.holder != self._thread.ident:
             self._leader = _NOBODY
             send_wakeup(self._back_wake, 1)
         some = (some or (single_frame and everything)) and not (self._leading is not None and self._leading.sleeping)
@@ -389,30 +357,9 @@ class Reactor:
         self._disowned = True
         self._switch_interval.restore()
 
-    # Signals.
-
-    def _on_signal(self, number: int, frame: Any) -> None:
-        previous = self._previous_handler
-        assert previous is not None, "set before this handler was installed"
-        if self.holder == self._main_ident:
-            self.note_signal(number, frame, previous)
-        elif not (defer_signal(number, frame) or defer_if_entering(number, frame)):
-            previous(number, frame)
-
-    def note_signal(self, number: int, frame: Any, handler: Callable[[int, Any], None]) -> None:
-        """Defer a signal that arrived while this thread held the lock. `raise_signal` will call `handler`."""
-        self.signalled = _DeferredSignal(number, frame, handler, threading.get_ident())
-
-    def raise_signal(self) -> None:
-        """Call the handler of this thread's deferred signal, if any. The lock must not be held."""
-        deferred = self.signalled
-        if deferred is not None and threading.get_ident() == deferred.thread:
-            self.signalled = None
-            deferred.handler(deferred.number, deferred.frame)
-
-    def _is_signalled(self) -> bool:
-        """Return whether a signal was deferred for this thread."""
-        return self.signalled is not None and threading.get_ident() == self.signalled.thread
+    def run_deferred(self) -> None:
+        """Do the work that had to wait for the release of the lock. Call it if `deferred` is true."""
+        run_deferred()
 
     # Waiting.
 
@@ -435,14 +382,15 @@ class Reactor:
             prepare: called first, under the lock, to register the waiter.
             in_task: whether this thread is running a task. If so, other tasks may use the task's CPU during the wait.
         """
-        me = threading.get_ident()
+        me, lock = threading.get_ident(), self.lock
         task_blocked = slept = has_left = False
         try:
             while True:
-                with self.lock:
-                    self.holder = me
+                with lock.raw:
+                    lock.holder = me
                     waiter.sleeping = False
                     if self._closed:  # another thread closed the reactor during this wait
+                        lock.holder = 0
                         break
                     now = monotonic()
                     if prepare is not None:
@@ -450,7 +398,7 @@ class Reactor:
                         prepare = None
                         if waiter.satisfied and not self.core.effects:
                             has_left = True
-                            self.holder = 0
+                            lock.holder = 0
                             break
                     if in_task and self._blocking is not None and not task_blocked:
                         self._blocking.begin(now)
@@ -461,11 +409,11 @@ class Reactor:
                         # blocks.
                         self.pump(now, everything=False, single_frame=True)
                     now = self._pump_until_idle(waiter, now, deadline)
-                    if waiter.satisfied or self._is_signalled() or (deadline is not None and now >= deadline):
+                    if waiter.satisfied or (deadline is not None and now >= deadline):
                         if task_blocked:
                             self._resume_task(timed_out=not waiter.satisfied)
                         self._leave(waiter)
-                        self.holder = 0
+                        lock.holder = 0
                         has_left = True
                         break
                     is_leader = self._lead(waiter)
@@ -473,11 +421,10 @@ class Reactor:
                     if is_leader:
                         self._until = until = min(self.core.timers.soonest_s, until)
                     slept = True
-                    self.holder = 0
-                # Handle any signal that was deferred earlier in this iteration, because that signal would not interrupt
-                # the sleep.
-                if self.signalled is not None:
-                    self.raise_signal()
+                    lock.holder = 0
+                if DEFERRED and has_deferred():  # such a signal would not interrupt the sleep
+                    run_deferred()
+                    until = 0.0  # the signal may have ended `_pump_until_idle` before the sockets were drained
                 if not is_leader:
                     waiter.gate.acquire(timeout=max(0.0, until - monotonic()))
                     continue
@@ -490,13 +437,11 @@ class Reactor:
         finally:
             if not has_left:  # a signal handler raised, or the reactor was closed
                 with self.lock:
-                    self.holder = me
                     if task_blocked:
                         self._resume_task()
                     self._leave(waiter)
-                    self.holder = 0
-        if self.signalled is not None:
-            self.raise_signal()
+        if DEFERRED:
+            run_deferred()
         if self._closed and not waiter.satisfied:
             self.check_usable()
         return waiter.satisfied
@@ -506,8 +451,9 @@ class Reactor:
 
         This is the fast path of a round trip. If it returns False, it has done nothing, and `pump` must read `fd`.
         """
-        with self.lock:
-            self.holder = me
+        lock = self.lock
+        with lock.raw:
+            lock.holder = me
             waiter.sleeping = is_taken = False
             if not (self._closed or self._followers):
                 try:
@@ -520,7 +466,7 @@ class Reactor:
             if is_idle and (waiter.satisfied or (waiter.condition is not None and waiter.condition())):
                 waiter.satisfied = True
                 self._leave(waiter)
-            self.holder = 0
+            lock.holder = 0
         return is_taken
 
     def sleep_for_event_loop(self, waiter: Waiter, fd: int, deadline: float) -> bool:
@@ -531,9 +477,9 @@ class Reactor:
         Args:
             fd: the loop's descriptor, which must be the same in every call. `waiter.gate.release()` makes it readable.
         """
-        me = threading.get_ident()
-        with self.lock:
-            self.holder = me
+        me, lock = threading.get_ident(), self.lock
+        with lock.raw:
+            lock.holder = me
             waiter.satisfied = False
             if self.dropped or self.unpinned:
                 self.drop_finalized()
@@ -544,11 +490,11 @@ class Reactor:
                     self._loop_poll = poll_of(*self._registered, self._front_wake, fd)
                 poll = self._loop_poll
                 self._until = deadline = min(deadline, self.core.timers.soonest_s)
-            self.holder = 0
+            lock.holder = 0
         ready = {fd: 0}
         try:
-            if self.signalled is not None:
-                self.raise_signal()
+            if DEFERRED and has_deferred():
+                run_deferred()
             elif poll is not None:
                 ready = dict(self._poll(poll, deadline))
                 # If the event loop's own I/O ended the wait, its duration says nothing about how soon zmesh messages
@@ -559,13 +505,13 @@ class Reactor:
             elif not waiter.satisfied:
                 poll_of(fd).poll(max(0.0, deadline - monotonic()) * 1000)
         finally:
-            with self.lock:
-                self.holder = me
+            with lock.raw:
+                lock.holder = me
                 self._leave(waiter)
                 if len(ready) != 1 or fd not in ready:
                     self.pump(monotonic(), everything=False, single_frame=True)
                     waiter.condition()  # type: ignore[misc]  # an event loop's waiter always has a condition
-                self.holder = 0
+                lock.holder = 0
         return fd in ready
 
     def _pump_until_idle(self, waiter: Waiter, now: float, deadline: float | None) -> float:
@@ -577,7 +523,7 @@ class Reactor:
                 # A due timer keeps the loop going, because the state machine sets timers that are due immediately in
                 # order to defer work to the next poll.
                 return now
-            if self._error is not None or self._is_signalled() or (deadline is not None and now >= deadline):
+            if self._error is not None or (DEFERRED and has_deferred()) or (deadline is not None and now >= deadline):
                 return now
             self.pump(now, everything=False, some=True)
             now = monotonic()
@@ -603,8 +549,9 @@ class Reactor:
             if self.sockets.changed:
                 self._register()
             # gevent's poll object belongs to the event loop of the thread that creates it, and works only there.
-            if self._front_poll_thread != self.holder:
-                self._front_poll, self._front_poll_thread = poll_of(*self._registered, self._front_wake), self.holder
+            if self._front_poll_thread != self.lock.holder:
+                self._front_poll = poll_of(*self._registered, self._front_wake)
+                self._front_poll_thread = self.lock.holder
             return True
         if waiter.gate is None:
             waiter.gate = threading.Lock()
@@ -665,29 +612,25 @@ class Reactor:
 
     def _node_died(self) -> None:
         with self.lock:
-            self.holder = threading.get_ident()
             if self._node_pidfd is not None:
                 self._node_pidfd = None
                 self._register()
                 self.core.node_lost(self._describe_node_death(), monotonic())
                 self.pump(monotonic())
-            self.holder = 0
 
     # The background thread.
 
     def _background(self) -> None:
-        me = threading.get_ident()
         pause_s = WATCH_S
         while not self._closed:
             unpolled_s = monotonic() - self.last_pump
-            is_unattended = self._leader == _NOBODY and not self.holder and unpolled_s > 2 * self.poll_interval_s
+            is_unattended = self._leader == _NOBODY and not self.lock.holder and unpolled_s > 2 * self.poll_interval_s
             is_needed = is_unattended and self.core.tasks.open > 1  # a loop of get() calls has only one
             if unpolled_s < self._watch_s and not is_needed:
                 self._back_gate.acquire(timeout=min(pause_s, self._watch_s))
                 pause_s = min(2 * pause_s, WATCH_S)
                 continue
             with self.lock:
-                self.holder = me
                 park = self._leader == _FOREGROUND
                 until = None
                 if park:
@@ -702,7 +645,6 @@ class Reactor:
                         self._register()
                     times = next_call_s, self.core.timers.next_deadline(), self._switch_interval.restore_at
                     until = min((time for time in times if time is not None and time != inf), default=None)
-                self.holder = 0
             if park:
                 self._back_gate.acquire()
                 continue
@@ -713,12 +655,10 @@ class Reactor:
                 # deleting many such arrays, so wait briefly and release them all with one message.
                 sleep(FULL_POLL_INTERVAL_S)
             with self.lock:
-                self.holder = me
                 if self._leader == _BACKGROUND:
                     self._leader = _NOBODY
                     self.pump(monotonic(), everything=False)
                     self.last_pump = 0.0  # no other thread has polled, so the background thread may poll again at once
-                self.holder = 0
 
     def close(self, linger_ms: int) -> None:
         """Stop the background thread and close the sockets, waiting at most 6 seconds.
@@ -727,7 +667,6 @@ class Reactor:
         """
         started = self._front_wake >= 0
         with self.lock:
-            self.holder = threading.get_ident()
             self._closed = True
             self._switch_interval.restore()
             self.core.effects.clear()
@@ -737,16 +676,12 @@ class Reactor:
             if self._back_parked:
                 self._back_parked = False
                 self._back_gate.release()
-            self.holder = 0
         if started:
             self._thread.join(timeout=5)
         until = monotonic() + 1.0
         while self._leader == _FOREGROUND and monotonic() < until:  # let blocked threads return from `wait` first
             sleep(0.001)
         self.sockets.close(linger_ms)
-        in_main = threading.current_thread() is threading.main_thread()
-        if self._previous_handler is not None and in_main and signal.getsignal(signal.SIGINT) == self._on_signal:
-            signal.signal(signal.SIGINT, self._previous_handler)
         if started:
             close_wakeup(self._front_wake)
             close_wakeup(self._back_wake)

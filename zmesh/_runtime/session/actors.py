@@ -6,8 +6,9 @@ All rules about actors are in _core/actors/caller.py. This module packs argument
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zmesh._core.actors.outgoing import SENT_MAX
 from zmesh._core.records import Entry, Handle, Inputs, MethodCall, Spec
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 KILLED_MAX = 1000
 # How many times to retry registering a name that a dead actor or placement group still holds (about 12 s in total).
 NAME_ATTEMPTS_MAX = 150
+
+T = TypeVar("T")
 
 
 class Actors:
@@ -58,10 +61,19 @@ class Actors:
         """Choose whether this thread's event loop sends actor calls at the end of each iteration, or immediately."""
         self._event_loop_thread = threading.get_ident() if enabled else None
 
-    def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
-        """Create an actor without blocking, and return the object table entry of its handle.
+    def create(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        wrap: Callable[[Handle], T],
+        *,
+        name: str,
+        ordered: bool,
+    ) -> T:
+        """Create an actor without blocking, and return `wrap(entry)`, which owns one reference to the actor's entry.
 
-        The caller owns one reference to the entry.
+        `wrap` is called under the lock, so that no signal handler can raise while the reference has no owner.
 
         Raises:
             SerializationError: an argument cannot be pickled.
@@ -72,7 +84,7 @@ class Actors:
         with session.reactor.turn() as now:
             handle = core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
             core.submission.start_actor(handle, now)
-        return handle
+            return wrap(handle)
 
     def create_named(
         self,
@@ -251,16 +263,17 @@ class Actors:
         reactor, core = session.reactor, session.core
         session.check_open()
         payload, inputs = self.pack(spec, args, kwargs)
-        with reactor.lock:
+        lock = reactor.lock
+        with lock.raw:
             try:
-                reactor.holder = threading.get_ident()
+                lock.holder = threading.get_ident()
                 now = monotonic()
                 actor = core.actors.find(handle, name, ordered=ordered)
                 full = 0 < pending_max <= actor.open
-                in_event_loop = reactor.holder == self._event_loop_thread
+                in_event_loop = lock.holder == self._event_loop_thread
                 if in_event_loop:
                     core.actors.outgoing.defer(actor, now)
-                # Create the refs while `reactor.holder` is set, which defers Ctrl-C. An interrupt between submitting
+                # Create the refs under the lock, which defers signals. An exception between submitting
                 # the call and creating its refs would leave results that are never freed.
                 if not full:
                     task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
@@ -271,9 +284,9 @@ class Actors:
                 elif core.effects:
                     reactor.send_out(now)
             finally:
-                reactor.holder = 0
-        if reactor.signalled is not None:
-            reactor.raise_signal()
+                lock.holder = 0
+        if reactor.deferred:
+            reactor.run_deferred()
         if full:
             raise PendingCallsLimitExceededError(
                 f"this call of actor {name} was not submitted: {pending_max} earlier calls have no result yet, "

@@ -357,7 +357,8 @@ class Detached:
         options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
         spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))
         self._session.core.tasks.unhandled.hidden[NAME] = True  # its restart fails if its node has left
-        return self._session.actors.create(spec, (), {}, name=NAME, ordered=True)
+        handle: Handle = self._session.actors.create(spec, (), {}, lambda entry: entry, name=NAME, ordered=True)
+        return handle
 
     def _put_large_arguments(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]

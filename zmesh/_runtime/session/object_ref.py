@@ -159,7 +159,7 @@ class ObjectRef(Generic[T]):
 def _borrow(oid: bytes) -> "ObjectRef[Any]":
     """Rebuild a ref that was pickled inside a value."""
     current = active.require()
-    ref: ObjectRef[Any] = ObjectRef(current.values.borrow(oid), current)
+    ref: ObjectRef[Any] = current.values.borrow_as(ObjectRef, oid)
     if current.values.reading.refs is not None:
         current.values.reading.refs.append(ref)
     return ref

@@ -169,7 +169,7 @@ class Tasks:
         with self._reactor.lock:
             for entry in entries:
                 entry.refs += 1
-        return [ObjectRef(entry, self._session) for entry in entries]
+            return [ObjectRef(entry, self._session) for entry in entries]
 
     def _check_files_and_submit(
         self,
@@ -204,12 +204,13 @@ class Tasks:
             payload, inputs = session.values.pack_call(spec, args, kwargs, versions, captured.refs if captured else ())
         if spec.held:
             inputs = with_captured(spec, inputs)
-        with reactor.lock:
+        lock = reactor.lock
+        with lock.raw:
             try:
-                reactor.holder = threading.get_ident()
+                lock.holder = threading.get_ident()
                 now = monotonic()
                 task = core.submission.submit(spec, payload, inputs, session.depth, now)
-                # Create the refs while `reactor.holder` is set, which defers Ctrl-C. An interrupt between submitting
+                # Create the refs under the lock, which defers signals. An exception between submitting
                 # the task and creating its refs would leave results that are never freed.
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
                 if task.spec.stores:
@@ -219,9 +220,9 @@ class Tasks:
                 elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):
                     reactor.send_out(now)  # also wakes the polling thread, so that it sees any new timer
             finally:
-                reactor.holder = 0
-        if reactor.signalled is not None:
-            reactor.raise_signal()
+                lock.holder = 0
+        if reactor.deferred:
+            reactor.run_deferred()
         if type(handles) is list:
             for handle in handles:
                 handle._classes = versions

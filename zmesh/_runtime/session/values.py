@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from types import MethodType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from zmesh._base.pickling import Call
 from zmesh._core import effects as fx
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 # Before a value of this size is stored, the objects whose refs or arrays were just deleted are freed. The value can
 # then reuse their memory, which is several times faster than filling new pages.
 REUSE_BYTES_MIN = 1 << 20
+
+T = TypeVar("T")
 
 
 class _Reading(threading.local):
@@ -96,22 +98,15 @@ class Values:
         reactor, owned = self._reactor, False
         try:
             site = calls.call_site() if status == STORED else ""
-            with reactor.lock:
-                try:
-                    # Defer Ctrl-C until the ObjectRef exists. An object stored without a ref would never be freed.
-                    reactor.holder = threading.get_ident()
-                    owned = True
-                    entry = self._core.references.put(status, packed, inside, site)
-                    ref: ObjectRef[Any] = ObjectRef(entry, self._session)
-                finally:
-                    reactor.holder = 0
+            with reactor.lock:  # an object that is stored without a ref would never be freed
+                owned = True
+                entry = self._core.references.put(status, packed, inside, site)
+                ref: ObjectRef[Any] = ObjectRef(entry, self._session)
         except BaseException:
             if status == STORED and not owned:
                 segment, _, _ = packed
                 self._session.store.recycle(segment)
             raise
-        if reactor.signalled is not None:
-            reactor.raise_signal()
         nested = inside.refs if isinstance(inside, _Entries) else ()
         ref._classes = self.classes.of_value(found, nested) if found or nested else {}
         if replicas > 1:
@@ -222,19 +217,21 @@ class Values:
             held = [ref._entry for ref in packed.refs]
             self._session.promote(held)
         payload: Any
+        refs = [*deps, *packed.refs]
         if packed.nbytes <= self.inline_bytes_max:
             payload = serialization.to_inline(packed)
         else:
-            location, site = self._write_segment(packed), calls.call_site()
+            site = calls.call_site()
+            location = self._write_segment(packed)
             with self._reactor.lock:
                 entry = self._core.references.put(STORED, location, [], site)
-                entry.refs = 0  # there is no ObjectRef; only the task keeps the stored arguments alive
+                refs.append(ObjectRef(entry, self._session))  # frees the arguments if the call is never submitted
             held.append(entry)
             payload = (*location, entry.seq)
         if not deps and not held:
             return payload, None
         internal = [ref._entry for ref in updates]
-        return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs), internal=internal)
+        return payload, Inputs([ref._entry for ref in deps], held, refs=refs, internal=internal)
 
     def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
         """Copy a serialized value into shared memory, and return (segment ID, size, this process's ID)."""
@@ -406,16 +403,24 @@ class Values:
     def borrow(self, oid: bytes) -> Entry:
         """Return the object table entry for a ref that arrived inside a value, and count one more reference to it."""
         with self._reactor.lock:
-            self.borrows += 1
-            if (known := self._core.references.borrow_again(oid)) is not None:
-                return known
-            nested = self.reading.entries
-            if nested is None:
-                return self._core.references.borrow(oid, caller=self._session.caller())
-            entry, new = self._core.nested.borrow_inside(oid)
-            if new:
-                nested.append(entry)
-            return entry
+            return self._borrow(oid)
+
+    def borrow_as(self, cls: Callable[..., T], oid: bytes, *arguments: Any) -> T:
+        """Like `borrow`, but return a ref or handle of class `cls`, which owns the reference from the start."""
+        with self._reactor.lock:
+            return cls(self._borrow(oid), self._session, *arguments)
+
+    def _borrow(self, oid: bytes) -> Entry:
+        self.borrows += 1
+        if (known := self._core.references.borrow_again(oid)) is not None:
+            return known
+        nested = self.reading.entries
+        if nested is None:
+            return self._core.references.borrow(oid, caller=self._session.caller())
+        entry, new = self._core.nested.borrow_inside(oid)
+        if new:
+            nested.append(entry)
+        return entry
 
 
 def _is_method_of_class(method: MethodType) -> bool:

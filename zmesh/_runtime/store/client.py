@@ -17,7 +17,6 @@ import itertools
 import math
 import os
 import resource
-import threading
 import time
 import weakref
 from collections import OrderedDict, deque
@@ -26,6 +25,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._runtime.host import descriptors
+from zmesh._runtime.host.interrupts import GuardedLock
 from zmesh._runtime.store import forks, lifelines, protocol
 from zmesh._runtime.store.arenas import Arenas, Slot, address_space_limit, describe_address_space_limit
 from zmesh._runtime.store.channel import Channel
@@ -104,7 +104,7 @@ class Store:
     def __init__(self, channel_path: str, peer: PeerID = b"", *, lazy: bool = False) -> None:
         # Guards the dictionaries below. Finalizers must not take this lock, because the garbage collector may run them
         # in a thread that already holds it.
-        self._lock = threading.Lock()
+        self._lock = GuardedLock()
         self._slabs: dict[int, Slab] = {}  # the segments that this process has created, in use or free, by ID
         self._free = FreeSlabs()
         self._requested: dict[int, int] = {}  # numbers of segments requested since the last `trim`, by size
@@ -153,6 +153,7 @@ class Store:
             self._channel.open()
         size = segment_size(nbytes, self._channel.capacity_bytes)
         slab, segments = None, range(0)
+        surplus: list[Slab] = []
         try:
             with self._lock:
                 self._check()
@@ -176,6 +177,7 @@ class Store:
         except BaseException:  # includes KeyboardInterrupt, which must not leak segments either
             if segments:  # the node may already have registered these segments
                 self._abandon(segments)
+                self._unregister(surplus)
             elif slab is not None:
                 self.recycle(slab.segment)
             raise
@@ -603,7 +605,7 @@ class Store:
 
     def _disable_in_child(self) -> None:
         """Make the store of the parent unusable in a forked child."""
-        self._lock = threading.Lock()  # the parent's lock may be held by a thread that does not exist in the child
+        self._lock = GuardedLock()  # the parent's lock may be held by a thread that does not exist in the child
         text = "a forked process cannot use the object store of its parent: use the spawn start method"
         self._error = LocalProtocolError, text
         if self._channel.socket is not None:

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._runtime.host.interrupts import is_from_handler
 from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.values import change_detection, importability, reducers
 from zmesh._runtime.values.change_detection import CapturedGlobals
@@ -182,10 +183,9 @@ def _dump(
                 pickle_buffers.clear()
             file = _dump_by_name(_ErrorPickler, value, buffer_callback)
         return [*file.chunks, file.getvalue()]
-    except (RecursionError, MemoryError):
-        raise
-    except Exception:
-        pass  # cloudpickle can pickle most of what pickle cannot, such as lambdas
+    except Exception as error:  # cloudpickle can pickle most of what pickle cannot, such as lambdas
+        if isinstance(error, RecursionError | MemoryError) or is_from_handler(error):
+            raise
     refs.clear()
     if pickle_buffers is not None:
         pickle_buffers.clear()
@@ -232,7 +232,7 @@ def _dump_by_name(pickler_class: type[pickle.Pickler], value: Any, buffer_callba
 
 
 def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
-    if isinstance(error, MemoryError):
+    if isinstance(error, MemoryError) or is_from_handler(error):
         return error
     if isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError):
         limit = sys.getrecursionlimit()

@@ -290,8 +290,8 @@ class ActorProcess:
             self._running = call
             outcome = self.run(call)
             self._running = self.creation
-            with reactor.lock:
-                reactor.holder = me
+            with reactor.lock.raw:
+                reactor.lock.holder = me
                 now = monotonic()
                 # Release the shared memory of the call's arguments before sending the result. Otherwise the result
                 # message would list them as still in use, and releasing them would take another message.
@@ -301,7 +301,7 @@ class ActorProcess:
                 self._next = self.next_call(now) if self.failure is None else None
                 if core.effects:
                     reactor.send_out(now)
-                reactor.holder = 0
+                reactor.lock.holder = 0
             if self.checkpoints is not None:
                 self.checkpoints.call_finished()
                 if core.last_state.due:
@@ -478,8 +478,8 @@ class ActorProcess:
         """Send the results of finished calls, and return the calls that can start now."""
         reactor, core = self._reactor, self._core
         next_calls: list[Running] = []
-        with reactor.lock:
-            reactor.holder = threading.get_ident()
+        with reactor.lock.raw:
+            reactor.lock.holder = threading.get_ident()
             now, soonest_s, hold = monotonic(), core.timers.soonest_s, True
             while self._finished:
                 call, outcome, ended_s = self._finished.popleft()
@@ -496,7 +496,7 @@ class ActorProcess:
                 core.server.flush()
             if core.effects or core.timers.soonest_s != soonest_s or not next_calls:
                 reactor.send_out(now)
-            reactor.holder = 0
+            reactor.lock.holder = 0
         if self.failure is not None or core.last_state.due:
             reactor.nudge()
         return next_calls

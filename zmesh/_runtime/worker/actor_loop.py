@@ -211,10 +211,8 @@ class ActorLoop:
         elif now - self._polled_s >= POLL_INTERVAL_S:
             self._polled_s, reactor = now, self._reactor
             with reactor.lock:
-                reactor.holder = threading.get_ident()
                 reactor.pump(now, everything=False)
                 self._take()
-                reactor.holder = 0
         if core.last_state.due:
             core.last_state.begin()
             if self._leaving is None:
@@ -285,8 +283,8 @@ class ActorLoop:
         """Send the results and outgoing actor calls from the last event loop iteration."""
         done, self._done = self._done, []
         reactor, core = self._reactor, self._core
-        with reactor.lock:
-            reactor.holder = threading.get_ident()
+        with reactor.lock.raw:
+            reactor.lock.holder = threading.get_ident()
             now = monotonic()
             for call, outcome in done:
                 core.call_finished(call, *outcome, now)
@@ -296,7 +294,7 @@ class ActorLoop:
                 core.actors.outgoing.end_round()
             if core.effects:
                 reactor.send_out(now)
-            reactor.holder = 0
+            reactor.lock.holder = 0
 
     def future(self, ref: ObjectRef[Any]) -> "asyncio.Future[Any] | None":
         """Return an asyncio future for a ref's value, or None if called outside this event loop.

@@ -32,8 +32,7 @@ from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._core.timers import Timers
 from zmesh._runtime.files import missing
 from zmesh._runtime.files.cache import cache_root
-from zmesh._runtime.host import gpus, trace
-from zmesh._runtime.host.interrupts import defer_if_entering
+from zmesh._runtime.host import gpus, interrupts, trace
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.monitoring import actor_reports, series
@@ -189,11 +188,12 @@ class Worker:
         self._main_thread = get_ident()
         signal.signal(CANCEL_SIGNAL, self._on_interrupt)
         signal.signal(signal.SIGINT, _ignore)
+        interrupts.wrap_future_handlers()
         os.register_at_fork(after_in_child=_restore_sigint)
         self.output.open()
         session.set_current(self.session)
         self.session.in_task_thread()
-        self.reactor.start(handle_sigint=False)
+        self.reactor.start()
         with self.reactor.lock:
             self.core.effects.append(fx.Send(self.core.node, Hello("worker", self.pid)))
             self.reactor.pump(monotonic())
@@ -246,8 +246,8 @@ class Worker:
             running.started = monotonic()
             outcome = self._run(running)
             now = monotonic()
-            with reactor.lock:
-                reactor.holder = me
+            with reactor.lock.raw:
+                reactor.lock.holder = me
                 # Unpin the shared memory of garbage-collected arguments first. Otherwise the result message would list
                 # them as still in use, and releasing them would take an extra Unpin message.
                 if reactor.unpinned:
@@ -256,7 +256,7 @@ class Worker:
                 running = core.next(now)
                 if core.effects:
                     reactor.send_out(now)
-                reactor.holder = 0
+                reactor.lock.holder = 0
 
     def _check_stalled(self, now: float) -> float | None:
         due = [self.core.thief.stalled(now), self.core.server.stalled(now)]
@@ -575,13 +575,13 @@ class Worker:
         owner, seq, _ = self._interrupt
         if self._in_user_code != self._interrupt and (self.actor is None or not self.actor.in_call(owner, seq)):
             return
-        if self.reactor.holder == threading.get_ident():
-            self.reactor.note_signal(number, frame, self._on_interrupt)
+        if interrupts.is_guarded():
+            interrupts.defer(number, lambda: self._on_interrupt(number, sys._getframe()))
             return
         is_finalizing = _is_finalizing(frame)
         if (is_finalizing or _is_importing(frame)) and monotonic() < self._defer_until:
             return  # the signal will be repeated
-        if not defer_if_entering(number, frame):
+        if not interrupts.defer_if_entering(number):
             self._must_raise = is_finalizing
             raise TaskInterrupt
 
