@@ -45,7 +45,7 @@ def pytest_ignore_collect(collection_path, config):
     if not collection_path.match("test_*.py"):
         return None
     path = os.path.relpath(collection_path, config.rootpath)
-    is_wanted = path.startswith(scope.AREAS) if config.option.separate_hosts else not path.startswith(scope.OWN_TESTS)
+    is_wanted = scope.includes(path) if config.option.separate_hosts else not path.startswith(scope.OWN_TESTS)
     return None if is_wanted else True
 
 

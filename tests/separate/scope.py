@@ -37,6 +37,7 @@ ONE_HOST_BY_SOURCE = {
 # {reason: how the IDs of the tests begin}
 ONE_HOST = {
     "a task needs all CPUs of the mesh, which are divided between two hosts": (
+        "tests/mesh/tasks/test_tasks.py::test_tasks_get_the_resources_they_request",
         "tests/mesh/integrations/test_dask.py::test_annotations_set_resources_and_retries",
         "tests/tune/test_processes.py::test_resources_may_be_of_several_bundles_or_depend_on_the_config",
         "tests/tune/test_processes.py::test_a_trial_for_whose_config_no_host_has_room_fails_alone",
@@ -47,8 +48,15 @@ ONE_HOST = {
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
     ),
-    "they inspect the program's child processes": ("tests/data/test_processes.py::test_ten_times_the_store_is_mapped",),
+    "they inspect the program's child processes": (
+        "tests/data/test_processes.py::test_ten_times_the_store_is_mapped",
+        "tests/mesh/tasks/test_tasks.py::test_a_node_exits_with_the_reason_if_its_forkserver_dies",
+    ),
+    "they count the messages to a local worker": (
+        "tests/mesh/tasks/test_tasks.py::test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread",
+    ),
     "tasks use a Unix socket of the program": (
+        "tests/mesh/util/test_executor_upstream.py::TestProcessPoolExecutorTest::test_ressources_gced_in_workers",
         "tests/mesh/util/test_executor.py::test_workers_can_use_the_queues_of_a_multiprocessing_manager",
     ),
     "they download a model, and the hosts have no internet": tuple(
@@ -58,8 +66,24 @@ ONE_HOST = {
         f"{EXAMPLE}[{name}]" for name in ("growing_mesh", "rl_sb3", "spot_sweep")
     ),
 }
+# The modules that start no mesh, so that the hosts make no difference to them.
+WITHOUT_MESH = {
+    "data": "arithmetic repr scheduler",
+    "jobs": "detached_table job_table",
+    "memo": "digests folder release_stability store_races",
+    "rl": "config learners",
+    "serve": "app_state autoscaling batching decorators forwarding hedging limits route_table schema",
+    "train": "gang rendezvous",
+    "tune": "slots spaces study",
+}
 # {reason: how the IDs of the tests begin that run only with `--separate-hosts=member`}
 NOT_AS_CLIENT = {"they connect to Serve's port on the program's host": ("tests/serve/",)}
+
+
+def includes(path):
+    """Return whether a test file runs with the option."""
+    skipped = (f"tests/{area}/test_{name}.py" for area, names in WITHOUT_MESH.items() for name in names.split())
+    return path.startswith(AREAS) and path not in skipped
 
 
 def why_one_host(item):
