@@ -176,6 +176,25 @@ def test_only_the_client_that_follows_a_job_discards_its_output(tmp_path, monkey
     assert JobManager.read(manager, ("job", 0), 0) == 2
 
 
+def test_files_that_a_job_has_written_outlive_its_directory_and_are_listed(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    folder, lock = create_log_directory()
+    for job, written in {"idle": ["__pycache__/a.pyc"], "busy": ["edited", "out/new"]}.items():
+        directory = pathlib.Path(folder, job + job_directories.suffix_for(1000))
+        for name in "uploaded", "edited", *written:
+            (directory / name).parent.mkdir(exist_ok=True)
+            (directory / name).write_text(name)
+            if name not in written:
+                os.utime(directory / name, (1000, 1000))
+    for _ in range(2):
+        assert sorted(pathlib.Path(path).read_text() for path, _ in job_directories.leftovers()) == written
+        os.close(lock)
+        _, lock = create_log_directory()
+        assert not os.path.exists(folder)
+    os.close(lock)
+    assert sorted(path.name for path in tmp_path.rglob("*") if path.is_file()) == ["edited", "new"]
+
+
 def test_the_oldest_files_are_evicted_unless_they_are_in_use(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(log_directory, "KEPT_BYTES_MAX", 30)

@@ -1,15 +1,24 @@
-"""The directories in which the packages of jobs are unpacked. Workers lock them, as actors can outlive their job."""
+"""The directories in which the packages of jobs are unpacked. Workers lock them, as actors can outlive their job.
+
+Removing a directory deletes only the uploaded files. These have the modification time that is in the directory's name.
+All others were written by the job or its tasks, and are moved to a directory that `zmesh leftovers` lists.
+"""
 
 import contextlib
 import fcntl
+import glob
 import json
 import os
 import re
+import stat
+from collections.abc import Iterator
 
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
 
 LOGS_PREFIX = "zmesh-job-logs-"  # of the directory that contains them, and the logs
 FILES_SUFFIX = "-files"
+KEPT_PREFIX = "zmesh-job-files-"  # of a directory with the written files of one job
+_REPRODUCIBLE = ("__pycache__", ".venv", "node_modules")
 
 _held: dict[str, int] = {}  # the descriptor of each locked directory
 
@@ -37,7 +46,7 @@ def hold(path: str) -> bool:
 
 
 def remove_unless_held(directory: str) -> bool:
-    """Remove a job directory. Return False if a process holds it."""
+    """Remove a job directory, and keep the files that were written there. Return False if it has to stay for now."""
     import shutil  # imported lazily to keep startup fast
 
     with contextlib.ExitStack() as stack:
@@ -49,5 +58,52 @@ def remove_unless_held(directory: str) -> bool:
             return False
         except OSError:  # it has been removed, or the disk has no locks
             pass
-        shutil.rmtree(directory, ignore_errors=True)
+        if not any(_written_files(directory)):
+            shutil.rmtree(directory, ignore_errors=True)
+            return True
+        for path, status in _files(directory):
+            if _is_uploaded(directory, status):
+                with contextlib.suppress(OSError):
+                    os.unlink(path)
+        logs, name = os.path.split(directory)
+        try:
+            os.rename(directory, os.path.join(os.path.dirname(logs), KEPT_PREFIX + name.removesuffix(FILES_SUFFIX)))
+        except OSError:
+            return False
     return True
+
+
+def suffix_for(uploaded_s: int) -> str:
+    """Return how the name of a job directory ends if its uploaded files have this modification time."""
+    return f"-t{uploaded_s}{FILES_SUFFIX}"
+
+
+def _is_uploaded(directory: str, status: os.stat_result) -> bool:
+    match = re.search(rf"-t(\d+){FILES_SUFFIX}$", directory)
+    if match is None:  # it has only written files, or is from a release before 0.4, which keeps none
+        return not os.path.basename(directory).startswith(KEPT_PREFIX)
+    return status.st_mtime_ns == int(match[1]) * 10**9
+
+
+def _written_files(directory: str) -> Iterator[tuple[str, int]]:
+    return ((path, status.st_size) for path, status in _files(directory) if not _is_uploaded(directory, status))
+
+
+def leftovers() -> Iterator[tuple[str, int]]:
+    """Yield the path and size of each file that this user's jobs have written in their directories on this host."""
+    import tempfile
+
+    top = glob.escape(tempfile.gettempdir())
+    for directory in glob.glob(f"{top}/{LOGS_PREFIX}*/*{FILES_SUFFIX}") + glob.glob(f"{top}/{KEPT_PREFIX}*"):
+        with contextlib.suppress(OSError):
+            if os.lstat(directory).st_uid == os.getuid():
+                yield from _written_files(directory)
+
+
+def _files(directory: str) -> Iterator[tuple[str, os.stat_result]]:
+    for folder, folders, names in os.walk(directory):
+        folders[:] = [name for name in folders if name not in _REPRODUCIBLE]
+        for path in (os.path.join(folder, name) for name in names):
+            with contextlib.suppress(OSError):
+                if stat.S_ISREG((status := os.lstat(path)).st_mode):
+                    yield path, status

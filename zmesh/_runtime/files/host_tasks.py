@@ -8,6 +8,7 @@ import glob
 import os
 from collections.abc import Callable, Iterable, Sequence
 
+from zmesh._options import job_directories
 from zmesh._runtime.files import copies
 from zmesh._runtime.files.cache import Cache, cache_root
 from zmesh._runtime.files.copies import Change, Kind
@@ -52,18 +53,19 @@ def release(copy: str, returned: Iterable[tuple[Change, str]]) -> None:
 
 
 def leftovers() -> Leftovers:
-    """List the files that tasks have written in or beside this host's copies, and that no program has fetched."""
+    """List the files that tasks have written in or beside this host's copies or a job's, and that nobody fetched."""
     roots = [glob.escape(cache_root()), f"{glob.escape(cache_root())}/{copies.PROJECTS}"]
     patterns = [f"{root}/{folder}{copies.WORK}*" for root in roots for folder in ("", "unlocked/*.*/")]
     paths = [path for pattern in patterns for path in glob.glob(pattern)]
     projects = os.path.join(cache_root(), copies.PROJECTS)
     found = [(projects, copies.strays(projects)), *((copy, copies.changes(copy)) for copy in paths)]
-    return os.uname().nodename, sorted(
+    files = [
         (os.path.join(directory, change.name), change.metadata.size if change.kind is Kind.FILE else 0)
         for directory, changes in found
         for change in changes
         if change.holds_data
-    )
+    ]
+    return os.uname().nodename, sorted([*files, *job_directories.leftovers()])
 
 
 def leftovers_on_old_host(patterns: Sequence[str] = ("work-*", "files-*")) -> Callable[[], Leftovers]:
