@@ -10,6 +10,7 @@ from collections.abc import Callable
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_names import node_text
 from zmesh._core.scheduling.labels import provides
+from zmesh._core.shapes import amount_text
 from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import PeersGone, Shape, WatchPeers
@@ -118,9 +119,13 @@ class RemoteNodes:
         if not self.hosts:
             return missing(shape) or ""
         # This node may lack resources that others have, as a laptop without CPUs does.
-        if lacked_by_all := missing(
-            {name: amount for name, amount in shape.items() if not self.can_run({name: amount})}
-        ):
+        lacked = {name: amount for name, amount in shape.items() if not self.can_run({name: amount})}
+        for name, amount in lacked.items():
+            most = max((total.get(name, 0) for total in self.usable), default=0)
+            if most and missing({name: most}):  # this node is not the largest
+                needs, has = amount_text(name, amount), amount_text(name, most)
+                return f"it needs {needs}, and the largest node has {has} in total: request less, or add a larger node"
+        if lacked_by_all := missing(lacked):
             return f"{lacked_by_all}. No other member can provide it either"
         return f"no member has all of its resources together. On this node, {missing(shape)}"
 
