@@ -8,7 +8,7 @@ from typing import Any
 
 from zmesh._core.effects import Send
 from zmesh._runtime.session.session import Session
-from zmesh._wire.ids import node_peer
+from zmesh._wire.ids import NODE_ID_BYTES, node_peer
 from zmesh._wire.messages.nodes import ACTIVE_STATES
 from zmesh._wire.messages.objects import ListObjects
 from zmesh.exceptions import GetTimeoutError
@@ -23,6 +23,8 @@ def list_objects(session: Session) -> list[dict[str, Any]]:
         return []  # local mode has no shared memory
     members = [member for member in status["members"] if member["state"] in ACTIVE_STATES]
     nodes = [member["node"] for member in members] or [status["node"]]
+    if (of_driver := session.job[:NODE_ID_BYTES].hex()) not in nodes:
+        nodes.append(of_driver)  # the node of a remote client is not a member
     rows: list[dict[str, Any]] = []
     copies: dict[str, int] = {}
     for node in nodes:
