@@ -21,6 +21,14 @@ USER_FACING_ERRORS = (MeshError, KeyboardInterrupt)  # public functions pass the
 _exiting = threading.Event()
 
 
+def without_notes(text: str, error: BaseException) -> str:
+    """Remove the notes of an error from the end of its remote traceback, since Python prints them below the error."""
+    notes = vars(error).get("__notes__")
+    return (
+        text.removesuffix("".join(f"{note}\n" for note in notes if type(note) is str)) if type(notes) is list else text
+    )
+
+
 def shorten(error: BaseException) -> None:
     """Remove zmesh's frames from an error. The caller re-raises it with a bare `raise`, which adds no frame.
 

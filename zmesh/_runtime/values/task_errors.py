@@ -12,6 +12,7 @@ from typing import Any
 import msgpack
 
 import zmesh.exceptions
+from zmesh._base.tracebacks import without_notes
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import arguments, attributes_of, bare, clip, restore, text_of
 from zmesh._runtime.values.state import PROCESS
@@ -64,7 +65,7 @@ def unpack_error(blob: bytes) -> BaseException:
             cause.__dict__["traceback_text"] = traceback_text
         elif not isinstance(cause, MeshError):
             cause = _task_error(cause, name, text, function, pid, traceback_text)
-        object.__setattr__(cause, "__cause__", RemoteTraceback(traceback_text))
+        object.__setattr__(cause, "__cause__", RemoteTraceback(without_notes(traceback_text, cause)))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         return TaskError(f"the task failed, and its error cannot be unpacked: {clip(text_of(error), 1024)}")
     return cause
@@ -118,8 +119,7 @@ def _combined(cause: BaseException) -> TaskError:
 
     The attributes are copied directly, without a call to `__init__`.
     """
-    combined = _task_error_class(type(cause))
-    error: TaskError = bare(combined, arguments(cause))
+    error: TaskError = bare(_task_error_class(type(cause)), arguments(cause))
     restore(error, attributes_of(cause))
     return error
 
