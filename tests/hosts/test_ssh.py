@@ -93,13 +93,8 @@ def test_down_now_does_not_warn_about_the_nodes_that_it_has_stopped(monkeypatch:
         assert (last.stdout, last.stderr) == ("node a is down\n", "")
 
 
-def test_a_node_finds_the_commands_in_the_home_directory(tmp_path, monkeypatch):
-    (tmp_path / ".local/bin").mkdir(parents=True)
-    scripts = {
-        "ssh": f'for last; do :; done; HOME={tmp_path} PATH={os.defpath} sh -c "$last"',
-        ".local/bin/zmesh": "[ $1 != up ] || uv",
-        ".local/bin/uv": "echo node default is up: address 192.0.2.1:27700.",
-    }
+def install(scripts, tmp_path, monkeypatch):
+    """Put stand-ins for commands on the PATH."""
     for name, text in scripts.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
@@ -107,6 +102,16 @@ def test_a_node_finds_the_commands_in_the_home_directory(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+
+
+def test_a_node_finds_the_commands_in_the_home_directory(tmp_path, monkeypatch):
+    (tmp_path / ".local/bin").mkdir(parents=True)
+    scripts = {
+        "ssh": f'for last; do :; done; HOME={tmp_path} PATH={os.defpath} sh -c "$last"',
+        ".local/bin/zmesh": "[ $1 != up ] || uv",
+        ".local/bin/uv": "echo node default is up: address 192.0.2.1:27700.",
+    }
+    install(scripts, tmp_path, monkeypatch)
     assert hosts.start(["h"], [], lambda result: None)[0].address == "192.0.2.1:27700"
 
 
@@ -138,13 +143,7 @@ def test_login_shell_output_is_ignored(tmp_path, monkeypatch, shell, zmesh_says,
         "zmesh": f"[ -z \"$FAIL\" ] || {{ echo no key >&2; exit 1; }}; case $1 in status) echo '{zmesh_says}';; "
         "up) echo node default is up: address 192.0.2.1:27700.;; down) echo node default is down;; esac",
     }
-    for name, text in scripts.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
-        (tmp_path / name).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
-    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    install(scripts, tmp_path, monkeypatch)
     (result,) = hosts.start(["h"], [], lambda result: None)
     assert expected in result.text
     assert result.failed == ("node default" not in result.text)
@@ -158,14 +157,8 @@ def test_login_shell_output_is_ignored(tmp_path, monkeypatch, shell, zmesh_says,
 def test_an_address_in_zmesh_node_is_not_passed_on_as_a_name(tmp_path, monkeypatch, variable, name):
     ssh = f'echo "$@" >> {tmp_path}/calls; for last; do :; done; sh -c "$last"'
     node = "[ $1 != up ] || echo node is up: address 192.0.2.1:27700."
-    for program, text in (("ssh", ssh), ("zmesh", node)):
-        (tmp_path / program).write_text(f"#!/bin/sh\n{text}\n")
-        (tmp_path / program).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    install({"ssh": ssh, "zmesh": node}, tmp_path, monkeypatch)
     monkeypatch.setenv("ZMESH_NODE", variable)
-    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
-    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
     started = CliRunner().invoke(up, ["--hosts", "h", "--host", "192.0.2.1"])
     assert "export ZMESH_NODE=192.0.2.1:27700\n" in started.output
     assert CliRunner().invoke(down, ["--hosts", "h"]).exit_code == 0
