@@ -14,7 +14,7 @@ from .jobs.task import BatchJournal, Task
 from .plan import Plan
 from .runner import Job, Runner, RunOptions
 from .settings import Settings
-from .submit import Submitter, capture_environment, display_names, job_function, pinned, select_nodes
+from .submit import Submitter, capture_environment, display_names, job_function, select_nodes
 
 
 def show(words: Sequence[str], settings: Settings) -> int:
@@ -27,6 +27,7 @@ def show(words: Sequence[str], settings: Settings) -> int:
 def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter) -> int:
     """Run all jobs, and return the exit code."""
     runner: Runner | None = None
+    submitter.select()
     plan = Plan(words, settings, submitter.slots, lambda: runner is not None and runner.on_idle())
     timeout, median_factor = parse_timeout(settings.timeout)
     delay = parse_seconds("--delay", settings.delay) if settings.delay else 0.0
@@ -58,6 +59,7 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
             zmesh.shutdown()
             zmesh.init("local")
             submitter = Submitter(words, settings)
+            submitter.select()
     options = RunOptions(
         slots=submitter.slots,
         queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
@@ -97,6 +99,7 @@ def run_once(command: str, on: Sequence[str]) -> int:
 
     If `on` is empty, run the command on every node, and return the number of failures.
     """
+    from .hosts import pinned
     from .reporting.joblog import MemoryJobLog
 
     nodes = select_nodes(on)

@@ -1,15 +1,22 @@
 """Finds out which hosts share the jobs' directory, and tells the user about the others."""
 
 import contextlib
+import itertools
 import os
+import pathlib
+import stat
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import zmesh
+from zmesh._base import stamps
 from zmesh.exceptions import MeshError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from . import variables
+
+COMPARED_MAX = 50_000  # how many files of a host's own copy of the directory are compared
 SURVEY_TIMEOUT_S = 15.0
 NAMES_MAX = 10  # of the hosts in a message
 
@@ -21,59 +28,113 @@ class Host(NamedTuple):
     is_shared: bool = False
     problem: str = ""  # why jobs cannot run there at all; it follows "where"
     changed_ns: int = 0  # when its directory was last changed, or 0 if that is empty or missing
+    own_variables: frozenset[bytes] = frozenset()  # the portable variables that have other values there
+    files: Mapping[str, tuple[int, int]] = {}  # the size and modification time of those surveyed paths that it has
+
+    def problem_with(self, path: str, ours: os.stat_result) -> str:
+        """Return why the host's file or directory cannot stand in for this host's, or ""."""
+        if path not in self.files:
+            return f"{path} is missing"
+        _, theirs_ns = self.files[path]
+        rounding_ns = 0 if theirs_ns % 10**9 else 10**9  # some tools copy only whole seconds
+        is_older = stat.S_ISREG(ours.st_mode) and theirs_ns + rounding_ns < ours.st_mtime_ns
+        return f"{path} is older than here" if is_older else ""
 
 
 def survey(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str] = ()) -> dict[str, Host]:
-    """Look at a directory from each node, and return the findings by node ID. A node must have current `paths`."""
-
-    files = [path for path in paths if os.path.isfile(os.path.join(directory, path))]
-    modified_ns = {path: os.stat(os.path.join(directory, path)).st_mtime_ns for path in files}
-    existing = directory
+    """Look at a directory, and at these paths in it, from each node. Return the findings by node ID."""
+    existing, read_stamp = directory, stamps.read
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
+    ours = {name: os.environb[name] for name in variables.portable()}
 
     # This function is pickled by value, so that nodes of earlier releases can run it.
-    def look() -> tuple[str, tuple[int, int] | None, str, int]:
-        stamp, ancestor, changed_ns = None, directory, 0
+    def look() -> tuple[Any, ...]:
+        ancestor, changed_ns, files = directory, 0, {}
         with contextlib.suppress(OSError), os.scandir(directory) as entries:
             changed_ns = os.stat(directory).st_mtime_ns * any(entries)
-        with contextlib.suppress(OSError):
-            descriptor = os.open(existing, os.O_RDONLY)  # unlike `stat`, this refreshes the attribute cache of NFS
-            stamp = os.fstat(descriptor).st_ino, os.fstat(descriptor).st_ctime_ns
-            os.close(descriptor)
         while not os.path.lexists(ancestor):
             ancestor = os.path.dirname(ancestor)
         access = os.X_OK if ancestor == directory else os.X_OK | os.W_OK
-        problems = [f"{path} is missing" for path in paths if not os.path.lexists(os.path.join(directory, path))]
-        for path, ours_ns in modified_ns.items():
+        is_usable = os.path.isdir(ancestor) and os.access(ancestor, access)
+        problem = "" if is_usable else f"the directory {directory} cannot be created or entered"
+        for path in paths:
             with contextlib.suppress(OSError):
-                theirs_ns = os.stat(os.path.join(directory, path)).st_mtime_ns
-                rounding_ns = 0 if theirs_ns % 10**9 else 10**9  # some tools copy only whole seconds
-                problems += [f"{path} is older than here"] * (theirs_ns + rounding_ns < ours_ns)
-        if not (os.path.isdir(ancestor) and os.access(ancestor, access)):
-            problems.append(f"the directory {directory} cannot be created or entered")
-        return os.uname().nodename, stamp, problems[0] if problems else "", changed_ns
+                status = os.stat(os.path.join(directory, path))
+                files[path] = status.st_size, status.st_mtime_ns
+        own = frozenset(name for name, value in ours.items() if os.environb.get(name, value) != value)
+        return os.uname().nodename, read_stamp(existing), problem, changed_ns, own, files
 
-    # Hosts that were installed from one image have equal inodes and times. This changes only the directory's ctime.
-    with contextlib.suppress(OSError):
-        status = os.stat(existing)
-        os.utime(existing, ns=(status.st_atime_ns, status.st_mtime_ns))
-    _, before, _, _ = look()
+    before = stamps.stamp(existing)
     task = zmesh.remote(num_cpus=0, max_retries=0, name="zmesh map")(look)
-    refs = [task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"])).remote() for node in nodes]
+    refs = [pinned(task, node["NodeID"]).remote() for node in nodes]
     ready = zmesh.wait(refs, num_returns=len(refs), timeout=SURVEY_TIMEOUT_S)[0] if refs else []
-    _, after, _, _ = look()
+    after = stamps.read(existing)
     hosts = {}
     for node, ref in zip(nodes, refs, strict=True):
         host = Host(node["NodeManagerHostname"], problem=f"the node did not respond within {SURVEY_TIMEOUT_S:g} s")
         try:
             if ref in ready:
-                name, stamp, problem, changed_ns = zmesh.get(ref)
-                host = Host(name, bool(stamp and before and after and before <= stamp <= after), problem, changed_ns)
+                name, theirs, *findings = zmesh.get(ref)
+                host = Host(name, stamps.matches(before, theirs) and stamps.matches(theirs, after), *findings)
         except MeshError as error:
             host = host._replace(problem=f"a task failed ({error})")
         hosts[node["NodeID"]] = host
     return hosts
+
+
+def pinned(function: Any, node: str) -> Any:
+    """Return a copy of a remote function that is scheduled only on the given node."""
+    return function.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node))
+
+
+def require_files(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str]) -> dict[str, Host]:
+    """Survey nodes, which have a problem unless their copies of these paths are current."""
+    ours, found = _statuses(directory, paths), survey(nodes, directory, paths)
+    for node, host in found.items():
+        problems = (host.problem_with(path, status) for path, status in ours.items())
+        found[node] = host._replace(problem=host.problem or next(filter(None, problems), ""))
+    return found
+
+
+def outdated_paths(nodes: Sequence[dict[str, Any]], directory: str) -> dict[str, frozenset[str]]:
+    """Compare the nodes' own copies of a directory with this host's.
+
+    Returns:
+        For each node, the files that are missing, older or of another size there, and the directories above those.
+    """
+    ours = _statuses(directory, itertools.islice(_visible_files(directory), COMPARED_MAX))
+    outdated = {}
+    for node, host in survey(nodes, directory, list(ours)).items():
+        paths = [
+            pathlib.PurePath(path)
+            for path, status in ours.items()
+            if host.problem_with(path, status) or host.files[path][0] != status.st_size
+        ]
+        outdated[node] = frozenset(str(one) for path in paths for one in (path, *path.parents))
+    return outdated
+
+
+def _visible_files(directory: str) -> Iterator[str]:
+    for folder, folders, names in os.walk(directory):
+        yield from (os.path.relpath(os.path.join(folder, name), directory) for name in names)
+        folders[:] = [name for name in folders if not name.startswith((".", "__pycache__"))]
+
+
+def _statuses(directory: str, paths: Iterable[str]) -> dict[str, os.stat_result]:
+    statuses = {}
+    for path in paths:
+        with contextlib.suppress(OSError):
+            statuses[path] = os.stat(os.path.join(directory, path))
+    return statuses
+
+
+def report_own_variables(hosts: Sequence[Host], names: Iterable[bytes]) -> None:
+    """Say which of the variables that a command mentions have other values on these hosts."""
+    for name in sorted(names):
+        if some := [host for host in hosts if name in host.own_variables]:
+            shown = os.fsdecode(name)
+            _say(f"jobs on {_listed(some)} get that node's value of {shown}. To pass yours, add `--env {shown}`")
 
 
 def report_left_out(hosts: Iterable[Host], directory: str) -> None:

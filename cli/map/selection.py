@@ -1,8 +1,10 @@
-"""Selects the nodes of a run. Once a job uses the directory, only the nodes that share it remain."""
+"""Selects the nodes of a run. Once a job uses the directory, only the nodes that have what it needs remain.
 
-import contextlib
-import os
-from collections.abc import Callable, Sequence
+Those are the nodes that share the directory, and those with a copy of their own, for as long as jobs only name files
+that are current there.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import zmesh
@@ -24,53 +26,90 @@ class Selection:
 
     Attributes:
         nodes: The nodes that run jobs.
-        is_restricted: Whether some node is left out, so that jobs must be pinned to the others.
-        is_shared: Whether all the selected nodes share the directory.
-        lacks_directory: Whether the jobs may need their directory, but no member shares it, as on a laptop.
     """
 
     def __init__(self, settings: Settings, origin: str, directory: str, members: Callable[[], list[Node]]) -> None:
-        self._settings, self._origin, self._directory, self._members = settings, origin, directory, members
-        self._copies_files = bool(settings.trc or (settings.transferfile and settings.returned))
-        # With these flags, jobs are meant to work without the directory.
-        flags = settings.transferfile, settings.returned, settings.trc, settings.on, settings.workdir
-        self._may_leave_out = not any(flags)
-        self._needs_directory = False  # whether a job has used the directory, while some node shared it
-        self._paths: list[str] = []  # the files that each host must have
+        self._settings, self._origin, self._directory, self._list_members = settings, origin, directory, members
+        self._members: list[Node] = []
         self._hosts: dict[str, Host] = {}
+        self._paths: list[str] = []  # the files that each host must have
+        # None until a job uses the directory. Then, the outdated paths of each node whose own copy is still of use.
+        self._copies: dict[str, frozenset[str]] | None = None
         self._reported: set[tuple[str, bool]] = set()  # (node, whether it runs jobs)
         self._unwarned: list[Node] = []  # nodes that run jobs without the directory, of which the user does not know
         self.nodes: list[Node] = []
-        self.is_restricted = self.lacks_directory = self.is_shared = False
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether some node is left out, so that jobs must be pinned to the others."""
+        return self.nodes != self._members
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether all the selected nodes share the directory."""
+        return all(map(self._shares, self.nodes))
+
+    @property
+    def lacks_directory(self) -> bool:
+        """Whether the jobs may need their directory, but no member shares it, as on a laptop."""
+        is_undecided = self._may_leave_out and self._copies is None
+        return is_undecided and bool(self._members) and not any(map(self._shares, self._members))
+
+    @property
+    def own_variables(self) -> frozenset[bytes]:
+        """The variables for which a surveyed node has a value of its own."""
+        return frozenset(name for host in self._hosts.values() for name in host.own_variables)
+
+    @property
+    def _may_leave_out(self) -> bool:
+        settings = self._settings  # with these flags, jobs are meant to work without the directory
+        return not (settings.transferfile or settings.returned or settings.trc or settings.on or settings.workdir)
+
+    def _shares(self, node: Node) -> bool:
+        host = self._hosts.get(node["NodeID"])
+        return host is None or host.is_shared
+
+    def _is_usable(self, node: Node) -> bool:
+        host = self._hosts.get(node["NodeID"])
+        return host is None or not host.problem
 
     def update(self) -> None:
         """Survey the members that are new, and select among those that are alive."""
-        members = [node for node in self._members() if self._settings.on or node["Resources"].get("CPU")]
-        if new := [node for node in members if node["NodeID"] not in (self._origin, *self._hosts)]:
+        self._members = [node for node in self._list_members() if self._settings.on or node["Resources"].get("CPU")]
+        if new := [node for node in self._members if node["NodeID"] not in (self._origin, *self._hosts)]:
             from . import hosts
 
-            self._hosts |= hosts.survey(new, self._directory, self._paths)
-        found = [self._hosts.get(node["NodeID"]) for node in members]
-        sharing = [node for node, host in zip(members, found, strict=True) if host is None or host.is_shared]
-        usable = [node for node, host in zip(members, found, strict=True) if host is None or not host.problem]
-        self.lacks_directory = self._may_leave_out and bool(members) and not (sharing or self._needs_directory)
-        if self._needs_directory:
-            self.nodes = sharing or self.nodes  # if those have died, jobs must fail rather than run elsewhere
+            self._hosts |= hosts.require_files(new, self._directory, self._paths)
+        self._select()
+
+    def _select(self) -> None:
+        if self._copies is not None:
+            fitting = [node for node in self._members if self._shares(node) or node["NodeID"] in self._copies]
+            self.nodes = fitting or self.nodes  # if those have died, jobs must fail rather than run elsewhere
+        elif self._settings.on:
+            self.nodes = self._members
         else:
-            self.nodes = members if self._settings.on else usable or members
-        self.is_shared = self._needs_directory or all(node in sharing for node in self.nodes)
-        self.is_restricted = self.nodes != members
+            self.nodes = list(filter(self._is_usable, self._members)) or self._members
 
     def narrow_for(self, command: str) -> bool:
-        """Leave out the nodes that do not share the directory if a command uses it. Return whether there were any."""
-        if self.is_shared or self.lacks_directory or not self._may_leave_out:
+        """Leave out the nodes that lack what a command uses of the directory. Return whether there were any."""
+        if not self._hosts or self._copies == {} or self.is_shared or self.lacks_directory or not self._may_leave_out:
             return False
-        from .file_names import uses_directory
+        from . import file_names, hosts
 
-        self._needs_directory = uses_directory(command, self._directory)
-        if self._needs_directory:
-            self.update()
-        return self._needs_directory
+        names = file_names.files_read(command, self._directory)
+        if names == []:
+            return False
+        if self._copies is None:
+            with_files = [node for node in self.nodes if not self._shares(node) and self._has_files(node)]
+            self._copies = hosts.outdated_paths(with_files, self._directory) if names and with_files else {}
+        self._copies = {node: paths for node, paths in self._copies.items() if names and paths.isdisjoint(names)}
+        before = self.nodes
+        self._select()
+        return self.nodes != before
+
+    def _has_files(self, node: Node) -> bool:
+        return self._hosts[node["NodeID"]].changed_ns != 0
 
     def keep_hosts_with_files(self, command: str, arguments: Sequence[str]) -> bool:
         """Leave out the hosts that lack an input file of the first job. Return False if that leaves none.
@@ -82,28 +121,30 @@ class Selection:
 
         self._paths = input_files(command, arguments, self._directory)
         if self._paths:
-            found = hosts.survey(self.nodes, self._directory, self._paths)
+            found = hosts.require_files(self.nodes, self._directory, self._paths)
             self._hosts |= found
             if all(host.problem for host in found.values()):
                 hosts.report_left_out(found.values(), self._directory)
                 hosts.report_running_here()
                 return False
-            self.update()
+            self._select()
         return True
 
-    def report(self) -> None:
-        """Name the hosts that are left out, and those on which jobs might miss files, once each."""
+    def report(self, variables: Iterable[bytes]) -> None:
+        """Name the hosts that are left out, and those on which jobs might miss files or these variables, once each."""
         used = {node["NodeID"]: node for node in self.nodes}
         if new := {node: host for node, host in self._hosts.items() if (node, node in used) not in self._reported}:
+            from zmesh._options.archives import has_entries
+
             from . import hosts
 
             self._reported |= {(node, node in used) for node in new}
             left_out = [host for node, host in new.items() if node not in used and (host.problem or not host.is_shared)]
             hosts.report_left_out(left_out, self._directory)
-            unshared = [
-                node for node, host in new.items() if node in used and not (host.is_shared or self._copies_files)
-            ]
-            if _has_files(self._directory):
+            hosts.report_own_variables([host for node, host in new.items() if node in used], variables)
+            copies_files = self._settings.trc or (self._settings.transferfile and self._settings.returned)
+            unshared = [node for node, host in new.items() if node in used and not (host.is_shared or copies_files)]
+            if has_entries(self._directory, counts_hidden=True):
                 hosts.report_unshared([new[node] for node in unshared], self._directory)
             else:
                 self._unwarned += [used[node] for node in unshared]
@@ -117,9 +158,3 @@ class Selection:
             found = hosts.survey([node for node in self._unwarned if node["NodeID"] in alive], self._directory)
             changed = [host for node, host in found.items() if host.changed_ns not in (0, self._hosts[node].changed_ns)]
             hosts.report_files_left(changed, self._directory)
-
-
-def _has_files(directory: str) -> bool:
-    with contextlib.suppress(OSError), os.scandir(directory) as entries:
-        return any(entries)
-    return False

@@ -11,7 +11,7 @@ import functools
 import itertools
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import zmesh
@@ -24,7 +24,7 @@ from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
 from .arguments.inputs import split_command_line
 from .jobs import process, worker
 from .jobs.inherited import InheritedState
-from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
+from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task, WorkerReport
 from .selection import Selection
 from .settings import Settings
 
@@ -48,7 +48,8 @@ class Submitter:
         self.live = (settings.line_buffer or settings.ungroup) and not must_store
         self.journal = BatchJournal()
         self._dead: set[str] = set()  # the IDs of nodes that have died while jobs were pinned to them
-        self._job_cpus: float | None = None
+        self._job_cpus = 1.0
+        self.slots = 0  # the number of jobs that run concurrently, once `select` has been called
         # Limit how far a job's live output may run ahead of the reader, except with -k. Output is then read in job
         # order, so each job would block until all earlier jobs had finished.
         self._has_backpressure = self.live and not settings.keep_order
@@ -71,13 +72,15 @@ class Submitter:
         self._name, self._command_line = " ".join(command), command_line
         self._selection = Selection(settings, self._job_env.node, self._job_env.directory, self._members)
         self._submit: Submit | None = None
-        self._job_env.admitted = frozenset([self._job_env.node])
+        self._admitted = frozenset([self._job_env.node])  # the nodes on which `_function` runs jobs
         self._function = self._job_function()
         # Submit an empty batch, so that a worker starts while this process finishes its imports and lists the nodes.
         self._warm_up = None if settings.jobs or settings.on else self._function.remote([])
 
     def _job_function(self) -> Any:
-        function = job_function(self._job_env, self._name, live=self.live)
+        information = connection.auto_init().information
+        is_alone = information.get("private") and not information.get("relay")
+        function = job_function(self._job_env, self._name, live=self.live, nodes=None if is_alone else self._admitted)
         return function.options(generator_backpressure=AHEAD_MAX) if self._has_backpressure else function
 
     def _members(self) -> list[dict[str, Any]]:
@@ -87,11 +90,18 @@ class Submitter:
     def _cpus(self) -> float:
         return sum(node["Resources"].get("CPU", 0) for node in self._selection.nodes)
 
-    @functools.cached_property
-    def slots(self) -> int:
-        """The number of jobs that run concurrently."""
+    def select(self) -> None:
+        """Survey and select the nodes, before the first job."""
         self._selection.update()
-        return parse_slots(self._settings.jobs, self._cpus)
+        self._divide_cpus()
+
+    def _divide_cpus(self) -> None:
+        self.slots = parse_slots(self._settings.jobs, self._cpus)
+        self._reserve_for(self.slots)
+
+    def _reserve_for(self, slots: int) -> None:
+        # A nested run with --on reserves no CPUs: the waiting outer job may hold the target node's last CPU.
+        self._job_cpus = 0 if self._settings.on and INSIDE in os.environb else cpus_per_job(slots, self._cpus)
 
     @property
     def lacks_directory(self) -> bool:
@@ -100,39 +110,41 @@ class Submitter:
 
     def accepts(self, command: str, arguments: Sequence[str]) -> bool:
         """Narrow the selection of nodes by the first job. Return False if the mesh cannot run it."""
-        before = len(self._selection.nodes)
         is_accepted = self._selection.keep_hosts_with_files(command, arguments)
-        if len(self._selection.nodes) < before:
-            self.slots = parse_slots(self._settings.jobs, self._cpus)
+        self._divide_cpus()
         return is_accepted
 
     def submit(self, tasks: Sequence[Task]) -> "zmesh.ObjectRefGenerator":
         """Submit a batch."""
-        if any(self._selection.narrow_for(task.command) for task in tasks):
+        if sum(self._selection.narrow_for(task.command) for task in tasks):
             # With -j, as many jobs still run at once. Otherwise each takes one CPU, and the spare slots wait.
-            self._submit, self._job_cpus = None, None if self._settings.jobs else cpus_per_job(1, self._cpus)
+            self._reserve_for(self.slots if self._settings.jobs else 1)
+            self._submit = None
         if self._submit is None:
             self._submit = self._prepare()
         return self._submit(tasks)
 
     def _prepare(self) -> Submit:
         """Return the function that submits a batch to the nodes that are selected now."""
-        self._selection.report()
         nodes, on = self._selection.nodes, self._settings.on
         admitted = frozenset([self._job_env.node, *(node["NodeID"] for node in nodes)])
-        if admitted != self._job_env.admitted:
+        requested = variables.requested(self._settings.env)
+        if admitted != self._admitted:
             job_env = self._job_env = copy.copy(self._job_env)
-            job_env.admitted, job_env.carried = admitted, variables.requested(self._settings.env)
             # A host with other files may be set up differently, so it gets no more than the command asks for.
-            job_env.carried |= variables.portable() if self._selection.is_shared else frozenset()
-            job_env.defaults = variables.mentioned(self._command_line)
+            is_shared = self._selection.is_shared
+            job_env.defaults = variables.portable() if is_shared else variables.mentioned(self._command_line)
+            # Earlier releases ignore `defaults`, so carry those that no node has a value for.
+            job_env.carried = requested | (job_env.defaults - self._selection.own_variables if is_shared else set())
+            self._admitted = admitted
             self._function = self._job_function()
-        if self._job_cpus is None:  # decided once, so that a later change of the nodes does not alter it
-            # A nested run with --on reserves no CPUs: the waiting outer job may hold the target node's last CPU.
-            self._job_cpus = 0 if on and INSIDE in os.environb else cpus_per_job(self.slots, self._cpus)
+        has_own = self._selection.own_variables - requested
+        self._selection.report(has_own and has_own & variables.mentioned(self._command_line))
         function = self._function if self._job_cpus == 1 else self._function.options(num_cpus=self._job_cpus)
         if not (on or self._selection.is_restricted):
             return lambda tasks: function.remote(tasks)
+        from .hosts import pinned
+
         targets = [(node["NodeID"], pinned(function, node["NodeID"])) for node in nodes]
         if on:
             turns = itertools.cycle(targets)
@@ -250,24 +262,24 @@ def _calling_shell() -> str | None:
     return None
 
 
-def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
+def job_function(job_env: JobEnvironment, command: str, *, live: bool, nodes: frozenset[str] | None = None) -> Any:
     """Return the remote function that runs jobs. The job environment is sent with the function, once per worker.
 
     Args:
         job_env: The environment of the jobs.
         command: The name under which `zmesh top` and similar commands show the function.
         live: Stream output as it is written.
+        nodes: The IDs of the nodes that may run jobs, or None for all.
     """
-
-    # Use module-level functions, which workers import by name. Pickling a closure would delay the first job.
     work = functools.partial(worker.stream if live else worker.run, job_env)
+
+    # This function is pickled by value, so that it also keeps jobs off a new node of an earlier release.
+    def work_if_admitted(tasks: Sequence[Task]) -> Iterator[WorkerReport]:
+        if nodes and zmesh.get_runtime_context().get_node_id() in nodes:
+            yield from work(tasks)
+        elif tasks:
+            yield None
+
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."
-    return zmesh.remote(work).options(max_retries=0, name=name or "job")
-
-
-def pinned(function: Any, node: str) -> Any:
-    """Return a copy of a remote function that is scheduled only on the given node."""
-    from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    return function.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node))
+    return zmesh.remote(work if nodes is None else work_if_admitted).options(max_retries=0, name=name or "job")

@@ -4,12 +4,8 @@ import os
 import re
 from collections.abc import Sequence
 
-# These variables describe a host, its network or a login on it.
-_OF_A_HOST = (
-    rb"HOME|HOST(NAME)?|USER|LOGNAME|SHELL|PWD|OLDPWD|SHLVL|_|DISPLAY|PATH|TMP(DIR)?|TEMP|BASH_ENV|ENV"
-    rb"|(XDG|SSH|DBUS|LD|DYLD|ZMESH|SLURM|PBS|CONDA)_\w+|PYTHON(HOME|EXECUTABLE)|VIRTUAL_ENV|\w+_VISIBLE_DEVICES"
-    rb"|(?i:\w+_PROXY)|SSL_CERT_\w+|\w+_(CA_BUNDLE|CAINFO|CA_CERTS)|KRB5CCNAME"
-)
+from zmesh._options.variables import describes_host
+
 _FUNCTION = b"BASH_FUNC_%b%%%%"  # the name under which `export -f` stores a function
 
 
@@ -21,7 +17,7 @@ def requested(values: Sequence[str]) -> frozenset[bytes]:
 
 def portable() -> frozenset[bytes]:
     """Return the variables that are valid on any host that shares this one's files."""
-    return frozenset(name for name in os.environb if not re.fullmatch(_OF_A_HOST, name))
+    return frozenset(name for name in os.environb if not describes_host(os.fsdecode(name)))
 
 
 def mentioned(command: str) -> frozenset[bytes]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.map.file_names import uses_directory
+from cli.map.file_names import files_read
 
 USES = [
     *("zcat a.gz | wc -l", "wc -l < input", "echo 1 > out1", "echo 1 >>all", "cat 'with space'", "tool --in=input"),
@@ -22,4 +22,4 @@ def test_a_command_uses_the_directory_if_it_names_or_creates_a_file_there(comman
         (tmp_path / name).touch()
     monkeypatch.setenv("OUT", "result")
     monkeypatch.setenv("BASH_FUNC_save%%", "() { echo > $1\n}")
-    assert uses_directory(command.replace("{directory}", str(tmp_path)), str(tmp_path)) == (command in USES)
+    assert (files_read(command.replace("{directory}", str(tmp_path)), str(tmp_path)) != []) == (command in USES)

@@ -36,19 +36,24 @@ LINES = {
 _serial = itertools.count()
 
 
+def join(cluster, host, release):
+    """Start a node of a release, or else of this one, that has a variable of its own."""
+    hosts, env = cluster.hosts, {"TOOLS": "/usr"}
+    if release:
+        env["PYTHONPATH"] = str(extract_release(release, Path(hosts.config_home, f"release-{host}")))
+    main = "from zmesh_cli.main import main; main(prog_name='zmesh')"
+    options = ["--host", hosts.address(host), "--join", hosts.address(0), "--num-cpus", "1"]
+    done = hosts.run(host, [sys.executable, "-c", main, "up", *options], env=env, cwd="/")
+    assert done.returncode == 0, done.stderr
+
+
 @contextlib.contextmanager
 def started(release=None):
     """Hosts 0 to 2 are members, and hosts 1 and 2 run the given release. Host 3 has no node."""
     with Cluster(4) as cluster:
-        hosts, env = cluster.hosts, {"TOOLS": "/usr"}
-        if release:
-            env["PYTHONPATH"] = str(extract_release(release, Path(hosts.config_home, "release")))
         cluster.up(0)
         for host in (1, 2):
-            main = "from zmesh_cli.main import main; main(prog_name='zmesh')"
-            options = ["--host", hosts.address(host), "--join", hosts.address(0), "--num-cpus", "1"]
-            done = hosts.run(host, [sys.executable, "-c", main, "up", *options], env=env, cwd="/")
-            assert done.returncode == 0, done.stderr
+            join(cluster, host, release)
         cluster.await_members(0, 3)
         yield cluster
 
@@ -162,7 +167,7 @@ def test_a_directory_that_cannot_be_created_fails_no_job(lab, host):
 def test_only_a_host_that_shares_the_directory_gets_variables_that_the_command_does_not_name(lab):
     line = f"TOOLS=/ours RATE=3 zmesh map --on {lab.hosts.address(2)} printenv ::: TOOLS RATE | sort"
     assert Project(lab, MEMBER).run(line).stdout == "/usr\n"
-    assert Project(lab, MEMBER).run(f"cd {lab.hosts.config_home}; {line}").stdout == "/ours\n3\n"
+    assert Project(lab, MEMBER).run(f"cd {lab.hosts.config_home}; {line}").stdout == "/usr\n3\n"
 
 
 @pytest.mark.parametrize("command", ["cd /etc && : {}; hostname", "hostname; : /data/{}", "hostname; : tool.py {#}"])
@@ -199,7 +204,10 @@ def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs
 def test_variables_of_a_host_are_kept(lab):
     line = f"export TOOLS=/absent; zmesh map --on {lab.hosts.address(2)} %s 'echo $HOME $TOOLS' ::: x"
     project = Project(lab, MEMBER)
-    assert project.run(line % "").stdout == f"{lab.hosts.home(2)} /usr x\n"
+    for place in "", f"cd {lab.hosts.config_home}; ":
+        done = project.run(place + line % "")
+        assert done.stdout == f"{lab.hosts.home(2)} /usr x\n"
+        assert "jobs on host-2 get that node's value of TOOLS" in done.stderr
     assert project.run(line % "--env TOOLS").stdout == f"{lab.hosts.home(2)} /absent x\n"
 
 
@@ -214,7 +222,38 @@ def test_exec_restricts_no_threads_and_causes_no_warnings(lab):
     assert (done.stdout, done.stderr) == ("rate\n\n", "")
 
 
-def test_a_host_that_joins_during_a_run_is_checked_too():
+def test_hosts_with_their_own_copy_are_used_until_a_job_names_a_file_that_differs_there(lab):
+    project = Project(lab, MEMBER)
+    for host in (1, 2):
+        project.on(host, f"mkdir -p {project.path}; cd {project.path}; {SETUP}")
+    done = project.run(f"zmesh map '{meeting(lab, 3)}; zcat {{}} | wc -l; hostname' ::: *.gz > counts; sort -u counts")
+    assert done.stdout.split() == [*"123456", "host-0", "host-1", "host-2"]
+    assert "leaving out" not in done.stderr
+    assert "the files that they write stay there" in done.stderr
+    project.on(2, f"echo other | gzip > {project.path}/1.gz")
+    done = project.run(f"zmesh map '{meeting(lab, 2)}; zcat {{}} | wc -l; hostname' ::: *.gz | sort -u")
+    assert done.stdout.split() == [*"123456", "host-0", "host-1"]
+    assert "leaving out host-2, where" in done.stderr
+    assert "leaving out host-1, host-2" in project.run(LINES["outputs"]).stderr
+    assert len([name for name in project.files() if "/out" in name]) == 6
+
+
+def test_a_node_that_does_not_respond_to_the_survey_is_left_out(lab):
+    code = f"""
+from zmesh_cli.map import hosts
+hosts.SURVEY_TIMEOUT_S = 0.1
+node = next(node for node in zmesh.nodes() if node["NodeManagerHostname"] == "host-2")
+os.kill({lab.pid(2)}, signal.SIGSTOP)
+try:
+    print(json.dumps([host.problem for host in hosts.survey([node], "/").values()]))
+finally:
+    os.kill({lab.pid(2)}, signal.SIGCONT)
+"""
+    assert lab.ask(MEMBER, code) == ["the node did not respond within 0.1 s"]
+
+
+@pytest.mark.parametrize("release", [None, *SHARE_A_MESH])
+def test_a_host_that_joins_during_a_run_is_checked_too(release):
     with Cluster(2) as cluster:
         cluster.up(0)
         project = Project(cluster, MEMBER)
@@ -223,7 +262,7 @@ def test_a_host_that_joins_during_a_run_is_checked_too():
             0, ["bash", "-c", line], env=project.env, cwd=project.path, stdout=subprocess.PIPE, text=True
         )
         until(lambda: "work/began" in project.files())
-        cluster.up(1, 0)
+        join(cluster, 1, release)
         until(lambda: b"leaving out host-1" in project.files()["work/err"][1])
         project.run("touch go")
         assert run.communicate(timeout=60)[0].split() == list("123456")

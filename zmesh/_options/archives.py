@@ -239,7 +239,7 @@ def _select_directories(root: str, selection: Selection) -> None:
             ):
                 continue
             is_omitted = is_directory and name not in with_files and why_omitted(name, selection.omitted)[1]
-            if is_omitted and not re.fullmatch(_OUTPUTS, name) and _has_entries(os.path.join(root, name)):
+            if is_omitted and not re.fullmatch(_OUTPUTS, name) and has_entries(os.path.join(root, name)):
                 selection.emptied.add(next(one for one in _with_parents(name) if one not in with_files))
             elif is_directory and (name in with_files or len(selection.directories) < BESIDE_FILES_MAX):
                 selection.directories += [] if name in with_files else [name]
@@ -250,9 +250,10 @@ def _select_directories(root: str, selection: Selection) -> None:
             selection.emptied.add(next(name for name in _with_parents(folder) if name not in with_files))
 
 
-def _has_entries(directory: str) -> bool:
+def has_entries(directory: str, *, counts_hidden: bool = False) -> bool:
+    """Return whether a directory exists and is not empty."""
     with contextlib.suppress(OSError), os.scandir(directory) as entries:
-        return any(not entry.name.startswith(".") for entry in entries)
+        return any(counts_hidden or not entry.name.startswith(".") for entry in entries)
     return False
 
 

@@ -17,6 +17,7 @@ import msgpack
 
 import zmesh
 from zmesh import _system
+from zmesh._options.variables import PER_WORKER
 
 from .inherited import InheritedState
 
@@ -30,8 +31,6 @@ INSIDE = b"ZMESH_MAP"
 TIMED_OUT = -1  # the exit code that GNU parallel logs for a timeout
 BATCH_BYTES = 1 << 18  # the space in the BatchJournal for the results of one batch of jobs
 STDOUT, STDERR = 1, 2
-# A worker restricts these variables to the resources of its task. Commands get the values of the node instead.
-_RESTRICTED = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "OMP_NUM_THREADS")
 _LENGTH_BYTES = 4
 _FULL = struct.Struct("d")  # format of the Unix timestamp at which the temporary directory was last full
 
@@ -97,7 +96,7 @@ class Outcome(NamedTuple):
 OutputChunk = tuple[int, bytes]  # live output: (STDOUT or STDERR, data)
 # What a worker yields: the outcomes of finished jobs, a chunk of live output, or an integer n. The integer asks the
 # `zmesh map` process to requeue the last n jobs of the batch, which have not started. None says that no job has
-# started, because the worker's node is not among `JobEnvironment.admitted`.
+# started, because the worker's node has joined during the run, and must be surveyed first.
 WorkerReport = list[Outcome] | OutputChunk | int | None
 
 
@@ -144,7 +143,6 @@ class JobEnvironment:
     carried: frozenset[bytes] = frozenset()  # the environment variables that are also set on other nodes
     defaults: frozenset[bytes] = frozenset()  # those that are set there only if the node has no value of its own
     finds_own_python: bool = False  # whether the origin's PATH has the directory of its Python, so others' should too
-    admitted: frozenset[str] | None = None  # the IDs of the nodes that may run jobs, or None for all
     shell: str = "/bin/sh"
     nice: int | None = None
     load: float | None = None  # no job starts while the host's load is above this value
@@ -164,11 +162,6 @@ class JobEnvironment:
         return zmesh.get_runtime_context().get_node_id() == self.node
 
     @functools.cached_property
-    def is_admitted(self) -> bool:
-        """Whether this node may run jobs. One that joins during a run must be surveyed first."""
-        return self.admitted is None or zmesh.get_runtime_context().get_node_id() in self.admitted
-
-    @functools.cached_property
     def scratch(self) -> str:
         """This host's directory for temporary files."""
         return os.environ.get("TMPDIR") or "/tmp"
@@ -185,8 +178,9 @@ class JobEnvironment:
     def _variables_elsewhere(self) -> dict[bytes, bytes]:
         from zmesh._api.internal import node_variables
 
-        own = {name: value for name, value in os.environb.items() if os.fsdecode(name) not in _RESTRICTED}
-        own |= {name.encode(): os.fsencode(value) for name, value in node_variables().items() if name in _RESTRICTED}
+        # A worker restricts these variables to the resources of its task. Commands get the values of the node instead.
+        own = {name: value for name, value in os.environb.items() if os.fsdecode(name) not in PER_WORKER}
+        own |= {name.encode(): os.fsencode(value) for name, value in node_variables().items() if name in PER_WORKER}
         path, programs = own.get(b"PATH", os.fsencode(os.defpath)), os.fsencode(os.path.dirname(sys.executable))
         if self.finds_own_python and programs not in path.split(b":"):  # a node that ssh has started has a bare PATH
             own[b"PATH"] = programs + b":" + path

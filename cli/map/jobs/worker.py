@@ -37,9 +37,6 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport
         if job_env.on_origin:
             _ = job_env.shell_here  # prepare it while the driver is still importing
         return
-    if not job_env.is_admitted:
-        yield None
-        return
     # A remote host runs only the first job of a batch and requeues the rest. Otherwise, if the host died, the driver
     # could not tell which jobs had started.
     if len(tasks) > 1 and not job_env.on_origin:
@@ -91,9 +88,6 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport
 
 def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport]:
     """Run jobs and yield their output live as (STDOUT or STDERR, data), followed by each job's outcome."""
-    if tasks and not job_env.is_admitted:
-        yield None
-        return
     for task in tasks:
         yield from _stream(task, job_env)
 
