@@ -17,6 +17,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import definitions, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
+from zmesh._runtime.values.state import THREAD
 
 if TYPE_CHECKING:
     import asyncio
@@ -56,6 +57,13 @@ def may_use_other_hosts() -> bool:
     """Return whether tasks may run, now or later, where this host's files are missing. Sends no message."""
     session = auto_init()
     return not node_info().is_in_process and (session.environments._remote_workers or session.core.others_lack_files)
+
+
+def announces_files_in(directory: str) -> None:
+    """Keep this worker from warning of files that are written below a directory, because the caller does that."""
+    from zmesh._runtime.worker import file_accesses
+
+    file_accesses.announced.add(directory)
 
 
 def node_variables() -> dict[str, str]:
@@ -157,6 +165,11 @@ def serialize(value: object, what: str) -> tuple[bytes, list[Any]]:
     """
     packed = serialization.pack(value, what)
     return serialization.to_inline(packed), packed.refs
+
+
+def is_serializing() -> bool:
+    """Return whether this thread is pickling a value for another process of the mesh, so that it may contain refs."""
+    return bool(THREAD.ref_lists)
 
 
 def comparable(data: bytes) -> bytes:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from zmesh._api import internal
+from zmesh._base import stamps
 from zmesh._base.extras import require
 from zmesh._base.urls import redacted_errors
 from zmesh.data._engine import categories, exchange
@@ -190,8 +191,7 @@ def write_files(
             space.create_dir(waiting)
             sink = replace(sink, staging_dir=f"{STAGING_PREFIX}{sink.run}")
         if isinstance(space, fs.LocalFileSystem) and internal.may_use_other_hosts():
-            sink = replace(sink, marker=f"{folder.path}/.{sink.run}")  # removed below, or by the rollback
-            space.open_output_stream(sink.marker).close()
+            sink = replace(sink, marker=stamps.marker(f"{folder.path}/.{sink.run}"))  # removed below, or in rollback
         made = _run_sink(dataset, sink, least, resources)
         there = {*folder.files(sink.run)}
         if waits and not there >= made:

@@ -87,11 +87,16 @@ def _describe_files(files: Sequence[File]) -> list[Any]:
         [
             file.path,
             file.size,
-            _version(file.path, is_small) if file.is_local else file.filesystem,
+            _version(file.path, is_small) if file.is_local else _version_elsewhere(file),
             _ordered({**file.extra}),
         ]
         for file in files
     ]
+
+
+def _version_elsewhere(file: File) -> Any:
+    """Return the time of a file of another host, or else the filesystem, of which only the size is known."""
+    return file.stat().st_mtime_ns if file.is_mounted else file.filesystem
 
 
 def _version(path: str, is_small: bool) -> str | int | None:

@@ -14,6 +14,7 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from zmesh._api import internal
 from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
@@ -29,6 +30,7 @@ from zmesh.exceptions import ConfigError
 
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
 COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
+SENT_BYTES_MAX, SENT_FILES_MAX = 64 << 20, 1000  # of one source
 LISTED_MAX = 5  # files that a message names
 _MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
 _TABLE_FORMATS = {
@@ -51,6 +53,7 @@ class File:
         skips: Skip what cannot be read, instead of raising an error.
         layout: The dialect or layout of the file, once its reader has detected it.
         mtime_ns: The modification time of a local file at the last `refresh_files`.
+        may_be_sent: Whether its source is small enough to be sent to other hosts; see sent_files.py.
     """
 
     path: str
@@ -60,6 +63,22 @@ class File:
     skips: bool = False
     layout: Any = None
     mtime_ns: int | None = None
+    may_be_sent: bool = field(default=False, compare=False, repr=False)
+
+    __zmesh_unhashed__ = ("may_be_sent",)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """A dataset that is passed to a task or actor keeps referring to the files of the host that has listed them."""
+        if type(self) is File and self.is_mounted and internal.is_serializing():
+            from zmesh.data._engine.formats import sent_files
+
+            if (sent := sent_files.for_a_plan(self)) is not None:
+                return sent_files.on_arrival, (sent,)
+        return super().__reduce_ex__(protocol)
+
+    def stat(self) -> Any:
+        """Return the result of `os.stat` for a file on a mounted filesystem."""
+        return os.stat(self.path)
 
     @property
     def is_mounted(self) -> bool:
@@ -84,18 +103,23 @@ class File:
         return pa.PythonFile(_RemoteFile(self.path, opened), "r")
 
 
+def may_be_sent(sizes: Sequence[int]) -> bool:
+    """Return whether a source whose files have these sizes is small enough to be sent to other hosts."""
+    return len(sizes) <= SENT_FILES_MAX and sum(sizes) <= SENT_BYTES_MAX
+
+
 def refresh_files(files: Sequence[File]) -> list[File]:
     """Return the files with the current size and time of the local ones. A store would take a request for each."""
 
     def current(file: File) -> File:
         try:
-            status = os.stat(file.path)
+            status = file.stat()
         except OSError:  # the task that reads it reports that
             return file
         is_current = (file.size, file.mtime_ns) == (status.st_size, status.st_mtime_ns)
         return file if is_current else replace(file, size=status.st_size, mtime_ns=status.st_mtime_ns)
 
-    return [current(file) if file.is_local else file for file in files]
+    return [current(file) if file.is_mounted else file for file in files]
 
 
 def changed_error(file: File) -> ConfigError:
@@ -319,7 +343,11 @@ def list_files(
         _log.warning("%s of %s paths do not exist and were skipped", missing, len(given))
     examples = {one.path.rpartition("/")[0]: one.path for one in reversed(files)}  # a file of each directory
     extras = {folder: _partitions(path, partitioning) for folder, path in examples.items()}
-    with_extra = [File(one.path, one.size, one.filesystem, extras[one.path.rpartition("/")[0]], skips) for one in files]
+    small = may_be_sent([one.size for one in files])
+    with_extra = [
+        File(one.path, one.size, one.filesystem, extras[one.path.rpartition("/")[0]], skips, may_be_sent=small)
+        for one in files
+    ]
     if include_paths:
         with_extra = [replace(one, extra={**one.extra, "path": one.path}) for one in with_extra]
     return with_extra

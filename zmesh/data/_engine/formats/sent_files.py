@@ -2,7 +2,8 @@
 
 When a run begins on a mesh with such hosts, the program puts the contents of a small source into the object store. A
 task reads a file in place if its host has one with the same contents, and otherwise fetches them. Each host must have
-the files of a larger source: a task fails if one is missing there, or is evidently another file.
+the files of a larger source: a task fails if one is missing there, or is evidently another file. A dataset
+that is passed to a task or actor takes its files along in the same way. Contents are stored once for all runs.
 """
 
 import contextlib
@@ -12,21 +13,26 @@ import logging
 import os
 import socket
 import tempfile
+import threading
+import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any
 
 import pyarrow as pa
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh.data._engine.formats.paths import File
+from zmesh._base import stamps
+from zmesh.data._engine.formats.paths import SENT_BYTES_MAX, SENT_FILES_MAX, File, may_be_sent
 from zmesh.exceptions import ConfigError
 from zmesh.runtime_context import get_runtime_context
 
-SENT_BYTES_MAX = 64 << 20
-SENT_FILES_MAX = 1000
 MTIME_RESOLUTION_S = 2.0  # some tools and file systems round the time of a copy
+
+_lock = threading.Lock()
+# The (ref, digest) of the files that were stored last, oldest first, by (size, job, path, inode number, ctime).
+_stored: dict[tuple[int, str, str, int, int], tuple[Any, bytes]] = {}
 
 
 @dataclass(frozen=True)
@@ -42,6 +48,10 @@ class SentFile(File):
     status: Any = None
     content: Any = None
     digest: bytes = b""
+
+    def stat(self) -> Any:
+        """Return the status of the program's file."""
+        return self.status
 
     @property
     def is_local(self) -> bool:
@@ -101,27 +111,54 @@ def for_other_hosts(files: Sequence[File]) -> Sequence[File]:
     context, statuses = get_runtime_context(), {}
     is_driver = context.get_task_id() is None and context.get_actor_id() is None
     for file in files:
-        if file.is_local:
+        if file.is_mounted and not isinstance(file, SentFile):
             with contextlib.suppress(OSError):  # the task that reads it reports that
-                # A task or actor may run a source that was listed on another host, and must not send a namesake.
-                if (status := os.stat(file.path)).st_size == file.size or is_driver:
+                # A task may have unpickled a source that was listed on another host, and must not send a namesake.
+                if (status := file.stat()).st_size == file.size or is_driver:
                     statuses[file.path] = status
-    contents: dict[str, dict[str, Any]] = {}
-    if len(statuses) <= SENT_FILES_MAX and sum(status.st_size for status in statuses.values()) <= SENT_BYTES_MAX:
-        for path in list(statuses):
-            try:
-                with open(path, "rb") as stream:
-                    content = stream.read()
-            except OSError:
-                del statuses[path]
-            else:
-                contents[path] = {"content": api.put(content), "digest": hashlib.sha256(content).digest()}
-    return [
-        SentFile(**vars(file), status=statuses[file.path], **contents.get(file.path, {}))
-        if file.path in statuses
-        else file
-        for file in files
-    ]
+    is_small = may_be_sent([status.st_size for status in statuses.values()])
+    return [(file.path in statuses and _sent(file, statuses[file.path], is_small)) or file for file in files]
+
+
+def for_a_plan(file: File) -> SentFile | None:
+    """Return a local file as another process should get it with a dataset, or None if that can use it as it is."""
+    if not (api.is_initialized() and internal.may_use_other_hosts()):
+        return None
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return _sent(file, status, file.may_be_sent and status.st_size <= SENT_BYTES_MAX)
+
+
+def on_arrival(file: SentFile) -> File:
+    """Return the result of `for_a_plan`, or a plain file if this host shares it, so that later changes are seen."""
+    is_shared = stamps.is_shared((file.path, file.status.st_ino, file.status.st_ctime_ns))
+    return File(**{one.name: getattr(file, one.name) for one in fields(File)}) if is_shared else file
+
+
+def _sent(file: File, status: os.stat_result, has_contents: bool) -> SentFile | None:
+    try:
+        content, digest = _store(file.path, status) if has_contents else (None, b"")
+    except OSError:
+        return None
+    return SentFile(**vars(file), status=status, content=content, digest=digest)
+
+
+def _store(path: str, status: os.stat_result) -> tuple[Any, bytes]:
+    key = status.st_size, get_runtime_context().get_job_id(), path, status.st_ino, status.st_ctime_ns
+    if stored := _stored.get(key):
+        return stored
+    is_settled = status.st_ctime < time.time() - MTIME_RESOLUTION_S  # or another write may leave the time as it is
+    with open(path, "rb") as stream:
+        content = stream.read()
+    stored = api.put(content), hashlib.sha256(content).digest()
+    if is_settled:
+        with _lock:
+            _stored[key] = stored
+            while not may_be_sent([size for size, *_ in _stored]):
+                del _stored[next(iter(_stored))]
+    return stored
 
 
 @contextlib.contextmanager

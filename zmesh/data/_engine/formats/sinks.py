@@ -15,6 +15,7 @@ from urllib.parse import quote
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base import stamps
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
 from zmesh.data._engine import arrow_numpy, blocks, kernels, release_changes
 from zmesh.data._engine.aliases import Frame, Table
@@ -42,8 +43,8 @@ class FileSink:
         names: A `FilenameProvider`. With None, file names begin with `run`.
         run: The ID of the write, which is part of its file names.
         staging_dir: The directory within `path` that holds the files until all are complete; "" to write in place.
-        marker: A file that the driver has created in a local directory, or "". A host that lacks it does not share
-            the directory, so its tasks return the contents of their files, and the driver writes them.
+        marker: The stamp of a file that the driver has created in a local directory. A host that lacks it does not
+            share the directory, so its tasks return the contents of their files, and the driver writes them.
     """
 
     path: str = field(repr=False)  # a URL may have credentials
@@ -55,7 +56,7 @@ class FileSink:
     names: Any = None
     run: str = field(default_factory=lambda: uuid.uuid4().hex)
     staging_dir: str = ""
-    marker: str = ""
+    marker: stamps.Stamp | None = None
 
     def exists(self) -> bool:
         """Return whether the directory is there."""
@@ -82,8 +83,8 @@ class FileSink:
             return pa.table({})
         if self.partition_cols or self.rows_max or self.ending != "parquet":
             table = kernels.as_table(table)
-        written, is_shared = [], not self.marker or os.path.exists(self.marker)
-        if not is_shared and os.path.isdir(directory := os.path.dirname(self.marker)):
+        written, is_shared = [], self.marker is None or stamps.is_shared(self.marker)
+        if self.marker and not is_shared and os.path.isdir(directory := os.path.dirname(self.marker[0])):
             _warn_of_own_directory(directory)
         for folder, part in self._by_folder(table):
             parts = list(rebatch([part], self.rows_max)) if self.rows_max else [part]
