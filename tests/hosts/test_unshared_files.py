@@ -84,7 +84,7 @@ print(json.dumps(list(found.values())))
 
 def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
     found, errors = run("""
-from zmesh.data._engine.formats import sent_files
+from zmesh.data._engine.formats import paths
 
 def read(name):
     return [row["text"] for row in zmesh.data.read_text(own / name, on_error="skip").take_all()]
@@ -94,7 +94,7 @@ for name, there in {"same-size": "old", "other-size": "older", "copied": "new", 
     if there:
         zmesh.get(write_there.remote(own / name, there))
 small = [read(name) for name in ("same-size", "other-size", "copied", "missing")]
-sent_files.SENT_BYTES_MAX = 2
+paths.SENT_BYTES_MAX = 2
 large = [read("copied"), error_of(lambda: read("other-size")), error_of(lambda: read("missing"))]
 print("regenerated", file=sys.stderr, flush=True)
 os.utime(own / "same-size", (time.time() + 60,) * 2)
@@ -109,6 +109,43 @@ print(json.dumps([small, large]))
     assert "but the files go to the program's" in errors
     assert "has another size on the host host-1" in other_size
     assert "is missing on the host host-1" in missing
+
+
+def test_a_dataset_that_runs_on_another_host_reads_the_programs_files(run):
+    found, _ = run("""
+from zmesh.data._engine.formats import sent_files
+
+sent_files.MTIME_RESOLUTION_S = 0
+total = zmesh.remote(num_cpus=0.1)(lambda dataset: dataset.sum("id"))
+found = []
+for name in "csv", "json", "parquet":
+    getattr(zmesh.data.range(100), f"write_{name}")(own / name)
+    zmesh.get(write_there.remote(own / "other", ""))
+    for path in (own / name).iterdir():
+        zmesh.get(write_there.remote(path, "id\\n1\\n"))
+    dataset = getattr(zmesh.data, f"read_{name}")(own / name)
+    (split,) = dataset.streaming_split(1)
+    found += [zmesh.get(total.remote(dataset)), sum(row["id"] for row in split.iter_rows())]
+
+@zmesh.remote(num_cpus=0.1)
+class Holder:
+    def __init__(self, dataset):
+        self.dataset = dataset
+    def total(self):
+        return self.dataset.sum("id")
+
+for top in own, shared:
+    (top / "a.csv").write_text("id\\n1\\n")
+    dataset = zmesh.data.read_csv(top / "a.csv")
+    holder = Holder.remote(dataset)
+    found += [zmesh.get(holder.total.remote())]
+    (top / "a.csv").write_text("id\\n2\\n30\\n")
+    found += [zmesh.get(total.remote(dataset))]
+found += [zmesh.get(holder.total.remote())]
+count = len(sent_files._stored)
+print(json.dumps([*found, dataset.sum("id"), len(sent_files._stored) - count]))
+""")
+    assert found == [4950] * 6 + [1, 32, 1, 32, 32, 32, 0]
 
 
 def test_trials_run_where_the_experiment_directory_cannot_be_created(run):
@@ -129,7 +166,21 @@ print(json.dumps(found))
 """)
     assert found == [[[0, 1, 2, 3], 0], [[0, 1, 2, 3], 4]]
     assert errors.count("such as notes.txt, stay in") == 1
+    assert "notes.txt was written" not in errors
     assert "/home/zmesh_results/search on the host host-1" in errors
+
+
+def test_an_old_database_does_not_make_the_experiment_directory_pass_for_shared(run):
+    _, errors = run("""
+from zmesh import tune
+
+zmesh.get(write_there.remote(own / "other", ""))
+zmesh.get(write_there.remote(own / "search" / "study.db", ""))
+trial = lambda config: {"x": pathlib.Path("notes.txt").write_text("")}
+tune.Tuner(trial, run_config=tune.RunConfig(name="search", storage_path=own)).fit()
+print(json.dumps(None))
+""")
+    assert "such as notes.txt, stay in" in errors
 
 
 def test_a_trial_that_kills_its_process_in_a_batch_fails_without_another_attempt(run):

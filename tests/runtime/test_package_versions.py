@@ -26,3 +26,15 @@ def test_packages_in_the_cache_are_compared_only_if_they_belong_to_the_host(tmp_
     reports = []
     ImportWatch(of_program, str(cache), (), reports.append).check()
     assert reports == ([[("pytest", "0.1", False)], [("pytest", "0.1", True)]] if is_link else [])
+
+
+def test_a_distribution_that_only_a_subprocess_imports_is_reported(tmp_path, monkeypatch):
+    of_program, reports = package_versions.summary(), []
+    for name in "first", "second", "tool", "unused":
+        (tmp_path / f"{name}-1.0.dist-info").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    watch = ImportWatch(of_program, str(tmp_path / "cache"), (), reports.extend)
+    watch.check()
+    watch.add_command("python /bin/tool run.py\nimport os, first as one\nfrom second.part import name  # unused")
+    watch.check()
+    assert sorted(name for name, _, _ in reports) == ["first", "second", "tool"]

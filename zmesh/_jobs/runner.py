@@ -7,6 +7,7 @@ import select
 import signal
 import sys
 import tempfile
+import time
 import zipfile
 
 from zmesh import _system
@@ -17,13 +18,12 @@ from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR, Order
-from zmesh._options.job_directories import FILES_SUFFIX
+from zmesh._options.job_directories import suffix_for
+from zmesh._options.variables import GPUS, HOST_PATHS
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 
 TERM_S = 10.0  # from SIGTERM to SIGKILL
-_OF_A_HOST = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # host-specific paths, like XDG_*
-_GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 class NoStore:
@@ -64,30 +64,32 @@ class JobRunner:
         scripts = environment.pop(outdated_scripts.VARIABLE, "{}")
         explicit = job_environment.decode(environment)[0].get("env_vars", {})
         if order.home != node:
-            own = {key: value for key, value in os.environ.items() if key in _OF_A_HOST or key.startswith("XDG_")}
-            others = {key: value for key, value in environment.items() if key not in _OF_A_HOST and key[:4] != "XDG_"}
+            own = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
+            others = {key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"}
             # `python` is the one that has zmesh: a node that ssh started has a bare PATH.
             own["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), own.get("PATH", os.defpath)))
             environment = with_local_stand_in(
                 others | own | {key: environment[key] for key in explicit if key in environment}
             )
         if job_environment.has_ray_semantics(environment):  # launch scripts set variables and GPUs for `ray start`
-            submitted = {key: value for key, value in environment.items() if key not in _GPUS or key in explicit}
+            submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
             address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
             environment = node_variables() | submitted | {"RAY_ADDRESS": address}
         environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
         if order.resources.get("GPU"):  # expose only the reserved GPUs
-            environment = {key: value for key, value in environment.items() if key not in _GPUS}
-            environment |= {key: os.environ[key] for key in _GPUS if key in os.environ}
+            environment = {key: value for key, value in environment.items() if key not in GPUS}
+            environment |= {key: os.environ[key] for key in GPUS if key in os.environ}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
         directory = ""
         if order.package:
             recreate(os.path.dirname(log))
+            uploaded_s = int(time.time()) - 1  # a write changes this time, however coarse the file system's clock is
             # The name is unique, because actors may still use the files of a deleted job with the same ID.
-            directory = tempfile.mkdtemp(FILES_SUFFIX, f"{os.path.basename(log)}-", os.path.dirname(log))
+            directory = tempfile.mkdtemp(suffix_for(uploaded_s), f"{os.path.basename(log)}-", os.path.dirname(log))
             with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
                 for file in archive.infolist():
-                    os.chmod(archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
+                    os.chmod(path := archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
+                    os.utime(path, (uploaded_s, uploaded_s))
         directory = job_environment.enter(environment, directory, order)
         os.chdir(directory)
         environment["PWD"] = directory

@@ -1,6 +1,5 @@
 """Checkpoints in files, from which a program, task or actor can resume after a crash."""
 
-import contextlib
 import functools
 import logging
 import os
@@ -9,6 +8,7 @@ import socket
 import urllib.parse
 from typing import Any
 
+from zmesh._base import stamps
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._memo.folder import Folder
 from zmesh._options.limits import is_text
@@ -42,7 +42,7 @@ class Store:
     """
 
     __zmesh_unhashed__ = ("_origin",)
-    _origin: tuple[str, str, int] | None = None  # see `_origin_of`; earlier releases do not set it
+    _origin: tuple[str, stamps.Stamp] | None = None  # see `_origin_of`; earlier releases do not set it
 
     def __init__(self, path: str | os.PathLike[str], keep: int = 2) -> None:
         keep = as_integer("keep", keep, 1, INT32_MAX)
@@ -120,22 +120,21 @@ class Store:
         return f"Store({str(self._folder)!r}, keep={self._keep})"
 
 
-def _origin_of(path: str) -> tuple[str, str, int] | None:
-    """Return this host's name, and the path and inode number of a directory or of its nearest existing ancestor."""
+def _origin_of(path: str) -> tuple[str, stamps.Stamp] | None:
+    """Return this host's name, and the stamp of a directory or of its nearest existing ancestor."""
     for directory in (path, *map(str, pathlib.PurePath(path).parents)):
-        with contextlib.suppress(OSError, ValueError):
-            return socket.gethostname(), directory, os.stat(directory).st_ino
+        if os.path.exists(directory):
+            return socket.gethostname(), stamps.stamp(directory)
     return None
 
 
 @functools.lru_cache(maxsize=64)  # once for each store
-def _warn_unless_shared(path: str, host: str, directory: str, inode: int) -> None:
-    here = _origin_of(directory)
-    if here is not None and here[0] != host and here[1:] != (directory, inode):
+def _warn_unless_shared(path: str, host: str, stamp: stamps.Stamp) -> None:
+    if socket.gethostname() != host and not stamps.is_shared(stamp):
         _log.warning(
             "%s on the host %s is not the directory of that name on %s, so each sees only its own checkpoints. Give "
             "the Store a URL, or a directory that all hosts share",
-            *(path, here[0], host),
+            *(path, socket.gethostname(), host),
         )
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from tests.runtime.files.test_returning import Lab, write
 from tests.until import until
+from zmesh._base import stamps
 from zmesh._runtime.files import layout
 from zmesh._runtime.worker import copy_watcher
 from zmesh._wire.messages import CopyEvent
@@ -55,8 +56,8 @@ def test_a_directory_that_all_can_write_is_reported_only_if_tasks_run_there(tmp_
 
 def test_a_clone_of_a_directory_is_not_shared_despite_its_inode_number(tmp_path, monkeypatch):
     path, cloned = str(tmp_path), tmp_path.stat()
-    until(lambda: layout.stamp(path)[1] > cloned.st_ctime_ns)
-    sent = layout.decode(layout.encode(layout.Layout(stamps={path: layout.stamp(path)})))
+    until(lambda: stamps.stamp(path)[2] > cloned.st_ctime_ns)
+    sent = layout.decode(layout.encode(layout.Layout(stamps={path: stamps.stamp(path)})))
     assert tmp_path.stat().st_mtime_ns == cloned.st_mtime_ns
     write(tmp_path / "later", "")
     assert sent.is_shared(path)

@@ -11,12 +11,12 @@ from zmesh._base.log import Log
 from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
+from zmesh._runtime.connect import host_differences
 from zmesh._runtime.connect.node_link import NodeLink
 from zmesh._runtime.connect.shutdown import end_work, end_work_and_fetch
 from zmesh._runtime.connect.written_files import WrittenFiles
 from zmesh._runtime.host import descriptors, interrupts, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
-from zmesh._runtime.program.package_versions import VersionWarnings
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session, unset_current
@@ -76,7 +76,7 @@ class DriverSession(Session):
         self._node = node
         self._keyring: str | None = record.get("keyring")  # path of the key file, or None if the node is not in a mesh
         self._pidfd = link.pidfd
-        self._version_warnings = VersionWarnings()
+        self._differences = host_differences.HostDifferences()
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
         self._written = WrittenFiles()
@@ -85,9 +85,9 @@ class DriverSession(Session):
             fx.UnmapSegments: self.unmap,
             fx.Show: lambda effect: self.output.show(effect),
             fx.Warn: lambda effect: _log.warning("%s", effect.text),
-            fx.CompareVersions: self._compare_versions,
+            fx.CompareVersions: self._differences.add,
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
-            fx.CopyReported: self._written.reported,
+            fx.CopyReported: self._copy_reported,
             fx.DialNode: self._dial_node,
         }
         if kind == "driver":
@@ -118,9 +118,11 @@ class DriverSession(Session):
             with self.reactor.lock:
                 self._written.edited(names)
 
-    def _compare_versions(self, effect: fx.CompareVersions) -> None:
-        if warning := self._version_warnings.warning(effect.host, effect.differences):
-            _log.warning("%s", warning)
+    def _copy_reported(self, effect: fx.CopyReported) -> None:
+        if effect.event in host_differences.EVENTS:
+            self._differences.add(effect)
+        else:
+            self._written.reported(effect)
 
     def _dial_node(self, effect: fx.DialNode) -> None:
         """Open the driver's first direct connection to a remote node.
@@ -173,6 +175,7 @@ class DriverSession(Session):
                 end_work_and_fetch(self, self._written)
             else:
                 end_work(self)
+            self._differences.finish()
         finally:
             self._disconnect()
 

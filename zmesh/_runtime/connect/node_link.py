@@ -47,6 +47,8 @@ class NodeLink:
             state.compare_with(record["pid"])
         self.began = job_config()
         config = {**self.began, "namespace": namespace, "preload": list(preload), "driver": self.me}
+        if kind == "driver" and (record.get("relay") or not is_private):
+            config["variables"] = state.checksums()
         self.first_message: Hello | Demand = Hello(kind, os.getpid(), config, rundir.protocol_of(record), __version__)
         self.pidfd = processes.open_pidfd(record["pid"])
         if self.pidfd is None:

@@ -4,7 +4,6 @@ A worker reports when it opens a copy, when it first finds a write, and when it 
 exited without finding a write, the driver has nothing to fetch there. Otherwise returning_files.py asks that host.
 """
 
-import contextlib
 import os
 from collections.abc import Iterable
 
@@ -125,12 +124,14 @@ def _warning(event: int, host: Host, path: str, detail: str) -> tuple[str, str]:
             f"watched. If tasks write there, their files stay on that host. {advice}"
         )
     if event == CopyEvent.INCOMPLETE and detail == os.curdir:
+        from zmesh._options.archives import has_entries  # most programs do not need it
+
         cwd = host.copies.get(path, "")
         warning = (
             f"the files of the working directory {cwd} were not sent to the host {host.name}, as it is not the "
             "program's directory. Tasks there can write files, but do not find yours; see docs/guides/files.md"
         )
-        return "cwd", warning if _has_files(cwd) else ""
+        return "cwd", warning if has_entries(cwd) else ""
     if event == CopyEvent.INCOMPLETE:
         names = some(detail.split("\0"))
         return "incomplete", (
@@ -138,12 +139,6 @@ def _warning(event: int, host: Host, path: str, detail: str) -> tuple[str, str]:
             "do not find them, also not if they list or match them; see docs/guides/files.md"
         )
     return "", ""
-
-
-def _has_files(directory: str) -> bool:
-    with contextlib.suppress(OSError), os.scandir(directory) as entries:
-        return any(not entry.name.startswith(".") for entry in entries)
-    return False
 
 
 def _notice(host: Host, copy: str, name: str) -> str:

@@ -21,6 +21,7 @@ HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cau
 _OF_ZMESH = ("click", "cloudpickle", "lz4", "msgpack", "pyzmq", "zmesh")
 _ACCELERATOR = r"\+(cpu|cu\d+|cuda[\d.]+|rocm[\d.]+|xpu)\b.*"  # a laptop and a GPU host need different builds
 _PINNED = r"\s*([\w.-]+)\s*(\[.*?\])?\s*(==|~=|<|@)"
+_NAMED = r"(?:\bimport|\bfrom| -m) +(\w+(?:(?: as \w+)?, *\w+)*)"
 
 Difference = tuple[str, str, bool]  # a distribution, its version on the host, and whether a task has imported it
 
@@ -59,6 +60,7 @@ class ImportWatch:
         self._inputs = of_program, set(sys.path)
         self._report = report
         self._module_count = 0
+        self._of_commands: set[str] = set()  # the modules that subprocesses import, and the names of their programs
         self._unreported = {
             name: own
             for name, own in packages.installed().items()
@@ -73,11 +75,22 @@ class ImportWatch:
         """Return whether this watch has compared that summary with the current import path."""
         return self._inputs == (of_program, set(sys.path))
 
+    def add_command(self, text: str) -> None:
+        """Count the modules that a subprocess's command line or script names as imported."""
+        if self._unreported:
+            self._of_commands |= {name for names in re.findall(_NAMED, text) for name in re.findall(r"\w+", names)}
+            self._of_commands |= {os.path.basename(word) for word in text.partition("\n")[0].split()[:3]}
+            self._module_count = 0
+
+    def _is_used(self, distribution: packages.Distribution) -> bool:
+        modules = packages.modules_of(distribution.path)
+        return packages.is_imported(distribution) or not self._of_commands.isdisjoint(modules)
+
     def check(self) -> None:
         """Report the distributions that were imported since the last call. Thread-safe."""
         if self._unreported and self._module_count != len(sys.modules):
             self._module_count = len(sys.modules)
-            imported = {name: own for name, own in self._unreported.items() if packages.is_imported(own)}
+            imported = {name: own for name, own in self._unreported.items() if self._is_used(own)}
             if imported:
                 self._unreported = {name: own for name, own in self._unreported.items() if name not in imported}
                 self._report([(name, own.version, True) for name, own in imported.items()])

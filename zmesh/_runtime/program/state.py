@@ -8,17 +8,18 @@ import functools
 import os
 import sys
 import time
+import zlib
 from collections.abc import Callable
 from typing import Any
 
 from zmesh import _system
+from zmesh._options import variables
 from zmesh._runtime.host.processes import PATH_VARIABLES
 
-# These environment variables are not inherited: each worker sets them for the CPUs and GPUs of its task.
-_PER_WORKER = (b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"ROCR_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
+_PER_WORKER = tuple(map(os.fsencode, variables.PER_WORKER))  # these are not inherited
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # a node makes these paths absolute in its own environment
 # These environment variables hold paths that are valid only on the driver's host, so other hosts do not inherit them.
-_PER_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
+_PER_HOST = (*map(os.fsencode, variables.HOST_PATHS), *_NODE_PATHS)
 _JAX_X64 = b"JAX_ENABLE_X64"  # unless this variable is set in a worker, JAX unpickles 64-bit arrays as 32-bit
 _WARNING = 30  # the default level of the root logger
 
@@ -58,6 +59,16 @@ def _changed_variables() -> dict[bytes, bytes | None]:
     changed: dict[bytes, bytes | None] = {name: value for name, value in now.items() if initial.get(name) != value}
     changed |= {name: None for name in initial if name not in now}
     return {name: value for name, value in changed.items() if name and name not in _PER_WORKER}
+
+
+def checksums() -> dict[bytes, int]:
+    """Return a checksum of each of the driver's variables, by which workers on other hosts notice a difference."""
+    return {name: checksum(value) for name, value in os.environb.items() if name not in _PER_WORKER}
+
+
+def checksum(value: bytes) -> int:
+    """Return the checksum of a variable's value."""
+    return zlib.crc32(value)
 
 
 def compare_with(pid: int) -> None:

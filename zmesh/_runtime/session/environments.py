@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
+from zmesh._base import stamps
 from zmesh._options.limits import is_text
 from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import ray_mode
@@ -51,7 +52,7 @@ class Environments:
         # In a driver: the last revision of each directory that was sent to other hosts, and its contents then.
         self.roots: dict[str, tuple[int, Any]] = {}
         self._selections: dict[str, Selection] = {}  # in a driver: what was last sent of each directory
-        self._stamps: dict[str, tuple[int, int]] = {}  # in a driver: see `layout.stamp`
+        self._stamps: dict[str, stamps.Stamp] = {}  # in a driver: of its directories
         self.originals: Originals | None = None  # in a driver: the files that were sent, once there are any
         self.edits: Edits | None = None  # likewise
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
@@ -221,9 +222,9 @@ class Environments:
             revision, contents = self.roots.get(root, (0, None))
             revision += contents != (package, selection.directories)
             self.roots[root] = revision, (package, selection.directories)
-            self._stamps |= {path: layout.stamp(path) for path in {root, cwd} - self._stamps.keys()}
-            stamps = {path: self._stamps[path] for path in (root, cwd)}
-            sent = layout.Layout(revision, stamps, selection.directories, selection.omitted, selection.incomplete())
+            self._stamps |= {path: stamps.stamp(path) for path in {root, cwd} - self._stamps.keys()}
+            stamped = {path: self._stamps[path] for path in (root, cwd)}
+            sent = layout.Layout(revision, stamped, selection.directories, selection.omitted, selection.incomplete())
             return others | {"program": (*package, root), "fingerprint": summary, "layout": layout.encode(sent)}
 
     def _packed(self, key: Any, files: "list[File]") -> "Package":

@@ -18,7 +18,7 @@ INTERVAL_MIN_S, INTERVAL_MAX_S = 0.2, 3.0
 CPU_SHARE_MAX = 0.005
 ENTRIES_MAX = 5000  # how much of the host's own directory is searched, as it may hold large data sets
 _SKIPPED = ("__pycache__", "venv", "node_modules", "site-packages")
-_TICK_NS = 10_000_000  # the times of files may lag behind the clock by this much
+TICK_NS = 10_000_000  # the times of files may lag behind the clock by this much
 
 
 class CopyWatcher:
@@ -26,9 +26,17 @@ class CopyWatcher:
 
     Args:
         send: Sends a report to the driver. Called from any thread.
+
+    Attributes:
+        roots: The program's directory for each copy, or "" for that of a `working_dir`.
+        omitted_directories: The paths in the copies at which the program has directories whose files are not sent.
+        own_directories: The directories of this host's own that are watched.
     """
 
     def __init__(self, send: Callable[[CopyReport], None]) -> None:
+        self.roots: dict[str, str] = {}
+        self.omitted_directories: list[str] = []
+        self.own_directories: list[str] = []
         self._send = send
         self._known: set[str] = set()  # the copies and other directories
         self._lock = threading.Lock()  # held during a check
@@ -46,14 +54,16 @@ class CopyWatcher:
         """
         if copy not in self._known:
             self._known.add(copy)
-            self._report(CopyEvent.OPENED, copy, root)
+            self.roots[copy] = root
+            self.report(CopyEvent.OPENED, copy, root)
             with self._lock:
                 self._unchanged.append(copy)
                 if root and copy.startswith(cache_root()):  # a path such as ../results leads there
-                    self._unshared.setdefault(os.path.dirname(copy), time_ns() - _TICK_NS)
+                    self._unshared.setdefault(os.path.dirname(copy), time_ns() - TICK_NS)
                 self._start()
         if incomplete:
-            self._report(CopyEvent.INCOMPLETE, copy, "\0".join(incomplete))
+            self.omitted_directories = [os.path.join(copy, name) for name in incomplete if name != os.curdir]
+            self.report(CopyEvent.INCOMPLETE, copy, "\0".join(incomplete))
 
     def watch_own(self, directory: str, *, is_current: bool = False) -> None:
         """Start watching a directory of this host that the program does not share, and that need not exist yet.
@@ -65,12 +75,13 @@ class CopyWatcher:
         if directory in self._known or (is_public and not (is_current and os.access(directory, os.W_OK))):
             return
         self._known.add(directory)
-        self._report(CopyEvent.OPENED)
+        self.report(CopyEvent.OPENED)
         if is_public:
-            self._report(CopyEvent.UNSEARCHED, "", directory)
+            self.report(CopyEvent.UNSEARCHED, "", directory)
             return
+        self.own_directories.append(directory)
         with self._lock:
-            self._unshared[directory] = time_ns() - _TICK_NS
+            self._unshared[directory] = time_ns() - TICK_NS
             self._start()
 
     def _start(self) -> None:
@@ -85,7 +96,7 @@ class CopyWatcher:
                 self._check()
                 self._unchanged.clear()
                 self._unshared.clear()
-            self._report(CopyEvent.CLOSED)
+            self.report(CopyEvent.CLOSED)
         return bool(self._known)
 
     def _run(self) -> None:
@@ -107,13 +118,14 @@ class CopyWatcher:
                 change = next(copies.changes(copy), None)
             if change is not None:
                 self._unchanged.remove(copy)
-                self._report(CopyEvent.WRITTEN, copy, change.name)
+                self.report(CopyEvent.WRITTEN, copy, change.name)
         for root, since_ns in list(self._unshared.items()):
-            if (path := _written_file(root, since_ns)) != "":
+            if (path := written_file(root, since_ns)) != "":
                 del self._unshared[root]
-                self._report(CopyEvent.WRITTEN_OUTSIDE if path else CopyEvent.UNSEARCHED, path or "", root)
+                self.report(CopyEvent.WRITTEN_OUTSIDE if path else CopyEvent.UNSEARCHED, path or "", root)
 
-    def _report(self, event: CopyEvent, path: str = "", detail: str = "") -> None:
+    def report(self, event: CopyEvent, path: str = "", detail: str = "") -> None:
+        """Send a report. Thread-safe."""
         self._send(CopyReport(event, os.uname().nodename, os.fsencode(path), os.fsencode(detail)))
 
 
@@ -124,7 +136,7 @@ def _is_public(directory: str) -> bool:
         return False
 
 
-def _written_file(root: str, since_ns: int) -> str | None:
+def written_file(root: str, since_ns: int) -> str | None:
     """Return a file below `root` that was written since a time, "" if there is none, or None if `root` is too large.
 
     Hidden entries are skipped. They are where other programs write, and where Tune and Train keep files in transit.

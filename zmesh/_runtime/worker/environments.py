@@ -15,7 +15,7 @@ import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic, tzset
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
 from zmesh._options import archives, job_directories
@@ -32,7 +32,11 @@ from zmesh._runtime.worker.copy_watcher import CopyWatcher
 from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import RuntimeEnvError
 
+if TYPE_CHECKING:
+    from zmesh._runtime.worker.file_accesses import FileAccesses
+
 RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before setup is retried
+_FOR_ANY_DRIVER = (CopyEvent.VARIABLE_READ, CopyEvent.WRITTEN_ELSEWHERE, CopyEvent.LISTED)  # also of detached actors
 
 
 class Environment:
@@ -40,7 +44,7 @@ class Environment:
 
     Args:
         fetch: A function that takes a package's ObjectID and returns the package's bytes. The function may block.
-        report: Sends a message to the job's driver. Called from any thread.
+        report: Sends a message to `driver`. Called from any thread.
     """
 
     def __init__(
@@ -53,6 +57,8 @@ class Environment:
         self.program = ProgramFiles()
         self._entered_id = ""  # the ID of the environment that is set up
         self.watcher = CopyWatcher(self._report)
+        self.accesses: FileAccesses | None = None  # only on another host than the program's
+        self.driver = b""  # the driver of the job, or the one that has created its detached actors
         self._entered_program: tuple[Any, ...] = ()  # identifies the last package of the driver's directory
         self._serves_driver = False  # whether the job has a driver that fetches the files of its tasks
         self._is_detached = False  # whether the job is that of detached actors, which have outlived their driver
@@ -73,8 +79,27 @@ class Environment:
         self._job_id = job_id
         self._serves_driver = config.get("driver") == job_id
         self._is_detached = "driver" in config and not self._serves_driver
+        self.driver = config.get("driver", b"")
         self._apply_config()
         missing.place = missing.Place() if self.program.elsewhere else None
+        if self.program.elsewhere and self.driver and self.accesses is None:
+            self._watch_accesses(config)
+
+    def _watch_accesses(self, config: dict[str, Any]) -> None:
+        from zmesh._runtime.worker import file_accesses, shell_variables  # workers on one host do not need these
+
+        accesses = self.accesses = file_accesses.FileAccesses(self.watcher)
+        accesses.install()
+        shell_variables.watch(
+            config.get("variables", {}), lambda name: accesses.report_soon(CopyEvent.VARIABLE_READ, name)
+        )
+        self._ignore_set_variables()
+
+    def _ignore_set_variables(self) -> None:
+        if self.accesses is not None:
+            from zmesh._runtime.worker import shell_variables
+
+            shell_variables.ignore([*self._config["environment"], *self.variables])
 
     def _report(self, report: CopyReport) -> None:
         if self._serves_driver:
@@ -83,6 +108,9 @@ class Environment:
             path = os.fsdecode(os.path.join(report.path, report.detail))
             problem = f"a detached actor wrote {path} on the host {report.host}"
             print(f"zmesh: {problem}. Such files stay on their host: `zmesh leftovers` lists them", file=sys.stderr)
+            self._send_report(CopyReport(CopyEvent.WRITTEN_BY_DETACHED, report.host, report.path, report.detail))
+        elif self._is_detached and report.event in _FOR_ANY_DRIVER:
+            self._send_report(report)
 
     def follow(self, config: dict[str, Any] | None) -> None:
         """Apply the directory, import path and settings that the driver had when it registered a function.
@@ -98,6 +126,7 @@ class Environment:
         job_directories.hold(os.fsdecode(self._config["cwd"]))
         self.program.take_over(self._config)
         _set_variables(self.variables)
+        self._ignore_set_variables()
         sys.path[:] = ray_mode.stand_in_first(list(dict.fromkeys([*self._path_prefix, *sys.path])))
         self.restore_directory()
 
@@ -173,6 +202,7 @@ class Environment:
         with package_versions.warning_if_imported() if installed else contextlib.nullcontext():
             self._path_prefix = extend_path([*packages, *envs.python_path(variables)], installed)
         self.variables, self.here = variables, effective
+        self._ignore_set_variables()
         if "worker_process_setup_hook" in description:
             try:
                 envs.load_hook(description["worker_process_setup_hook"])()
@@ -229,6 +259,8 @@ class Environment:
         """Watch the directories of this host in which tasks may write files that the program does not see."""
         if not layout.is_shared(root):
             self.watcher.watch_own(root)
+        elif self.accesses is not None:
+            self.accesses.shared_root = root
         # Outside the program's directory, tasks run at the same path if this host has it.
         wanted = os.fsdecode(self._config["cwd"])
         is_outside = not (is_below(wanted, root) or wanted in self.program.substitutes)

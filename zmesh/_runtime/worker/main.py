@@ -115,6 +115,7 @@ class Worker:
         self._defer_until = 0.0  # until this time, a cancellation waits for an import or a finalizer to finish
         self._exiting = False
         self._imports: ImportWatch | None = None  # only if the mesh has several hosts
+        self._checks_host = False  # whether `_check_host` has anything to check
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
         self._gpu_indexes: list[int] | None = None  # as in the last Attach message
         self.running: Running | None = None
@@ -199,6 +200,8 @@ class Worker:
             self.reactor.pump(monotonic())
         self.work()
         exit_handlers.finish()
+        if self.environment.accesses is not None:
+            self.environment.accesses.finish()
         # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
         # needs them any more, unless they tell the driver whether there are files to fetch.
         if self.environment.watcher.finish() or not self.core.shutdown.job_ended:
@@ -342,8 +345,8 @@ class Worker:
 
     def packed(self, running: Running, spec: WorkSpec, value: Any) -> Outcome:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
-        if self._imports is not None:
-            self._imports.check()
+        if self._checks_host:
+            self._check_host()
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
             if plain is not None:
@@ -421,6 +424,16 @@ class Worker:
         is_current = self._imports is not None and self._imports.is_for(of_program)
         if not (is_current or self.environment.program.has_own_interpreter):
             self._imports = ImportWatch(of_program, cache_root(), requirements, report)
+            self._checks_host = True
+            if self.environment.accesses is not None:
+                self.environment.accesses.on_command = self._imports.add_command
+
+    def _check_host(self) -> None:
+        """Report the packages, variables and files that tasks have used, and that may differ from the program's."""
+        if self._imports is not None:
+            self._imports.check()
+        if (accesses := self.environment.accesses) is not None and accesses.has_news:
+            accesses.check()
 
     def _fetch_package(self, oid: bytes) -> bytes:
         installs_packages = self.running is not None and "pip" in self.running.spec.options.get("env", ())
@@ -432,7 +445,7 @@ class Worker:
 
     def _report_copy(self, report: CopyReport) -> None:
         with contextlib.suppress(MeshError), self.reactor.turn(poll=False):  # the node may have died
-            self.core.effects.append(fx.Send(self.session.job, report))
+            self.core.effects.append(fx.Send(self.environment.driver, report))
             self.core.effects.append(fx.Send(self.core.node, report))
 
     def arguments(self, running: Running) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -497,8 +510,8 @@ class Worker:
 
     def send_item(self, running: Running, value: Any) -> None:
         """Serialize an item that a generator task has yielded, and send it to the task's owner."""
-        if self._imports is not None:
-            self._imports.check()
+        if self._checks_host:
+            self._check_host()
         status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn(poll=False) as now:
@@ -516,8 +529,7 @@ class Worker:
                 'or let zmesh send it: zmesh.init(runtime_env={"py_modules": [...], "pip": [...]}), '
                 'or in a uv project runtime_env={"uv": "uv.lock"}'
             )
-        if self._imports is not None:
-            self._imports.check()
+        self._check_host()
         missing.add_note(error)
         error = as_bdb_quit(error)
         if type(error).__name__ == "BdbQuit":  # compare the class name, to avoid importing bdb
@@ -591,6 +603,7 @@ class Worker:
         if config:
             self._entered_spec = None
             self.environment.join(config, message.job)
+            self._checks_host |= self.environment.accesses is not None
             self.session.environments.job_config = config
         self.session.join(message.job, config.get("namespace"))
         self.recorder.set_job(message.job)

@@ -14,13 +14,17 @@ class CopyEvent(IntEnum):
     CLOSED = 3  # the worker is exiting, and has reported all that it found
     UNSEARCHED = 4  # `detail` is a directory of the host's own in which writes may go unnoticed
     INCOMPLETE = 5  # `path` is the copy, and `detail` names the directories and patterns whose files it lacks
+    VARIABLE_READ = 6  # `path` is the name of a variable of the program's shell that differs on this host
+    WRITTEN_ELSEWHERE = 7  # `path` is a file outside the program's directory, and `detail` its stamp as JSON, or null
+    LISTED = 8  # `path` is a directory as the program would name it, and `detail` a Listing as JSON
+    WRITTEN_BY_DETACHED = 9  # like WRITTEN, to the driver that created a detached actor
 
 
 @message(150)
 class CopyReport:
     """Worker to its node and driver: the worker runs tasks in a copy of the driver's files, found a write, or exits.
 
-    It is sent only if `driver` in the job's configuration is the job's ID. Drivers older than 0.4 do not set that.
+    It is sent only to the `driver` in the job's configuration. Drivers older than 0.4 do not set that.
     """
 
     event: Count

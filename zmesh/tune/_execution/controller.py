@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from math import ceil, inf
 from typing import Any
 
-from zmesh._api import cluster
+from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._base import stamps
 from zmesh._runs.checkpoints import Checkpoint, remove_folder
 from zmesh._runs.interrupt import DeferredInterrupt
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -129,7 +130,10 @@ class TuneController:
         self._actor_class, self._more = remote(_slot_for(trainable)), trainable.resources
         if isinstance(self._more, dict):  # apply the options once, because each copy of the class is pickled again
             self._actor_class, self._more = self._actor_class.options(**self._more), {}
-        me = socket.gethostname(), os.getpid()
+        me: tuple[Any, ...] = socket.gethostname(), os.getpid()
+        if internal.may_use_other_hosts():  # slots of earlier releases take no further argument
+            with suppress(OSError):  # the database reports a directory that cannot be written
+                me += (stamps.marker(os.path.join(db.folder, f".work-{os.urandom(8).hex()}")),)
         isolate = self._reuse and not reuse  # as if each trial had a new process
         keep_cwd = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR") == "0"
         checkpoint_config = study.rules.checkpoints

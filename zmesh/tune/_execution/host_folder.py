@@ -10,6 +10,8 @@ import logging
 import os
 import socket
 
+from zmesh._api import internal
+from zmesh._base import stamps
 from zmesh._runs.settings import RunConfig
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune._storage.schema import FILE
@@ -22,15 +24,16 @@ class HostFolder:
 
     Args:
         folder: The experiment directory on the driver's host.
+        marker: The stamp of a file that the driver has created there. Drivers older than 0.4 create none.
 
     Attributes:
         is_shared: Whether this host sees that very directory.
         path: The experiment directory on this host.
     """
 
-    def __init__(self, folder: str) -> None:
+    def __init__(self, folder: str, marker: stamps.Stamp | None = None) -> None:
         self._original = self.path = folder
-        self.is_shared = os.path.exists(os.path.join(folder, FILE))
+        self.is_shared = stamps.is_shared(marker) if marker else os.path.exists(os.path.join(folder, FILE))
         self._should_warn = not self.is_shared
         if not self.is_shared:
             with contextlib.suppress(OSError):
@@ -38,6 +41,7 @@ class HostFolder:
             if not os.access(folder, os.W_OK):
                 self.path = RunConfig(name=os.path.basename(folder)).folder("")
                 os.makedirs(self.path, exist_ok=True)
+            internal.announces_files_in(self.path)
 
     def locate(self, directory: str) -> str:
         """Return where this host keeps a trial directory of the driver."""

@@ -45,7 +45,8 @@ class Slot:
     Args:
         parameters: {name: ref} for the keyword arguments that every trial receives.
         stop: {metric: value at which a trial stops}.
-        driver: The controller's (hostname, pid). A slot in the controller's own process never changes directory.
+        driver: The controller's hostname and pid, and perhaps the marker for `HostFolder`. A slot in the controller's
+            own process never changes directory.
         folder: The experiment directory.
         log_files: The file names for `LogFiles`, or ().
         checkpoint_config: Which checkpoints the experiment retains. None retains all.
@@ -64,7 +65,7 @@ class Slot:
         self,
         parameters: dict[str, ObjectRef[Any]],
         stop: dict[str, float],
-        driver: tuple[str, int],
+        driver: tuple[Any, ...],
         folder: str,
         log_files: tuple[str, ...] = (),
         checkpoint_config: CheckpointConfig | None = None,
@@ -75,10 +76,10 @@ class Slot:
         self._parameters = parameters
         self._stop = stop
         self._host = socket.gethostname()
-        self._has_own_process = driver != (self._host, os.getpid())
+        self._has_own_process = driver[:2] != (self._host, os.getpid())
         self._changes_directory = self._has_own_process and not keep_cwd
         self._original = api.put(self.function) if isolate and self._has_own_process else None
-        self._folder = HostFolder(folder)
+        self._folder = HostFolder(folder, *driver[2:])
         self._scratch = os.path.join(self._folder.path, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
         self._checkpoint_config, self._replicas = checkpoint_config or CheckpointConfig(), replicas

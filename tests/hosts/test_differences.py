@@ -1,0 +1,135 @@
+"""A program is told when a task uses a variable or a file that differs on its host, and only then."""
+
+import pathlib
+
+import pytest
+
+from tests.hosts.cluster import Cluster
+from tests.hosts.namespaces import why_not
+from tests.hosts.test_files import Project, start
+from tests.runtime.files.test_returning import write
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(2) as cluster:
+        yield start(cluster)
+
+
+def in_task(body):
+    lines = "".join(f"    {line}\n" for line in body.splitlines())
+    return f"import glob, shutil, tempfile\ndef task():\n{lines}zmesh.get(on(1, task).remote())\n"
+
+
+def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
+    read = {
+        "ITEM": "os.environ.get('ITEM')",
+        "GETENV": "os.getenv('GETENV'), os.getenv('GETENV')",
+        "TESTED": "'TESTED' in os.environ",
+        "EXPANDED": "os.path.expandvars('$EXPANDED/a')",
+        "COMMAND": "subprocess.run(': $COMMAND', shell=True)",
+        "SCRIPT": "subprocess.run([sys.executable, 'tool.py'])",
+    }
+    silent = {
+        "UNREAD": "dict(os.environ), os.environ.copy(), {**os.environ}",
+        "COLUMNS": "shutil.get_terminal_size()",
+        "SSH_TTY": "os.getenv('SSH_TTY')",
+        "OF_TASK": "os.environ['OF_TASK'] = 'own'; os.getenv('OF_TASK')",
+        "OF_COMMAND": "os.system('OF_COMMAND=1 printenv OF_COMMAND')",
+        "PASSED": "assert os.environ['PASSED'] == 'secret'",
+        "DELETED": "assert 'DELETED' not in os.environ",
+    }
+    setup = "zmesh.init(runtime_env={'env_vars': {'PASSED': os.environ['PASSED']}})\ndel os.environ['DELETED']\n"
+    project = Project(cluster, {"tool.py": "import os; os.getenv('SCRIPT')"})
+    code = setup + in_task("\n".join([*silent.values(), *read.values()]))
+    err = project.run(code, env=dict.fromkeys([*read, *silent], "secret"))
+    assert sorted(line.split()[11].rstrip(",") for line in err.splitlines()) == sorted(read), err
+    assert "secret" not in err
+
+
+@pytest.mark.parametrize(
+    ("body", "name"),
+    [
+        ("save('/tmp/plain')", "/tmp/plain"),
+        ("save('../../above')", "/zmesh/above"),
+        ("import numpy; numpy.save(os.path.expanduser('~/array'), [1])", "/home/array.npy"),
+        ("os.system('echo > /tmp/shell')", "/tmp/shell"),
+        ("os.close((pair := tempfile.mkstemp())[0]); os.rename(pair[1], '/tmp/renamed')", "/tmp/renamed"),
+        ("import ctypes; os.makedirs('/tmp/made'); ctypes.CDLL(None).creat(b'/tmp/made/a', 0o600)", "/tmp/made/a"),
+        ("import ctypes; ctypes.CDLL(None).creat(b'/tmp/model.pt', 0o600)", "/tmp/model.pt"),
+    ],
+)
+def test_a_file_that_stays_outside_the_programs_directory_is_named(cluster, body, name):
+    (line,) = Project(cluster).run(in_task(body)).splitlines()
+    assert f"{name} was written on the host host-1, outside the program's directory" in line
+
+
+def test_temporary_cached_and_shared_files_cause_no_warning(cluster):
+    library = pathlib.Path(cluster.hosts.config_home, "site-packages")
+    write(library / "cacher.py", "def load(name): open('/tmp/cache-of-' + name, 'w').close()")
+    body = f"""
+save(tempfile.mkdtemp() + '/a'), glob.glob(tempfile.mkdtemp() + '/*')
+tempfile.NamedTemporaryFile(suffix='.csv', prefix='table', delete=False).close()
+save('/tmp/scratch'), os.unlink('/tmp/scratch'), save(os.devnull)
+save(os.path.expanduser('~/.hidden'))
+save({cluster.hosts.config_home!r} + '/shared'), os.listdir({cluster.hosts.config_home!r})
+sys.path.append({str(library)!r}); import cacher; cacher.load('model')
+subprocess.run(['/bin/cat', '/etc/passwd'], capture_output=True)
+glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.walk('.')), glob.glob('/data/*')
+"""
+    assert Project(cluster, {"a.txt": "", "b/c.txt": "", ".git/HEAD": ""}).run(in_task(body)) == ""
+
+
+@pytest.mark.parametrize(
+    ("body", "name"),
+    [
+        ("glob.glob('.cache/*')", ".cache/a"),
+        ("glob.glob('*.csv')", "ignored.csv"),
+        ("list(pathlib.Path('.cache').glob('*'))", ".cache/a"),
+        ("list(pathlib.Path().rglob('a'))", ".cache/a"),
+        ("os.listdir()", "ignored.csv"),
+        ("glob.glob(os.path.expanduser('~/inputs/*'))", "inputs/a"),
+        ("glob.glob('../inputs/*')", "/tmp/inputs/a"),
+    ],
+)
+def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, name):
+    for top in cluster.hosts.home(0), f"{cluster.hosts.directory_of(0)}/tmp":
+        write(pathlib.Path(top, "inputs/a"), "")
+    project = Project(cluster, {".gitignore": "*.csv", "ignored.csv": "", ".cache/a": ""})
+    (line,) = project.run(in_task(body)).splitlines()
+    assert name in line.partition("did not find")[2]
+
+
+def test_a_task_can_write_into_any_ignored_directory_but_does_not_find_it_beforehand(cluster):
+    project = Project(cluster, {".gitignore": "models/", "models/old": "old"})
+    project.run(in_task("assert not os.path.exists('models')\nsave('models/new')"))
+    assert project.files()["models/new"] == "task"
+
+
+def test_the_note_on_a_missing_file_is_printed_once(cluster):
+    assert Project(cluster).run(in_task("open('absent')"), 1).count("The task ran on the host host-1") == 1
+
+
+def test_the_files_and_variables_of_a_serve_replica_are_announced(cluster):
+    code = """
+import logging
+from zmesh import serve
+
+@serve.deployment(ray_actor_options={"resources": {"h1": 0.01}})
+class Writer:
+    def __call__(self):
+        save("answer", os.getenv("MODEL", ""))
+
+warnings, handler = [], logging.StreamHandler()
+handler.addFilter(lambda record: warnings.append(record) or True)
+logging.getLogger("zmesh.files").addHandler(handler)
+serve.run(Writer.bind(), route_prefix=None).remote().result()
+while len(warnings) < 2:
+    time.sleep(0.05)
+serve.shutdown()
+"""
+    err = Project(cluster).run(code, env={"MODEL": "large"})
+    assert "read the environment variable MODEL" in err
+    assert "-project/answer on the host host-1. Such files do not come back" in err

@@ -1,0 +1,260 @@
+"""Notices the uses of files that may have another effect on this host than on the program's.
+
+An audit hook sees what tasks write, list and run. A path counts only if the user's code has named it, so the caches of
+libraries do not. The worker cannot know what the program's host has, so it reports what it has found, and the driver
+compares (connect/host_differences.py). The hook is installed only on hosts other than the program's.
+"""
+
+import contextlib
+import glob
+import json
+import os
+import re
+import stat
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from time import time_ns
+from types import FrameType
+from typing import Any
+
+from zmesh import _system
+from zmesh._base import stamps
+from zmesh._runtime.files import copies, listings
+from zmesh._runtime.files.cache import cache_root
+from zmesh._runtime.program.files import is_below
+from zmesh._runtime.worker import callers, shell_variables
+from zmesh._runtime.worker.copy_watcher import ENTRIES_MAX, TICK_NS, CopyWatcher, written_file
+from zmesh._wire.messages import CopyEvent
+
+CHECKED_MAX = 32  # how many directories a worker reports writes in, and how many listings and commands it checks
+PENDING_MAX = 100  # how many written paths are remembered until a task ends, and how many temporary ones
+SCRIPT_BYTES_MAX = 256 << 10
+DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
+_SCRIPTS = (".py", ".sh", ".bash", ".R", ".jl", ".pl")
+# C libraries write these without an audit event. They are looked for at the top of the home and temporary directories.
+_NATIVE_FORMATS = r"(?!tmp|\.).*\.(pt|pth|safetensors|onnx|h5|hdf5|nc|parquet|feather|arrow|csv|png|jpg|tiff?|mp4|wav)"
+
+announced: set[str] = set()  # the directories about whose files a library of zmesh warns itself
+
+
+class FileAccesses:
+    """Watches the tasks of one worker.
+
+    Args:
+        watcher: Knows the worker's copies, and sends reports.
+
+    Attributes:
+        has_news: Whether `check` has anything to do.
+        shared_root: The program's directory, if this host shares it.
+        on_command: Called with the command line and scripts of each subprocess.
+    """
+
+    def __init__(self, watcher: CopyWatcher) -> None:
+        self.has_news = False
+        self.shared_root = ""
+        self.on_command: Callable[[str], None] = lambda text: None
+        self._watcher = watcher
+        self._pid = os.getpid()
+        self._began_ns = time_ns()
+        self._unsent: deque[tuple[CopyEvent, str, str]] = deque()
+        self._pending: dict[str, int] = {}  # {path that may be written: since when}
+        self._temporary: deque[str] = deque(maxlen=PENDING_MAX)
+        self._directories: set[str] = set()  # those in which a write has been reported, or that have been searched
+        self._listings: set[tuple[str, str, bool]] = set()
+        self._commands: set[str] = set()
+
+    def install(self) -> None:
+        """Add the audit hook, which cannot be removed."""
+        handlers: dict[str, Callable[..., None]] = {
+            "open": self._opened,
+            "os.rename": lambda frame, _source, target, *_: self._written(frame, target),
+            "os.mkdir": lambda frame, path, *_: self._written(frame, path),
+            "sqlite3.connect": self._written,
+            "tempfile.mkstemp": lambda _, path: self._temporary.append(os.path.abspath(os.fsdecode(path))),
+            "tempfile.mkdtemp": lambda _, path: self._temporary.append(os.path.abspath(os.fsdecode(path))),
+            "os.listdir": self._listed,
+            "os.scandir": self._listed,
+            "glob.glob/2": self._globbed,
+            "pathlib.Path.glob": lambda frame, path, pattern: self._matched(frame, path, pattern),
+            "pathlib.Path.rglob": lambda frame, path, pattern: self._matched(frame, path, f"**/{pattern}"),
+            "subprocess.Popen": lambda frame, _, words, cwd, variables: self._ran(frame, words, cwd, variables),
+            "os.system": lambda frame, line: self._ran(frame, [line], None, None),
+        }
+
+        def hook(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in handlers:
+                with contextlib.suppress(Exception):  # it must not fail the user's call, whatever its arguments are
+                    handlers[event](sys._getframe(1), *arguments)
+
+        sys.addaudithook(hook)
+
+    def report_soon(self, event: CopyEvent, path: str, detail: str = "") -> None:
+        """Queue a report. The calling thread may hold any lock, so it does not send it."""
+        if os.getpid() == self._pid:
+            self._unsent.append((event, path, detail))
+            self.has_news = True
+            timer = threading.Timer(DELAY_S, self._send)
+            timer.daemon = True
+            timer.start()
+
+    def check(self) -> None:
+        """Report the files that are still there now that a task has ended, and all else that is queued. Thread-safe."""
+        self.has_news = False
+        pending, self._pending = self._pending, {}
+        for path, since_ns in pending.copy().items():
+            with contextlib.suppress(OSError):
+                status = os.stat(path)
+                if stat.S_ISDIR(status.st_mode) and self._is_new_directory(path):
+                    self._report_write(written_file(path, since_ns) or "")
+                elif stat.S_ISREG(status.st_mode) and status.st_ctime_ns >= since_ns:
+                    self._report_write(path if self._is_new_directory(os.path.dirname(path)) else "")
+        self._send()
+
+    def finish(self) -> None:
+        """Make the last check, when the worker exits."""
+        for directory in _common_directories():
+            with contextlib.suppress(OSError), os.scandir(directory) as entries:
+                for _, entry in zip(range(ENTRIES_MAX), entries, strict=False):
+                    if re.fullmatch(_NATIVE_FORMATS, entry.name) and entry.stat().st_uid == os.getuid():
+                        self._expect(entry.path, self._began_ns)
+        self.check()
+
+    def _send(self) -> None:
+        with contextlib.suppress(IndexError):
+            while True:
+                self._watcher.report(*self._unsent.popleft())
+
+    # Writes.
+
+    def _opened(self, frame: FrameType, path: Any, _mode: str | None, flags: int) -> None:
+        if flags & (os.O_WRONLY | os.O_RDWR) and not isinstance(path, int):
+            self._written(frame, path)
+
+    def _written(self, frame: FrameType, given: Any) -> None:
+        path = os.path.abspath(os.fsdecode(given))
+        self._create_parent(path)
+        is_candidate = self._is_outside(path) and path not in _common_directories()  # tempfile opens its directory
+        if is_candidate and callers.is_named_by_user(frame, lambda text: _leads_to(text, path)):
+            self._expect(path, time_ns() - TICK_NS)
+
+    def _create_parent(self, path: str) -> None:
+        """Create a directory that the program has, but that the copy lacks because its files are not sent."""
+        parent = os.path.dirname(path)
+        if any(is_below(parent, directory) for directory in self._watcher.omitted_directories):
+            os.makedirs(parent, exist_ok=True)
+
+    def _is_outside(self, path: str) -> bool:
+        """Return whether a write may go unnoticed: it is not in a watched, shared, temporary or hidden directory."""
+        if len(self._directories) >= CHECKED_MAX or not self._directories.isdisjoint((path, os.path.dirname(path))):
+            return False
+        if is_below(path, cache := cache_root()):  # only a path such as ../../x leads out of the copies
+            return not re.match(rf"({copies.PROJECTS}/|{copies.WORK}|unlocked/)", path[len(cache) + 1 :])
+        known = (*self._watcher.own_directories, self.shared_root, *announced, *self._temporary)
+        is_known = any(directory and is_below(path, directory) for directory in known)
+        return not (is_known or f"{os.sep}." in path or path.startswith(_system.KERNEL_DIRECTORIES))
+
+    def _expect(self, path: str, since_ns: int) -> None:
+        if self._is_outside(path):
+            if len(self._pending) >= PENDING_MAX:  # the oldest are the likeliest to have been deleted
+                self._pending.pop(next(iter(self._pending)))
+            self._pending.setdefault(path, since_ns)
+            self.has_news = True
+
+    def _is_new_directory(self, directory: str) -> bool:
+        is_new = directory not in self._directories
+        self._directories.add(directory)
+        return is_new
+
+    def _report_write(self, path: str) -> None:
+        if path:  # even a shared cache is not where the program looks for the file
+            stamp = None if is_below(path, cache_root()) else stamps.read(path)
+            self._unsent.append((CopyEvent.WRITTEN_ELSEWHERE, path, json.dumps(stamp)))
+
+    # Listings.
+
+    def _listed(self, frame: FrameType, directory: Any) -> None:
+        if len(self._listings) >= CHECKED_MAX or isinstance(directory, int):
+            return
+        if not any(map(_is_globbing, callers.library_frames(frame) or ())):
+            self._matched(frame, directory or os.curdir, "*")
+
+    def _globbed(self, frame: FrameType, pattern: Any, is_recursive: bool, root: Any, fd: int | None) -> None:
+        parts = os.fsdecode(pattern).split(os.sep)
+        fixed = next((index for index, part in enumerate(parts) if glob.escape(part) != part), len(parts))
+        if fixed < len(parts) and fd is None:
+            directory = os.path.join(os.fsdecode(root or ""), os.sep.join([*parts[:fixed], ""])) or os.curdir
+            rest = os.sep.join(parts[fixed:])
+            self._matched(frame, directory, rest if is_recursive else rest.replace("**", "*"), has_hidden=False)
+
+    def _matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
+        given, pattern = os.fsdecode(given), os.fsdecode(pattern)
+        directory = os.path.abspath(given)
+        key = directory, pattern, has_hidden
+        if key in self._listings or len(self._listings) >= CHECKED_MAX:
+            return
+
+        def names_it(text: str) -> bool:
+            return _leads_to(text, directory) or text.endswith(pattern)
+
+        if not callers.is_named_by_user(frame, names_it):
+            return
+        original = self._original_of(given)
+        known = (self.shared_root, *self._temporary)
+        if original and not any(one and is_below(directory, one) for one in known):
+            self._listings.add(key)
+            if (listing := listings.take(directory, pattern, has_hidden=has_hidden)) is not None:
+                self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
+
+    def _original_of(self, path: str) -> str:
+        """Return the path that a task on the program's host would have used, or "" if there is no such thing."""
+        if not os.path.isabs(path):
+            cwd = self._original_of(os.getcwd())
+            return cwd and os.path.normpath(os.path.join(cwd, path))
+        path, home = os.path.normpath(path), os.path.expanduser("~")
+        for copy, root in self._watcher.roots.items():
+            if is_below(path, copy):
+                return root and root + path[len(copy) :]
+        if is_below(path, cache_root()) or f"{path}{os.sep}".startswith(_system.KERNEL_DIRECTORIES):
+            return ""
+        return f"~{path[len(home) :]}" if is_below(path, home) and home != os.sep else path
+
+    # Subprocesses.
+
+    def _ran(self, frame: FrameType, words: Any, cwd: Any, variables: Mapping[str, str] | None) -> None:
+        line = " ".join(map(os.fsdecode, words if isinstance(words, list | tuple) else [words]))
+        if not callers.is_named_by_user(frame, lambda text: len(text) > 1 and text in line):
+            return
+        names = re.findall(r"""[^\s'"<>|&;()=]+""", os.path.expandvars(line))[:PENDING_MAX]
+        paths = [os.path.abspath(os.path.join(os.fsdecode(cwd or ""), os.path.expanduser(name))) for name in names]
+        for name, path in zip(names, paths, strict=True):
+            if name.startswith((os.sep, "~", os.pardir)) and not os.path.isdir(path):
+                self._expect(path, time_ns() - TICK_NS)
+        if line not in self._commands and len(self._commands) < CHECKED_MAX:
+            self._commands.add(line)
+            text = "\n".join([line, *_scripts(paths)])
+            shell_variables.check_command(text, variables)
+            self.on_command(text)
+
+
+def _common_directories() -> tuple[str, str]:
+    return os.path.expanduser("~"), os.path.normpath(os.environ.get("TMPDIR") or "/tmp")
+
+
+def _leads_to(text: str, path: str) -> bool:
+    """Return whether an argument is a path, a directory above it, or the path without its suffix."""
+    return text != os.sep and "\0" not in text and path.startswith(os.path.abspath(os.path.expanduser(text)))
+
+
+def _is_globbing(frame: FrameType) -> bool:
+    return callers.module_of(frame) == "glob" or frame.f_code.co_name in ("glob", "rglob")
+
+
+def _scripts(paths: Sequence[str]) -> list[str]:
+    texts = []
+    for path in paths:
+        if path.endswith(_SCRIPTS) and os.path.isfile(path):
+            with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+                texts.append(file.read(SCRIPT_BYTES_MAX))
+    return texts
