@@ -11,7 +11,8 @@ import functools
 import itertools
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+import types
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import zmesh
@@ -24,7 +25,7 @@ from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
 from .arguments.inputs import split_command_line
 from .jobs import process, worker
 from .jobs.inherited import InheritedState
-from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task, WorkerReport
+from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
 from .selection import Selection
 from .settings import Settings
 
@@ -78,9 +79,7 @@ class Submitter:
         self._warm_up = None if settings.jobs or settings.on else self._function.remote([])
 
     def _job_function(self) -> Any:
-        information = connection.auto_init().information
-        is_alone = information.get("private") and not information.get("relay")
-        function = job_function(self._job_env, self._name, live=self.live, nodes=None if is_alone else self._admitted)
+        function = job_function(self._job_env, self._name, live=self.live, nodes=self._admitted)
         return function.options(generator_backpressure=AHEAD_MAX) if self._has_backpressure else function
 
     def _members(self) -> list[dict[str, Any]]:
@@ -271,15 +270,14 @@ def job_function(job_env: JobEnvironment, command: str, *, live: bool, nodes: fr
         live: Stream output as it is written.
         nodes: The IDs of the nodes that may run jobs, or None for all.
     """
-    work = functools.partial(worker.stream if live else worker.run, job_env)
-
-    # This function is pickled by value, so that it also keeps jobs off a new node of an earlier release.
-    def work_if_admitted(tasks: Sequence[Task]) -> Iterator[WorkerReport]:
-        if nodes and zmesh.get_runtime_context().get_node_id() in nodes:
-            yield from work(tasks)
-        elif tasks:
-            yield None
-
+    # Use module-level functions, which workers import by name. Pickling a closure would delay the first job.
+    work: Any = functools.partial(worker.stream if live else worker.run, job_env)
+    if nodes is not None:
+        guard: Any = worker.run_if_admitted
+        if connection.auto_init().environments.may_use_other_hosts:
+            # A copy is pickled by value, so that a new node of an earlier release has it too.
+            guard = types.FunctionType(guard.__code__, guard.__globals__)
+        work = functools.partial(guard, nodes, work)
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."
-    return zmesh.remote(work if nodes is None else work_if_admitted).options(max_retries=0, name=name or "job")
+    return zmesh.remote(work).options(max_retries=0, name=name or "job")

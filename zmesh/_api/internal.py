@@ -55,8 +55,7 @@ def node_info() -> NodeInfo:
 
 def may_use_other_hosts() -> bool:
     """Return whether tasks may run, now or later, where this host's files are missing. Sends no message."""
-    session = auto_init()
-    return not node_info().is_in_process and (session.environments._remote_workers or session.core.others_lack_files)
+    return not node_info().is_in_process and auto_init().environments.may_use_other_hosts
 
 
 def announces_files_in(directory: str) -> None:

@@ -15,7 +15,9 @@ printed only when the job finishes.
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
+from typing import Any
 
+import zmesh
 from zmesh import _system
 from zmesh.exceptions import MeshError
 
@@ -26,6 +28,14 @@ from .task import STDERR, STDOUT, Data, JobEnvironment, Outcome, OutputChunk, Ta
 MIN_FREE_BYTES = 8192  # a file system with less free space than this is considered full
 STALL_S = 0.05  # if a job takes longer than this, the rest of its batch is requeued for other workers
 REPORT_INTERVAL_S = 0.05  # interval at which the outcomes of short jobs are reported
+
+
+def run_if_admitted(nodes: frozenset[str], work: Any, tasks: Sequence[Any]) -> Iterator[Any]:
+    """Call `run` or `stream` on these nodes only. One that joins during a run must be surveyed first."""
+    if zmesh.get_runtime_context().get_node_id() in nodes:
+        yield from work(tasks)
+    elif tasks:
+        yield None
 
 
 def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport]:

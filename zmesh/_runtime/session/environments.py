@@ -67,6 +67,11 @@ class Environments:
         # Each stored package and the ref that keeps its zip data alive, by digest.
         self._shared: dict[str, tuple[Package, ObjectRef[Any]]] = {}
 
+    @property
+    def may_use_other_hosts(self) -> bool:
+        """Whether tasks may run, now or later, where this host's files are missing."""
+        return self._remote_workers or self._session.core.others_lack_files
+
     def enter(self, runtime_env: dict[str, Any]) -> None:
         """Use this runtime_env for all tasks that the driver submits from now on."""
         from zmesh._options import environments as envs
