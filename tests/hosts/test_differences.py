@@ -102,6 +102,22 @@ def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, na
     assert name in line.partition("did not find")[2]
 
 
+def test_the_observed_functions_behave_as_before(cluster):
+    body = """
+import copy, inspect, io, pickle
+class Holder:
+    opener, lister = open, os.listdir
+for function in open, os.listdir, os.replace, glob.iglob, pathlib.Path.glob:
+    assert pickle.loads(pickle.dumps(function)) is copy.deepcopy(function) is function
+assert io.open is open and os.scandir in os.supports_fd and "encoding" in inspect.signature(open).parameters
+assert Holder().lister(path="b") == ["c"] and Holder().opener(file="b/c").read() == "text"
+assert subprocess.Popen(args=(word for word in ["true"])).wait() == 0
+return open, os.listdir, os.environ["HOME"]
+"""
+    code = in_task(body) + "assert zmesh.get(on(1, task).remote())[:2] == (open, os.listdir)"
+    assert Project(cluster, {"b/c": "text"}).run(code) == ""
+
+
 def test_a_task_can_write_into_any_ignored_directory_but_does_not_find_it_beforehand(cluster):
     project = Project(cluster, {".gitignore": "models/", "models/old": "old"})
     project.run(in_task("assert not os.path.exists('models')\nsave('models/new')"))

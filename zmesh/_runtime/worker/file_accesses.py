@@ -1,20 +1,23 @@
 """Notices the uses of files that may have another effect on this host than on the program's.
 
-An audit hook sees what tasks write, list and run. A path counts only if the user's code has named it, so the caches of
+Wrappers see what tasks write, list and run. A path counts only if the user's code has named it, so the caches of
 libraries do not. The worker cannot know what the program's host has, so it reports what it has found, and the driver
-compares (connect/host_differences.py). The hook is installed only on hosts other than the program's.
+compares (connect/host_differences.py). The wrappers are installed only on hosts other than the program's.
 """
 
+import builtins
 import contextlib
 import glob
+import io
 import json
 import os
+import pathlib
 import re
 import stat
-import sys
+import subprocess
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from time import time_ns
 from types import FrameType
 from typing import Any
@@ -26,15 +29,16 @@ from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.program.files import is_below
 from zmesh._runtime.worker import callers, shell_variables
 from zmesh._runtime.worker.copy_watcher import ENTRIES_MAX, TICK_NS, CopyWatcher, written_file
+from zmesh._runtime.worker.observed_calls import observe
 from zmesh._wire.messages import CopyEvent
 
 CHECKED_MAX = 32  # how many directories a worker reports writes in, and how many listings and commands it checks
-PENDING_MAX = 100  # how many written paths are remembered until a task ends, and how many temporary ones
+PENDING_MAX = 100  # how many written paths are remembered until a task ends
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
 _SCRIPTS = (".py", ".sh", ".bash", ".R", ".jl", ".pl")
-# C libraries write these without an audit event. They are looked for at the top of the home and temporary directories.
-_NATIVE_FORMATS = r"(?!tmp|\.).*\.(pt|pth|safetensors|onnx|h5|hdf5|nc|parquet|feather|arrow|csv|png|jpg|tiff?|mp4|wav)"
+# C libraries write these without Python's `open`. They are looked for at the top of the home and temporary directories.
+_NATIVE_FORMATS = r".*\.(pth?|safetensors|onnx|h5|hdf5|nc|parquet|feather|arrow|csv|db|sqlite3?|png|jpg|tiff?|mp4|wav)"
 
 announced: set[str] = set()  # the directories about whose files a library of zmesh warns itself
 
@@ -60,35 +64,24 @@ class FileAccesses:
         self._began_ns = time_ns()
         self._unsent: deque[tuple[CopyEvent, str, str]] = deque()
         self._pending: dict[str, int] = {}  # {path that may be written: since when}
-        self._temporary: deque[str] = deque(maxlen=PENDING_MAX)
         self._directories: set[str] = set()  # those in which a write has been reported, or that have been searched
         self._listings: set[tuple[str, str, bool]] = set()
         self._commands: set[str] = set()
 
     def install(self) -> None:
-        """Add the audit hook, which cannot be removed."""
-        handlers: dict[str, Callable[..., None]] = {
-            "open": self._opened,
-            "os.rename": lambda frame, _source, target, *_: self._written(frame, target),
-            "os.mkdir": lambda frame, path, *_: self._written(frame, path),
-            "sqlite3.connect": self._written,
-            "tempfile.mkstemp": lambda _, path: self._temporary.append(os.path.abspath(os.fsdecode(path))),
-            "tempfile.mkdtemp": lambda _, path: self._temporary.append(os.path.abspath(os.fsdecode(path))),
-            "os.listdir": self._listed,
-            "os.scandir": self._listed,
-            "glob.glob/2": self._globbed,
-            "pathlib.Path.glob": lambda frame, path, pattern: self._matched(frame, path, pattern),
-            "pathlib.Path.rglob": lambda frame, path, pattern: self._matched(frame, path, f"**/{pattern}"),
-            "subprocess.Popen": lambda frame, _, words, cwd, variables: self._ran(frame, words, cwd, variables),
-            "os.system": lambda frame, line: self._ran(frame, [line], None, None),
-        }
-
-        def hook(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in handlers:
-                with contextlib.suppress(Exception):  # it must not fail the user's call, whatever its arguments are
-                    handlers[event](sys._getframe(1), *arguments)
-
-        sys.addaudithook(hook)
+        """Wrap the functions of the standard library that write, list and run."""
+        observe(builtins, "open", self._opened)
+        vars(io)["open"] = builtins.open
+        observe(os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self._written(frame, path))
+        for name in ("rename", "replace"):
+            observe(os, name, lambda frame, src, dst: self._written(frame, dst))
+        for name in ("listdir", "scandir"):
+            observe(os, name, self._listed)
+        observe(glob, "iglob", self._globbed)
+        observe(pathlib.Path, "glob", lambda frame, path, pattern, **_: self._matched(frame, path, pattern))
+        observe(pathlib.Path, "rglob", lambda frame, path, pattern, **_: self._matched(frame, path, f"**/{pattern}"))
+        observe(os, "system", self._ran)
+        observe(subprocess.Popen, "__init__", lambda frame, _, *args, **kwargs: self._ran(frame, *args, **kwargs))
 
     def report_soon(self, event: CopyEvent, path: str, detail: str = "") -> None:
         """Queue a report. The calling thread may hold any lock, so it does not send it."""
@@ -106,6 +99,8 @@ class FileAccesses:
         for path, since_ns in pending.copy().items():
             with contextlib.suppress(OSError):
                 status = os.stat(path)
+                if _is_temporary(path):
+                    continue
                 if stat.S_ISDIR(status.st_mode) and self._is_new_directory(path):
                     self._report_write(written_file(path, since_ns) or "")
                 elif stat.S_ISREG(status.st_mode) and status.st_ctime_ns >= since_ns:
@@ -128,9 +123,9 @@ class FileAccesses:
 
     # Writes.
 
-    def _opened(self, frame: FrameType, path: Any, _mode: str | None, flags: int) -> None:
-        if flags & (os.O_WRONLY | os.O_RDWR) and not isinstance(path, int):
-            self._written(frame, path)
+    def _opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+        if mode.strip("rbt") and not isinstance(file, int):
+            self._written(frame, file)
 
     def _written(self, frame: FrameType, given: Any) -> None:
         path = os.path.abspath(os.fsdecode(given))
@@ -146,12 +141,12 @@ class FileAccesses:
             os.makedirs(parent, exist_ok=True)
 
     def _is_outside(self, path: str) -> bool:
-        """Return whether a write may go unnoticed: it is not in a watched, shared, temporary or hidden directory."""
+        """Return whether a write may go unnoticed: it is not in a watched, shared or hidden directory."""
         if len(self._directories) >= CHECKED_MAX or not self._directories.isdisjoint((path, os.path.dirname(path))):
             return False
         if is_below(path, cache := cache_root()):  # only a path such as ../../x leads out of the copies
             return not re.match(rf"({copies.PROJECTS}/|{copies.WORK}|unlocked/)", path[len(cache) + 1 :])
-        known = (*self._watcher.own_directories, self.shared_root, *announced, *self._temporary)
+        known = (*self._watcher.own_directories, self.shared_root, *announced)
         is_known = any(directory and is_below(path, directory) for directory in known)
         return not (is_known or f"{os.sep}." in path or path.startswith(_system.KERNEL_DIRECTORIES))
 
@@ -174,19 +169,20 @@ class FileAccesses:
 
     # Listings.
 
-    def _listed(self, frame: FrameType, directory: Any) -> None:
-        if len(self._listings) >= CHECKED_MAX or isinstance(directory, int):
+    def _listed(self, frame: FrameType, path: Any = None) -> None:
+        if len(self._listings) >= CHECKED_MAX or isinstance(path, int):
             return
         if not any(map(_is_globbing, callers.library_frames(frame) or ())):
-            self._matched(frame, directory or os.curdir, "*")
+            self._matched(frame, path or os.curdir, "*")
 
-    def _globbed(self, frame: FrameType, pattern: Any, is_recursive: bool, root: Any, fd: int | None) -> None:
-        parts = os.fsdecode(pattern).split(os.sep)
+    def _globbed(self, frame: FrameType, pathname: Any, **options: Any) -> None:
+        parts = os.fsdecode(pathname).split(os.sep)
         fixed = next((index for index, part in enumerate(parts) if glob.escape(part) != part), len(parts))
-        if fixed < len(parts) and fd is None:
-            directory = os.path.join(os.fsdecode(root or ""), os.sep.join([*parts[:fixed], ""])) or os.curdir
-            rest = os.sep.join(parts[fixed:])
-            self._matched(frame, directory, rest if is_recursive else rest.replace("**", "*"), has_hidden=False)
+        if fixed < len(parts) and options.get("dir_fd") is None:
+            directory = os.path.join(os.fsdecode(options.get("root_dir") or ""), os.sep.join([*parts[:fixed], ""]))
+            pattern = os.sep.join(parts[fixed:])
+            pattern = pattern if options.get("recursive") else pattern.replace("**", "*")
+            self._matched(frame, directory or os.curdir, pattern, has_hidden=options.get("include_hidden", False))
 
     def _matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
         given, pattern = os.fsdecode(given), os.fsdecode(pattern)
@@ -196,13 +192,12 @@ class FileAccesses:
             return
 
         def names_it(text: str) -> bool:
-            return _leads_to(text, directory) or text.endswith(pattern)
+            return _leads_to(text, directory) or glob.escape(text) != text  # or it is the pattern
 
         if not callers.is_named_by_user(frame, names_it):
             return
         original = self._original_of(given)
-        known = (self.shared_root, *self._temporary)
-        if original and not any(one and is_below(directory, one) for one in known):
+        if original and not (_is_temporary(directory) or (self.shared_root and is_below(directory, self.shared_root))):
             self._listings.add(key)
             if (listing := listings.take(directory, pattern, has_hidden=has_hidden)) is not None:
                 self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
@@ -222,8 +217,8 @@ class FileAccesses:
 
     # Subprocesses.
 
-    def _ran(self, frame: FrameType, words: Any, cwd: Any, variables: Mapping[str, str] | None) -> None:
-        line = " ".join(map(os.fsdecode, words if isinstance(words, list | tuple) else [words]))
+    def _ran(self, frame: FrameType, args: Any, *_: Any, cwd: Any = None, env: Any = None, **__: Any) -> None:
+        line = " ".join(map(os.fsdecode, args if isinstance(args, list | tuple) else [args]))
         if not callers.is_named_by_user(frame, lambda text: len(text) > 1 and text in line):
             return
         names = re.findall(r"""[^\s'"<>|&;()=]+""", os.path.expandvars(line))[:PENDING_MAX]
@@ -234,12 +229,21 @@ class FileAccesses:
         if line not in self._commands and len(self._commands) < CHECKED_MAX:
             self._commands.add(line)
             text = "\n".join([line, *_scripts(paths)])
-            shell_variables.check_command(text, variables)
+            shell_variables.check_command(text, env)
             self.on_command(text)
 
 
 def _common_directories() -> tuple[str, str]:
     return os.path.expanduser("~"), os.path.normpath(os.environ.get("TMPDIR") or "/tmp")
+
+
+def _is_temporary(path: str) -> bool:
+    """Return whether a path is in a file or directory that `tempfile` has made: a private one with a random name."""
+    _, top = _common_directories()
+    name = path[len(top) + 1 :].partition(os.sep)[0] if is_below(path, top) else ""
+    with contextlib.suppress(OSError):
+        return bool(re.search(r"[a-z0-9_]{8}", name)) and not os.stat(os.path.join(top, name)).st_mode & 0o077
+    return False
 
 
 def _leads_to(text: str, path: str) -> bool:

@@ -1,0 +1,58 @@
+"""Lets a worker see the calls of functions of the standard library, without changing what they do.
+
+An audit hook would need no wrappers, but it also runs for each call of `id`, and makes `copy.deepcopy` three times
+slower.
+"""
+
+import contextlib
+import functools
+import os
+import sys
+import types
+from collections.abc import Callable
+from typing import Any
+
+
+class _ObservedBuiltin:
+    """Like a built-in function, it does not become a method in a class, and is pickled by name."""
+
+    __name__: str
+
+    def __init__(self, original: Callable[..., Any], observer: Callable[..., None], module: str) -> None:
+        functools.update_wrapper(self, original)
+        self.__module__ = module
+        self._original, self._observer = original, observer
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        with contextlib.suppress(Exception):
+            self._observer(sys._getframe(1), *args, **kwargs)
+        return self._original(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return self.__name__
+
+    def __repr__(self) -> str:
+        return repr(self._original)
+
+
+def observe(owner: Any, name: str, observer: Callable[..., None]) -> None:
+    """Replace a function of a module or class for good.
+
+    Args:
+        observer: Called first, with the caller's frame and the arguments. Its exceptions are ignored, so it need not
+            check them.
+    """
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def function(*args: Any, **kwargs: Any) -> Any:
+        with contextlib.suppress(Exception):
+            observer(sys._getframe(1), *args, **kwargs)
+        return original(*args, **kwargs)
+
+    is_builtin = not isinstance(original, types.FunctionType)
+    wrapper = _ObservedBuiltin(original, observer, owner.__name__) if is_builtin else function
+    for supported in (os.supports_fd, os.supports_dir_fd):
+        if original in supported:
+            supported.add(wrapper)
+    setattr(owner, name, wrapper)
