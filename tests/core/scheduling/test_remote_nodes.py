@@ -17,6 +17,7 @@ def test_node_affinity_error_blames_membership_only_if_the_node_is_unknown() -> 
     for node in (ME, OTHER):
         assert nodes.explain({f"{NODE}{node.hex()}": 1, "lamp": 1}, first_missing).startswith("no lamp.")
     assert "is not a member" in nodes.explain({f"{NODE}{GONE.hex()}": 1}, first_missing)
+    assert "remote client" in nodes.explain({f"{NODE}{ME.hex()}": 1}, lambda shape: "it has nothing")
 
 
 def test_a_node_without_resources_names_the_largest_member():

@@ -114,6 +114,8 @@ class RemoteNodes:
                 )
         for name in shape:
             own = name == f"{NODE}{self._node.hex()}"
+            if own and missing({name: shape[name]}):
+                return "it is for the node of a remote client, which runs no tasks: `zmesh status` lists the members"
             if name.startswith(NODE) and not (own or any(name in total for total in self.totals.values())):
                 return f"it is for {name}, which is not a member of the mesh: `zmesh status` lists the members"
         if not self.hosts:
