@@ -154,7 +154,7 @@ def test_a_job_resumes_by_itself_after_a_reboot_and_its_old_files_are_removed(no
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     node, starts, files = nodes.start(), tmp_path / "starts", tmp_path / "files"
     files.mkdir()
-    (files / "job.sh").write_text(f"pwd >> {starts}; sleep 600")
+    (files / "job.sh").write_text(f"touch made; pwd >> {starts}; sleep 600")
     told("job", "submit", "--node", "n0", "--restarts", "1", "--working-dir", str(files), "--", "sh job.sh")
     until(lambda: starts.exists() and starts.read_text())
     processes = [node.pid, *(worker["pid"] for worker in lifecycle.status("n0")["workers"] if worker["pid"])]
@@ -164,6 +164,7 @@ def test_a_job_resumes_by_itself_after_a_reboot_and_its_old_files_are_removed(no
     assert "resumes the unfinished job job-" in lifecycle.start("n0", {"num_cpus": 1}).warning
     until(lambda: len(starts.read_text().split()) == 2)
     assert [os.path.exists(path) for path in starts.read_text().split()] == [False, True]
+    assert [path.name for path in tmp_path.glob("zmesh-job-files-*/*")] == ["made"]
 
 
 def test_large_logs_are_kept_whole_and_their_directory_is_recreated(nodes, tmp_path, monkeypatch):  # noqa: F811

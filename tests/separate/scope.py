@@ -45,6 +45,8 @@ ONE_HOST = {
     ),
     "they expect the placement on a single host": (
         "tests/separate/test_programs.py::test_pipeline[zmesh up",  # `zmesh exec --all` prints a line for each host
+        "tests/compat/test_basics.py::test_a_program_looks_around",
+        "tests/compat/test_placement_groups.py::test_other_strategies",
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
