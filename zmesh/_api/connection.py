@@ -271,7 +271,7 @@ def _start_session(
 
 
 def _fetch_files_of_child() -> None:
-    if _session is not None and _has_own_session() and _session.environments.roots:
+    if _session is not None and _has_own_session() and _session.environments.sent:
         vars(threading)["_shutdown"]()  # join the other threads first, as they may still submit tasks
         _shutdown_at_exit()
 

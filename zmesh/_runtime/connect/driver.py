@@ -113,7 +113,7 @@ class DriverSession(Session):
         self.tasks.check_files = self._check_files
 
     def _check_files(self, digest: str) -> None:
-        if self.environments.edits and (names := self.environments.edits.before_call(digest)):
+        if self.environments.sent and (names := self.environments.sent.edits.before_call(digest)):
             self.check_open()  # a forked child may have inherited the lock in its locked state
             with self.reactor.lock:
                 self._written.edited(names)
@@ -171,7 +171,7 @@ class DriverSession(Session):
     def shutdown(self) -> None:
         """Stop the job's actors and workers, fetch their output and files, disconnect, and stop a private node."""
         try:
-            if self.environments.roots or self._written.hosts:
+            if self.environments.sent or self._written.hosts:
                 end_work_and_fetch(self, self._written)
             else:
                 end_work(self)

@@ -32,8 +32,9 @@ class PinnedTasks:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self.roots = session.environments.directories()
-        self.originals = session.environments.originals or Originals()
+        sent = session.environments.sent
+        self.roots = sent.directories() if sent else set()
+        self.originals = sent.originals if sent else Originals()
         session.environments.forget_program()
 
     def submit(self, node: NodeID, function: Callable[..., Any], *args: Any) -> ObjectRef[Any] | None:

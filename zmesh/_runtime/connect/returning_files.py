@@ -228,7 +228,8 @@ def _files(count: int) -> str:
 
 def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> None:
     """Say where tasks left files on members whose release can neither report nor return them."""
-    packages = [f"files-{package.digest}" for _, (package, _) in session.environments.roots.values()]
+    sent = session.environments.sent
+    packages = [f"files-{package.digest}" for package in sent.packages.values()] if sent else []
     tasks = PinnedTasks(session)
     function = host_tasks.leftovers_on_old_host([f"work-*-{session.job.hex()}*", *packages])
     requests = [(member, tasks.submit(bytes.fromhex(member["node"]), function)) for member in members]

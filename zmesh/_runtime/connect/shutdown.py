@@ -51,7 +51,7 @@ def end_work(session: Session, other_nodes: Collection[NodeID] = ()) -> None:
 
 def end_work_and_fetch(session: Session, written: WrittenFiles) -> None:
     """Call `end_work`, and then fetch the files that tasks wrote on other hosts."""
-    edited = session.environments.edits.at_exit() if session.environments.edits else []
+    edited = session.environments.sent.edits.at_exit() if session.environments.sent else []
     with session.reactor.lock:
         written.edited(edited)
         written.is_ending = True

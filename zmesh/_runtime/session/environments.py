@@ -11,20 +11,17 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
-from zmesh._base import stamps
 from zmesh._options.limits import is_text
-from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import ray_mode
-from zmesh._runtime.program.files import is_below, program_context, program_root
+from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
 
 if TYPE_CHECKING:
-    from zmesh._options.archives import File, Selection
+    from zmesh._options.archives import File
     from zmesh._options.environments import Package
-    from zmesh._runtime.files.edits import Edits
-    from zmesh._runtime.files.originals import Originals
+    from zmesh._runtime.files.sent import SentDirectories
     from zmesh._runtime.session.interface import SessionInterface
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
@@ -49,12 +46,7 @@ class Environments:
         self._for_workers: Any = None  # the same runtime_env in wire format; see `envs.describe`
         self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
         self._sends_program = True
-        # In a driver: the last revision of each directory that was sent to other hosts, and its contents then.
-        self.roots: dict[str, tuple[int, Any]] = {}
-        self._selections: dict[str, Selection] = {}  # in a driver: what was last sent of each directory
-        self._stamps: dict[str, stamps.Stamp] = {}  # in a driver: of its directories
-        self.originals: Originals | None = None  # in a driver: the files that were sent, once there are any
-        self.edits: Edits | None = None  # likewise
+        self.sent: SentDirectories | None = None  # in a driver, once it has sent files to other hosts
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
         # recomputed only when the state changes.
@@ -97,10 +89,6 @@ class Environments:
             self._program = program
         if for_workers is not None:
             self._for_workers, self.here = for_workers, here
-
-    def directories(self) -> set[str]:
-        """Return the directories to which the files of tasks may return: those sent, and the working directories."""
-        return self._stamps.keys() - {""}
 
     def forget_program(self) -> None:
         """Stop attaching the driver's files to submitted tasks, which may outlive the driver or need no files."""
@@ -199,38 +187,17 @@ class Environments:
         is_needed = self._remote_workers or (self.began and self._session.core.others_lack_files)
         if not (is_needed and self._sends_program):
             return self._program
-        from zmesh._options import archives
-        from zmesh._runtime.files import edits, layout, originals
-        from zmesh._runtime.program import outdated_files, outdated_modules, package_versions
+        from zmesh._runtime.files.sent import SentDirectories
+        from zmesh._runtime.program import outdated_modules, package_versions
 
-        paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         with _packing:
             root = program_root()
             versions = (self._session.job, package_versions.summary())
-            others = {"modules": outdated_modules.summary(root), "versions": versions}
+            options = {"modules": outdated_modules.summary(root), "versions": versions}
             if not (os.path.isdir(root) and is_text(root)):
-                return others
-            # Even an empty package is sent, because the files of tasks come back only from a copy.
-            selection = self._selections[root] = archives.select_beside(
-                root, filter(None, paths), as_ray=ray_mode.has_semantics(), previous=self._selections.get(root)
-            )
-            cwd = current_directory()
-            if cwd != root and is_below(cwd, root):  # tasks start there, even if none of its files are sent
-                selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
-            names = [file.name for file in selection.files]
-            summary = tuple(outdated_files.fingerprint(root, names)) if names else None
-            package = self._packed(root, selection.files)
-            self.originals = self.originals or originals.Originals()
-            self.originals.add(selection.files)
-            self.edits = self.edits or edits.Edits(self.originals)
-            self.edits.add(package.digest, selection.files)
-            revision, contents = self.roots.get(root, (0, None))
-            revision += contents != (package, selection.directories)
-            self.roots[root] = revision, (package, selection.directories)
-            self._stamps |= {path: stamps.stamp(path) for path in {root, cwd} - self._stamps.keys()}
-            stamped = {path: self._stamps[path] for path in (root, cwd)}
-            sent = layout.Layout(revision, stamped, selection.directories, selection.omitted, selection.incomplete())
-            return others | {"program": (*package, root), "fingerprint": summary, "layout": layout.encode(sent)}
+                return options
+            self.sent = self.sent or SentDirectories()
+            return options | self.sent.options(root, self._packed)
 
     def _packed(self, key: Any, files: "list[File]") -> "Package":
         """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""
