@@ -38,6 +38,7 @@ ONE_HOST_BY_SOURCE = {
 ONE_HOST = {
     "a task needs all CPUs of the mesh, which are divided between two hosts": (
         "tests/mesh/tasks/test_tasks.py::test_tasks_get_the_resources_they_request",
+        "tests/mesh/tasks/test_task_names.py::test_repeated_options_give_each_task",
         "tests/mesh/tasks/test_worker_process.py::test_blas_thread_count",
         "tests/mesh/integrations/test_dask.py::test_annotations_set_resources_and_retries",
         "tests/tune/test_processes.py::test_resources_may_be_of_several_bundles_or_depend_on_the_config",

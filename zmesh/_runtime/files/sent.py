@@ -1,19 +1,24 @@
 """What a driver has sent of its directories, which it needs to send later revisions and to take files back."""
 
 import os
+import pathlib
 import sys
 from collections.abc import Callable
+from time import time_ns
 from typing import Any
 
 from zmesh._base import stamps
 from zmesh._options import archives
 from zmesh._options.environments import Package
+from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE
 from zmesh._runtime.files import layout
 from zmesh._runtime.files.edits import Edits
 from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import outdated_files, ray_mode
 from zmesh._runtime.program.files import is_below
+
+SETTLED_NS = 2_000_000_000  # a second change sooner than this may leave the ctime as it is
 
 
 class SentDirectories:
@@ -30,13 +35,29 @@ class SentDirectories:
         self._selections: dict[str, archives.Selection] = {}
         self._revisions: dict[str, int] = {}
         self._stamps: dict[str, stamps.Stamp] = {}
+        self._inputs: list[str] = []  # the paths on which the last selection depends
+        self._last: tuple[Any, dict[str, Any]] = None, {}  # the state of those before it was made, and its options
 
     def directories(self) -> set[str]:
         """Return the directories to which the files of tasks may return: those sent, and the working directories."""
         return self._stamps.keys() - {""}
 
     def options(self, root: str, pack: Callable[[str, list[archives.File]], Package]) -> dict[str, Any]:
-        """Select and pack the files of a directory as they are now, and return the task options that describe them."""
+        """Return the task options that describe the files of a directory as they are now, after packing them.
+
+        Selecting the files is far slower than checking that nothing has changed since the last time.
+        """
+        changed_ns = [_changed_ns(path) for path in self._inputs]
+        state = root, current_directory(), len(sys.modules), ray_mode.has_semantics(), changed_ns
+        last_state, options = self._last
+        if state != last_state:
+            is_settled = max(changed_ns, default=0) < time_ns() - SETTLED_NS
+            options = self._select(root, pack)
+            before, self._inputs = self._inputs, _inputs_of(root, self._selections[root])
+            self._last = state if is_settled and before == self._inputs else None, options
+        return options
+
+    def _select(self, root: str, pack: Callable[[str, list[archives.File]], Package]) -> dict[str, Any]:
         modules = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         previous, cwd = self._selections.get(root), current_directory()
         selection = archives.select_beside(
@@ -59,3 +80,19 @@ class SentDirectories:
             self._revisions[root], stamped, selection.directories, selection.omitted, selection.incomplete()
         )
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
+
+
+def _inputs_of(root: str, selection: archives.Selection) -> list[str]:
+    """Return the selected files, the directories in which another may appear, and their ignore files."""
+    folders = {*selection.directories, *selection.emptied, *(os.path.dirname(file.name) for file in selection.files)}
+    folders |= {str(parent) for folder in folders for parent in pathlib.PurePath(folder).parents}
+    paths = [os.path.join(root, folder) for folder in sorted({os.curdir, *folders})]
+    rules = (os.path.join(path, name) for path in paths for name in (*IGNORE_FILES, RAYIGNORE))
+    return [*paths, *filter(os.path.exists, rules), *(file.path for file in selection.files)]
+
+
+def _changed_ns(path: str) -> int:
+    try:
+        return os.stat(path).st_ctime_ns
+    except OSError:
+        return 0

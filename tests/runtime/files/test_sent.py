@@ -1,0 +1,58 @@
+"""_runtime/files/sent.py: a directory is selected again only if it may have changed."""
+
+import os
+import random
+import shutil
+from unittest import mock
+
+import pytest
+
+from tests.runtime.files.test_returning import write
+from tests.until import until
+from zmesh._options import archives
+from zmesh._options.environments import Package
+from zmesh._runtime.files import layout, sent
+
+NAMES = ["a", "b.csv", "d/a", "d/e/f/b.csv", "out/a", "x/y/z"]
+
+
+def pack(root, files):
+    return Package(archives.pack(files)[0], b"")
+
+
+def await_next_tick(path):
+    before = path.stat().st_ctime_ns
+    until(lambda: path.touch() or path.stat().st_ctime_ns > before)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_every_change_is_sent_and_nothing_is_selected_without_one(tmp_path, monkeypatch, seed):
+    rng, root, directories = random.Random(seed), tmp_path / "project", sent.SentDirectories()
+    write(root / "main.py", "")
+    monkeypatch.setattr(sent, "SETTLED_NS", 0)
+    changes = [
+        lambda path: write(path, str(rng.randrange(10))),
+        lambda path: path.unlink(missing_ok=True),
+        lambda path: path.parent.mkdir(parents=True, exist_ok=True),
+        lambda path: path.exists() and path.chmod(rng.choice([0o644, 0o755])),
+        lambda path: shutil.rmtree(root / rng.choice("dx"), ignore_errors=True),
+        lambda path: write(path.parent / ".gitignore", rng.choice(["*.csv", "out/", "e/", ""])),
+    ]
+    for _ in range(40):
+        (tmp_path / "clock").touch()
+        await_next_tick(tmp_path / "clock")
+        rng.choice(changes)(root / rng.choice(NAMES))
+        options, expected = directories.options(str(root), pack), archives.select_beside(str(root), ())
+        assert options["program"][0] == pack(root, expected.files).digest
+        assert set(layout.decode(options["layout"]).directories) >= set(expected.directories)
+        for _ in range(2):
+            directories.options(str(root), pack)
+        assert directories.options(str(root), mock.Mock(side_effect=AssertionError))["program"] == options["program"]
+
+
+def test_a_directory_that_has_just_changed_is_selected_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(sent, "time_ns", lambda: os.stat(tmp_path).st_ctime_ns)
+    directories, counted = sent.SentDirectories(), mock.Mock(side_effect=pack)
+    for _ in range(5):
+        directories.options(str(tmp_path), counted)
+    assert counted.call_count == 5
