@@ -131,6 +131,20 @@ def test_the_last_file_comes_back_however_the_program_ends(cluster, ending, stat
     assert project.files() == {"last": "task"}
 
 
+def test_a_program_in_a_shared_directory_ends_after_the_exit_handlers_of_its_workers(cluster):
+    project = Project(cluster)
+    project.path = f"{cluster.hosts.config_home}/shared"
+    project.here = pathlib.Path(project.path)
+    code = """
+def at_exit():
+    import atexit
+    atexit.register(lambda: (time.sleep(1), save("late"), print("goodbye", file=sys.stderr)))
+zmesh.get(on(1, at_exit).remote())
+"""
+    assert "goodbye" in project.run(code)
+    assert project.files() == {"late": "task"}
+
+
 def test_the_file_of_a_crashed_worker_comes_back_to_an_empty_directory(cluster):
     project = Project(cluster)
     code = PREAMBLE + "zmesh.wait([on(1, lambda: (save('last'), os._exit(1)), max_retries=0).remote()])"

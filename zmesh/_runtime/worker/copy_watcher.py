@@ -31,12 +31,14 @@ class CopyWatcher:
         roots: The program's directory for each copy, or "" for that of a `working_dir`.
         omitted_directories: The paths in the copies at which the program has directories whose files are not sent.
         own_directories: The directories of this host's own that are watched.
+        shared_root: The program's directory, if this host shares it.
     """
 
     def __init__(self, send: Callable[[CopyReport], None]) -> None:
         self.roots: dict[str, str] = {}
         self.omitted_directories: list[str] = []
         self.own_directories: list[str] = []
+        self.shared_root = ""
         self._send = send
         self._known: set[str] = set()  # the copies and other directories
         self._lock = threading.Lock()  # held during a check
@@ -83,6 +85,16 @@ class CopyWatcher:
         with self._lock:
             self._unshared[directory] = time_ns() - TICK_NS
             self._start()
+
+    def use_shared(self, directory: str) -> None:
+        """Record that tasks run in the program's own directory. The driver then waits for this worker at exit.
+
+        It would otherwise exit before the worker has flushed its files and its output.
+        """
+        self.shared_root = directory
+        if directory not in self._known:
+            self._known.add(directory)
+            self.report(CopyEvent.OPENED)
 
     def _start(self) -> None:
         if not self._is_running:

@@ -259,8 +259,8 @@ class Environment:
         """Watch the directories of this host in which tasks may write files that the program does not see."""
         if not layout.is_shared(root):
             self.watcher.watch_own(root)
-        elif self.accesses is not None:
-            self.accesses.shared_root = root
+        else:
+            self.watcher.use_shared(root)
         # Outside the program's directory, tasks run at the same path if this host has it.
         wanted = os.fsdecode(self._config["cwd"])
         is_outside = not (is_below(wanted, root) or wanted in self.program.substitutes)

@@ -51,13 +51,11 @@ class FileAccesses:
 
     Attributes:
         has_news: Whether `check` has anything to do.
-        shared_root: The program's directory, if this host shares it.
         on_command: Called with the command line and scripts of each subprocess.
     """
 
     def __init__(self, watcher: CopyWatcher) -> None:
         self.has_news = False
-        self.shared_root = ""
         self.on_command: Callable[[str], None] = lambda text: None
         self._watcher = watcher
         self._pid = os.getpid()
@@ -146,7 +144,7 @@ class FileAccesses:
             return False
         if is_below(path, cache := cache_root()):  # only a path such as ../../x leads out of the copies
             return not re.match(rf"({copies.PROJECTS}/|{copies.WORK}|unlocked/)", path[len(cache) + 1 :])
-        known = (*self._watcher.own_directories, self.shared_root, *announced)
+        known = (*self._watcher.own_directories, self._watcher.shared_root, *announced)
         is_known = any(directory and is_below(path, directory) for directory in known)
         return not (is_known or f"{os.sep}." in path or path.startswith(_system.KERNEL_DIRECTORIES))
 
@@ -197,7 +195,8 @@ class FileAccesses:
         if not callers.is_named_by_user(frame, names_it):
             return
         original = self._original_of(given)
-        if original and not (_is_temporary(directory) or (self.shared_root and is_below(directory, self.shared_root))):
+        shared = self._watcher.shared_root
+        if original and not (_is_temporary(directory) or (shared and is_below(directory, shared))):
             self._listings.add(key)
             if (listing := listings.take(directory, pattern, has_hidden=has_hidden)) is not None:
                 self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
