@@ -25,6 +25,7 @@ SIDE_CHANNELS = (
     "tests/data/test_datasink.py",
     "tests/memo/",
     "tests/serve/",
+    "tests/train/test_resuming.py",
     *(f"tests/{library}/test_processes.py" for library in ("data", "train", "tune")),
 )
 
@@ -48,6 +49,7 @@ ONE_HOST = {
         "tests/separate/test_programs.py::test_pipeline[zmesh up",  # `zmesh exec --all` prints a line for each host
         "tests/compat/test_basics.py::test_a_program_looks_around",
         "tests/compat/test_placement_groups.py::test_other_strategies",
+        "tests/data/test_lean.py::test_a_numeric_run_imports_only",  # one worker must run all tasks
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
