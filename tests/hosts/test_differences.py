@@ -66,6 +66,19 @@ def test_a_file_that_stays_outside_the_programs_directory_is_named(cluster, body
     assert f"{name} was written on the host host-1, outside the program's directory" in line
 
 
+def test_a_write_in_a_directory_that_an_earlier_task_has_created_is_named(cluster):
+    code = """
+class Writer:
+    def __init__(self):
+        os.mkdir("/tmp/early")
+    def write(self, name):
+        return name and save(name)
+writer = on(1, Writer).remote()
+zmesh.get([writer.write.remote(name) for name in ("", "/tmp/early/late")])
+"""
+    assert "/tmp/early/late was written on the host host-1" in Project(cluster).run(code)
+
+
 def test_temporary_cached_and_shared_files_cause_no_warning(cluster):
     library = pathlib.Path(cluster.hosts.config_home, "site-packages")
     write(library / "cacher.py", "def load(name): open('/tmp/cache-of-' + name, 'w').close()")

@@ -82,13 +82,12 @@ def _warning(report: fx.CopyReported) -> str:
             f"{host}. Such files do not come back: `zmesh leftovers` lists them"
         )
     if report.event == CopyEvent.WRITTEN_ELSEWHERE:
-        stamp = json.loads(report.detail)
         warning = (
             f"{path} was written on the host {host}, outside the program's directory. Such files stay on their host, "
             "and this program does not see them. Use a relative path inside the directory, or a file system that all "
             "hosts share"
         )
-        return "" if stamp and stamps.is_shared(stamp) else warning
+        return "" if any(map(stamps.is_shared, json.loads(report.detail))) else warning
     from zmesh._runtime.files import listings
 
     listing = listings.Listing(*json.loads(report.detail))

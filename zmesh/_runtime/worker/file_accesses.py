@@ -32,7 +32,7 @@ from zmesh._runtime.worker.copy_watcher import ENTRIES_MAX, TICK_NS, CopyWatcher
 from zmesh._runtime.worker.observed_calls import observe
 from zmesh._wire.messages import CopyEvent
 
-CHECKED_MAX = 32  # how many directories a worker reports writes in, and how many listings and commands it checks
+CHECKED_MAX = 32  # how many directories, listings and commands a worker checks of each
 PENDING_MAX = 100  # how many written paths are remembered until a task ends
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
@@ -62,7 +62,8 @@ class FileAccesses:
         self._began_ns = time_ns()
         self._unsent: deque[tuple[CopyEvent, str, str]] = deque()
         self._pending: dict[str, int] = {}  # {path that may be written: since when}
-        self._directories: set[str] = set()  # those in which a write has been reported, or that have been searched
+        self._directories: set[str] = set()  # those in which a write has been reported
+        self._searched: set[str] = set()  # those that tasks have created, in which compiled code may have written
         self._listings: set[tuple[str, str, bool]] = set()
         self._commands: set[str] = set()
 
@@ -99,10 +100,11 @@ class FileAccesses:
                 status = os.stat(path)
                 if _is_temporary(path):
                     continue
-                if stat.S_ISDIR(status.st_mode) and self._is_new_directory(path):
+                if stat.S_ISREG(status.st_mode) and status.st_ctime_ns >= since_ns:
+                    self._report_write(path)
+                elif stat.S_ISDIR(status.st_mode) and path not in self._searched and len(self._searched) < CHECKED_MAX:
+                    self._searched.add(path)
                     self._report_write(written_file(path, since_ns) or "")
-                elif stat.S_ISREG(status.st_mode) and status.st_ctime_ns >= since_ns:
-                    self._report_write(path if self._is_new_directory(os.path.dirname(path)) else "")
         self._send()
 
     def finish(self) -> None:
@@ -155,15 +157,19 @@ class FileAccesses:
             self._pending.setdefault(path, since_ns)
             self.has_news = True
 
-    def _is_new_directory(self, directory: str) -> bool:
-        is_new = directory not in self._directories
-        self._directories.add(directory)
-        return is_new
-
     def _report_write(self, path: str) -> None:
-        if path:  # even a shared cache is not where the program looks for the file
-            stamp = None if is_below(path, cache_root()) else stamps.read(path)
-            self._unsent.append((CopyEvent.WRITTEN_ELSEWHERE, path, json.dumps(stamp)))
+        """Report a file with the stamps that may show it to be shared. The program may have deleted it by then."""
+        directory = os.path.dirname(path)
+        if not path or directory in self._directories:
+            return
+        self._directories.add(directory)
+        if is_below(path, cache_root()):  # even a shared cache is not where the program looks for the file
+            evidence = []
+        elif directory in _common_directories():  # these change too often for their stamps to tell hosts apart
+            evidence = [stamps.read(path)]
+        else:
+            evidence = [stamps.read(path), stamps.stamp(directory)]
+        self._unsent.append((CopyEvent.WRITTEN_ELSEWHERE, path, json.dumps(evidence)))
 
     # Listings.
 

@@ -15,7 +15,7 @@ class CopyEvent(IntEnum):
     UNSEARCHED = 4  # `detail` is a directory of the host's own in which writes may go unnoticed
     INCOMPLETE = 5  # `path` is the copy, and `detail` names the directories and patterns whose files it lacks
     VARIABLE_READ = 6  # `path` is the name of a variable of the program's shell that differs on this host
-    WRITTEN_ELSEWHERE = 7  # `path` is a file outside the program's directory, and `detail` its stamp as JSON, or null
+    WRITTEN_ELSEWHERE = 7  # `path` is a file outside the program's directory, and `detail` a JSON list of stamps
     LISTED = 8  # `path` is a directory as the program would name it, and `detail` a Listing as JSON
     WRITTEN_BY_DETACHED = 9  # like WRITTEN, to the driver that created a detached actor
 
