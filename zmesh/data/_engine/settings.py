@@ -74,8 +74,12 @@ class RunSettings:
         store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
         self._store_bytes = store
         self.budget_bytes = int(limits.object_store_memory or STORE_SHARE * store)
-        self.block_bytes = max(1, min(context.target_max_block_size or self.budget_bytes, self.budget_bytes // 2))
-        self.part_bytes = max(1, min(PART_BYTES, self.budget_bytes // 2))
+        most = self.budget_bytes // 2
+        if internal.may_use_other_hosts():  # the budget is for all stores together, but a block must fit into one
+            hosts = len(_members(get_runtime_context().get_job_id(), int(time.monotonic())))
+            most = min(most, int(STORE_SHARE * store / hosts) // 2) if hosts > 1 else most
+        self.block_bytes = max(1, min(context.target_max_block_size or most, most))
+        self.part_bytes = max(1, min(PART_BYTES, most))
         self.keeps_order = context.execution_options.preserve_order
         self.warned_of_size = self.has_unknown_columns = False
         self.errors_left = context.max_errored_blocks
