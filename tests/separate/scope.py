@@ -42,6 +42,7 @@ ONE_HOST = {
         "tests/mesh/tasks/test_task_names.py::test_repeated_options_give_each_task",
         "tests/mesh/tasks/test_worker_process.py::test_blas_thread_count",
         "tests/mesh/integrations/test_dask.py::test_annotations_set_resources_and_retries",
+        "tests/serve/test_options.py::test_replicas_that_find_no_room",
         "tests/tune/test_processes.py::test_resources_may_be_of_several_bundles_or_depend_on_the_config",
         "tests/tune/test_processes.py::test_a_trial_for_whose_config_no_host_has_room_fails_alone",
     ),
@@ -51,12 +52,19 @@ ONE_HOST = {
         "tests/compat/test_placement_groups.py::test_other_strategies",
         "tests/data/test_lean.py::test_a_numeric_run_imports_only",  # one worker must run all tasks
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
+        "tests/serve/test_options.py::test_http_and_handles_find_a_model",  # a host's port prefers its own replicas
+        "tests/serve/test_options.py::test_no_host_has_more_replicas_than_it_may",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
     ),
     "they inspect the program's child processes": (
         "tests/data/test_processes.py::test_ten_times_the_store_is_mapped",
         "tests/mesh/tasks/test_tasks.py::test_a_node_exits_with_the_reason_if_its_forkserver_dies",
+    ),
+    "the hosts' nodes stop with the program that they kill, and lose the checkpoints that it has not yet written": (
+        "tests/tune/test_processes.py::test_num_to_keep_holds_after_the_program_was_killed[True-600]",
+        "tests/tune/test_processes.py::test_num_to_keep_holds_after_the_program_was_killed[False-600]",
+        "tests/tune/test_processes.py::test_trials_that_were_ended_in_a_pause",
     ),
     "they count the messages to a local worker": (
         "tests/mesh/tasks/test_tasks.py::test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread",
