@@ -1,15 +1,17 @@
 """Compares what a pattern matches on a task's host with what it matches on the program's."""
 
+import contextlib
+import fnmatch
 import glob
 import itertools
 import os
 import re
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from zmesh._base import stamps
 
 NAMES_MAX = 1000  # a host with more matches has data of its own, and is not compared
+VISITED_MAX = 10_000  # how many entries of directories a search looks at
 # Nearly every project has some of these, and no task looks for them.
 _OF_TOOLS = (
     r"(.*/)?(__pycache__|\.git\w*|\.?venv|\.zmesh.*|\.\w+_cache|\.DS_Store|\.idea|\.vscode|\.ipynb_checkpoints"
@@ -26,15 +28,43 @@ class Listing(NamedTuple):
     names: list[str]
 
 
-def _matches(directory: str, pattern: str, has_hidden: bool) -> Iterator[str]:
-    return glob.iglob(pattern, root_dir=directory, recursive=True, include_hidden=has_hidden)
+def _search(directory: str, pattern: str, has_hidden: bool) -> tuple[list[str], bool]:
+    """Return the matches, and whether they are complete. Unlike in `glob`, `**` follows no links."""
+    parts, found, budget = pattern.split(os.sep), set[str](), VISITED_MAX
+    pending = [("", 0)]  # a path, and how many parts it matches
+    while pending and budget:
+        path, index = pending.pop()
+        if index == len(parts):
+            found.add(path)
+        elif glob.escape(part := parts[index]) == part:
+            if os.path.lexists(os.path.join(directory, path, part)):
+                pending.append((os.path.join(path, part), index + 1))
+        else:
+            entries = _entries(os.path.join(directory, path), budget)
+            budget -= len(entries)
+            if part == "**":
+                pending.append((path, index + 1))
+            for name, is_directory in entries:
+                if name.startswith(".") and not (has_hidden or part.startswith(".")):
+                    continue
+                if part == "**" and is_directory:
+                    pending.append((os.path.join(path, name), index))
+                elif fnmatch.fnmatchcase(name, part) and (part != "**" or index + 1 == len(parts)):
+                    pending.append((os.path.join(path, name), index + 1))
+    return sorted(found - {""}), budget > 0
+
+
+def _entries(directory: str, limit: int) -> list[tuple[str, bool]]:
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
+        return [(entry.name, entry.is_dir(follow_symlinks=False)) for entry in itertools.islice(entries, limit)]
+    return []
 
 
 def take(directory: str, pattern: str, *, has_hidden: bool) -> Listing | None:
-    """List the matches on this host. Return None if there are too many."""
+    """List the matches on this host. Return None if there are too many, or too many places to look."""
     stamp = stamps.read(directory)
-    names = list(itertools.islice(_matches(directory, pattern, has_hidden), NAMES_MAX + 1))
-    return Listing(stamp, pattern, has_hidden, names) if len(names) <= NAMES_MAX else None
+    names, is_complete = _search(directory, pattern, has_hidden)
+    return Listing(stamp, pattern, has_hidden, names) if is_complete and len(names) <= NAMES_MAX else None
 
 
 def lacked_by(listing: Listing, directory: str) -> list[str]:
@@ -42,5 +72,5 @@ def lacked_by(listing: Listing, directory: str) -> list[str]:
     if stamps.matches(listing.stamp, stamps.read(directory)):
         return []
     theirs = set(listing.names)
-    ours = itertools.islice(_matches(directory, listing.pattern, listing.has_hidden), 10 * NAMES_MAX)
+    ours, _ = _search(directory, listing.pattern, listing.has_hidden)
     return [os.path.join(directory, name) for name in ours if not (name in theirs or re.fullmatch(_OF_TOOLS, name))]

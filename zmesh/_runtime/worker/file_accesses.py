@@ -69,6 +69,7 @@ class FileAccesses:
 
     def install(self) -> None:
         """Wrap the functions of the standard library that write, list and run."""
+        builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
         observe(builtins, "open", self._opened)
         vars(io)["open"] = builtins.open
         observe(os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self._written(frame, path))

@@ -4,13 +4,22 @@ An audit hook would need no wrappers, but it also runs for each call of `id`, an
 slower.
 """
 
-import contextlib
 import functools
 import os
 import sys
 import types
 from collections.abc import Callable
 from typing import Any
+
+
+def notify(observer: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+    """Call an observer. Ignore the errors that bad arguments or the system cause, but not a signal handler's."""
+    try:
+        observer(*args, **kwargs)
+    except TimeoutError:
+        raise
+    except (AttributeError, LookupError, OSError, RuntimeError, TypeError, ValueError):
+        pass
 
 
 class _ObservedBuiltin:
@@ -24,8 +33,7 @@ class _ObservedBuiltin:
         self._original, self._observer = original, observer
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        with contextlib.suppress(Exception):
-            self._observer(sys._getframe(1), *args, **kwargs)
+        notify(self._observer, sys._getframe(1), *args, **kwargs)
         return self._original(*args, **kwargs)
 
     def __reduce__(self) -> str:
@@ -39,15 +47,13 @@ def observe(owner: Any, name: str, observer: Callable[..., None]) -> None:
     """Replace a function of a module or class for good.
 
     Args:
-        observer: Called first, with the caller's frame and the arguments. Its exceptions are ignored, so it need not
-            check them.
+        observer: Called first, with the caller's frame and the arguments. It need not check them; see `notify`.
     """
     original = getattr(owner, name)
 
     @functools.wraps(original)
     def function(*args: Any, **kwargs: Any) -> Any:
-        with contextlib.suppress(Exception):
-            observer(sys._getframe(1), *args, **kwargs)
+        notify(observer, sys._getframe(1), *args, **kwargs)
         return original(*args, **kwargs)
 
     is_builtin = not isinstance(original, types.FunctionType)

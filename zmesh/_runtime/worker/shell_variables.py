@@ -8,11 +8,13 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import FrameType
 from typing import Any
 
 from zmesh._options.variables import describes_host
 from zmesh._runtime.program.state import checksum
 from zmesh._runtime.worker.callers import is_named_by_user
+from zmesh._runtime.worker.observed_calls import notify
 
 _Environ: Any = type(os.environ)
 
@@ -26,9 +28,8 @@ class _WatchedEnviron(_Environ):  # type: ignore[misc]
 
     def __getitem__(self, name: str) -> Any:
         # `dict(os.environ)` looks up each key that it has listed, which says nothing about its use.
-        is_suspect = name in _differing and name is not _listed.get(name)
-        if is_suspect and is_named_by_user(sys._getframe(1), lambda text: name in text):
-            _notice(name, os.environ)
+        if name in _differing and name is not _listed.get(name):
+            notify(_was_read, sys._getframe(1), name)
         return super().__getitem__(name)
 
     def __iter__(self) -> Iterator[str]:
@@ -64,6 +65,11 @@ def check_command(text: str, variables: Mapping[str, str] | None) -> None:
     """
     for name in _differing.keys() & set(re.findall(r"\w+", text)) - set(re.findall(r"(?<!\S)(\w+)=", text)):
         _notice(name, os.environ if variables is None else variables)
+
+
+def _was_read(frame: FrameType, name: str) -> None:
+    if is_named_by_user(frame, lambda text: name in text):
+        _notice(name, os.environ)
 
 
 def _notice(name: str, variables: Mapping[str, str]) -> None:
