@@ -1,6 +1,7 @@
 """Finds out which hosts share the jobs' directory, and tells the user about the others."""
 
 import contextlib
+import hashlib
 import itertools
 import os
 import pathlib
@@ -19,6 +20,7 @@ from . import variables
 COMPARED_MAX = 50_000  # how many files of a host's own copy of the directory are compared
 SURVEY_TIMEOUT_S = 15.0
 NAMES_MAX = 10  # of the hosts in a message
+_SCRIPTS = (".py", ".sh", ".bash", ".R", ".jl", ".pl")
 
 
 class Host(NamedTuple):
@@ -46,7 +48,7 @@ def survey(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str]
     existing, read_stamp = directory, stamps.read
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
-    ours = {name: os.environb[name] for name in variables.portable()}
+    names = variables.portable()  # the values stay here, since a host may be left out
 
     # This function is pickled by value, so that nodes of earlier releases can run it.
     def look() -> tuple[Any, ...]:
@@ -62,8 +64,8 @@ def survey(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str]
             with contextlib.suppress(OSError):
                 status = os.stat(os.path.join(directory, path))
                 files[path] = status.st_size, status.st_mtime_ns
-        own = frozenset(name for name, value in ours.items() if os.environb.get(name, value) != value)
-        return os.uname().nodename, read_stamp(existing), problem, changed_ns, own, files
+        digests = {name: hashlib.sha256(value).digest() for name, value in os.environb.items() if name in names}
+        return os.uname().nodename, read_stamp(existing), problem, changed_ns, digests, files
 
     before = stamps.stamp(existing)
     task = zmesh.remote(num_cpus=0, max_retries=0, name="zmesh map")(look)
@@ -75,8 +77,10 @@ def survey(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str]
         host = Host(node["NodeManagerHostname"], problem=f"the node did not respond within {SURVEY_TIMEOUT_S:g} s")
         try:
             if ref in ready:
-                name, theirs, *findings = zmesh.get(ref)
-                host = Host(name, stamps.matches(before, theirs) and stamps.matches(theirs, after), *findings)
+                name, theirs, problem, changed_ns, digests, files = zmesh.get(ref)
+                is_shared = stamps.matches(before, theirs) and stamps.matches(theirs, after)
+                own = frozenset(one for one in digests if digests[one] != hashlib.sha256(os.environb[one]).digest())
+                host = Host(name, is_shared, problem, changed_ns, own, files)
         except MeshError as error:
             host = host._replace(problem=f"a task failed ({error})")
         hosts[node["NodeID"]] = host
@@ -97,22 +101,29 @@ def require_files(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequen
     return found
 
 
-def outdated_paths(nodes: Sequence[dict[str, Any]], directory: str) -> dict[str, frozenset[str]]:
+def current_paths(nodes: Sequence[dict[str, Any]], directory: str) -> dict[str, frozenset[str]]:
     """Compare the nodes' own copies of a directory with this host's.
 
     Returns:
-        For each node, the files that are missing, older or of another size there, and the directories above those.
+        For each node, the files that have been compared and are current there, and the directories of only such
+        files. A script may import any other, so it is current only if all are.
     """
     ours = _statuses(directory, itertools.islice(_visible_files(directory), COMPARED_MAX))
-    outdated = {}
+    scripts = {path for path in ours if path.endswith(_SCRIPTS)}
+    compared = _with_parents(ours) if len(ours) < COMPARED_MAX else frozenset(ours)
+    current = {}
     for node, host in survey(nodes, directory, list(ours)).items():
-        paths = [
-            pathlib.PurePath(path)
+        outdated = {
+            path
             for path, status in ours.items()
             if host.problem_with(path, status) or host.files[path][0] != status.st_size
-        ]
-        outdated[node] = frozenset(str(one) for path in paths for one in (path, *path.parents))
-    return outdated
+        }
+        current[node] = compared - _with_parents(outdated | scripts if outdated & scripts else outdated)
+    return current
+
+
+def _with_parents(paths: Iterable[str]) -> frozenset[str]:
+    return frozenset(str(one) for path in map(pathlib.PurePath, paths) for one in (path, *path.parents))
 
 
 def _visible_files(directory: str) -> Iterator[str]:

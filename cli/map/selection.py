@@ -33,7 +33,7 @@ class Selection:
         self._members: list[Node] = []
         self._hosts: dict[str, Host] = {}
         self._paths: list[str] = []  # the files that each host must have
-        # None until a job uses the directory. Then, the outdated paths of each node whose own copy is still of use.
+        # None until a job uses the directory. Then, the current paths of each node whose own copy is still of use.
         self._copies: dict[str, frozenset[str]] | None = None
         self._reported: set[tuple[str, bool]] = set()  # (node, whether it runs jobs)
         self._unwarned: list[Node] = []  # nodes that run jobs without the directory, of which the user does not know
@@ -102,8 +102,8 @@ class Selection:
             return False
         if self._copies is None:
             with_files = [node for node in self.nodes if not self._shares(node) and self._has_files(node)]
-            self._copies = hosts.outdated_paths(with_files, self._directory) if names and with_files else {}
-        self._copies = {node: paths for node, paths in self._copies.items() if names and paths.isdisjoint(names)}
+            self._copies = hosts.current_paths(with_files, self._directory) if names and with_files else {}
+        self._copies = {node: paths for node, paths in self._copies.items() if names and paths.issuperset(names)}
         before = self.nodes
         self._select()
         return self.nodes != before

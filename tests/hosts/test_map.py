@@ -238,6 +238,23 @@ def test_hosts_with_their_own_copy_are_used_until_a_job_names_a_file_that_differ
     assert len([name for name in project.files() if "/out" in name]) == 6
 
 
+@pytest.mark.parametrize(
+    ("setup", "command"),
+    [
+        ("mkdir .real; ln -s .real data; echo {} > data/a.txt", "cat data/a.txt"),
+        ("echo . ./helper.sh > run.sh; echo echo {} > helper.sh", "sh run.sh"),
+    ],
+)
+def test_an_own_copy_is_not_used_for_linked_files_or_with_an_outdated_script(lab, setup, command):
+    project = Project(lab, MEMBER)
+    project.run(setup.format("here"))
+    for host in (1, 2):
+        project.on(host, f"mkdir -p {project.path}; cd {project.path}; {setup.format('elsewhere')}")
+    done = project.run(f"zmesh map -N0 '{command}' ::: 1 2 3 4 5 6")
+    assert done.stdout.split() == ["here"] * 6
+    assert "leaving out host-1, host-2" in done.stderr
+
+
 def test_a_node_that_does_not_respond_to_the_survey_is_left_out(lab):
     code = f"""
 from zmesh_cli.map import hosts

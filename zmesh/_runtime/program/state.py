@@ -67,8 +67,8 @@ def checksums() -> dict[bytes, int]:
 
 
 def checksum(value: bytes) -> int:
-    """Return the checksum of a variable's value."""
-    return zlib.crc32(value)
+    """Return the checksum of a variable's value. It is too short to confirm a guess at a secret."""
+    return zlib.crc32(value) & 0xFFFF
 
 
 def compare_with(pid: int) -> None:
