@@ -168,7 +168,7 @@ def serialize(value: object, what: str) -> tuple[bytes, list[Any]]:
 
 def is_serializing() -> bool:
     """Return whether this thread is pickling a value for another process of the mesh, so that it may contain refs."""
-    return bool(THREAD.ref_lists)
+    return bool(THREAD.ref_lists) and isinstance(THREAD.ref_lists[-1], list)
 
 
 def comparable(data: bytes) -> bytes:

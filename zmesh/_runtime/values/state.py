@@ -206,7 +206,7 @@ class ThreadState(threading.local):
 
     def __init__(self) -> None:
         # serialization.py
-        self.ref_lists: list[list[Any]] = []  # the ObjectRefs found by each pickle in progress, innermost last
+        self.ref_lists: list[Any] = []  # the ObjectRefs found by each pickle in progress, innermost last
 
         # by_value.py
         self.pool: Pool | None = None  # the pool for which this thread is pickling; see `for_pool`

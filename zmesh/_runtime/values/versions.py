@@ -12,6 +12,7 @@ import sys
 import types
 import weakref
 import zlib
+from collections import deque
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -64,7 +65,7 @@ class Hasher(pickle.Pickler):
             return Fingerprint(id(value), repr(outline[1]).encode(), 0, self._has_code)  # most variables are methods
         self._checksum, self._reads_buffers = checksum or 0, checksum is None
         self.clear_memo()
-        THREAD.ref_lists.append([])
+        THREAD.ref_lists.append(deque(maxlen=0))  # not a list, since this pickle is not sent
         try:
             self.dump(value)
         except Exception:

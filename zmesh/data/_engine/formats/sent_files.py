@@ -133,7 +133,8 @@ def for_a_plan(file: File) -> SentFile | None:
 
 def on_arrival(file: SentFile) -> File:
     """Return the result of `for_a_plan`, or a plain file if this host shares it, so that later changes are seen."""
-    is_shared = stamps.is_shared((file.path, file.status.st_ino, file.status.st_ctime_ns))
+    # Hosts from one image have equal inodes, so a later change may be one of this host's own file.
+    is_shared = stamps.read(file.path) == (file.path, file.status.st_ino, file.status.st_ctime_ns)
     return File(**{one.name: getattr(file, one.name) for one in fields(File)}) if is_shared else file
 
 
