@@ -234,7 +234,7 @@ def unpack(content: memoryview) -> Any:
     """Return the value of which `content` holds the `serialization.inline_parts`. Its arrays are writable views."""
     if content[0] == pickle.PROTO[0]:
         return loads(content)
-    stream, buffers, had_read_only = serialization._split(content, serialization._INLINE_ALIGN)
+    stream, buffers, had_read_only = serialization.split_packed(content, serialization.INLINE_ALIGN)
     if not had_read_only:
         return loads(stream, buffers)
     import numpy

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 REFRESH_INTERVAL_S = 1.0
 SORTS = ("total_s", "running", "queued", "failed", "longest_s")  # the s key cycles through these
+PART_NAMES = {"starved": "idle with work queued", "copy": "waiting for the network"}
 KEYS = "q quit   s sort: {}   f failures   w waits   up, down, enter: tasks of a function"
 _CLEAR, _BOLD, _PLAIN, _REVERSE = "\x1b[H\x1b[2J", "\x1b[1m", "\x1b[0m", "\x1b[7m"
 
@@ -94,7 +95,7 @@ def _spent(spent: Any) -> str:
     parts = [
         (
             part["seconds"] / total,
-            plain(part.get("name", "")) or {"starved": "idle with work queued"}.get(part["kind"], part["kind"]),
+            plain(part.get("name", "")) or PART_NAMES.get(part["kind"], part["kind"]),
         )
         for part in spent["parts"]
     ]

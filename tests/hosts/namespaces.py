@@ -23,6 +23,7 @@ import contextlib
 import ctypes
 import functools
 import itertools
+import json
 import os
 import platform
 import resource
@@ -269,6 +270,12 @@ class Hosts:
             self._throttled.add(i)
         for name, device in ends:
             _batch("tc", name, [line.format(device) for line in lines])
+
+    def traffic(self) -> list[tuple[int, int]]:
+        """Return the bytes that each host has sent and received so far, as the switch has counted them."""
+        argv = [shutil.which("ip", path=_PATH) or "ip", "-n", self._netns(None), "-json", "-stats", "link"]
+        ports = {port["ifname"]: port["stats64"] for port in json.loads(subprocess.check_output(argv, timeout=_TOOL_S))}
+        return [(ports[f"p{i}"]["rx"]["bytes"], ports[f"p{i}"]["tx"]["bytes"]) for i in range(self.count)]
 
     def loss(self, i: int, fraction: float) -> None:
         """Drop that fraction of the IP packets that come in at host i, at random. 0 disables loss.

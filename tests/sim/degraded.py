@@ -21,7 +21,9 @@ SMALL_LIMITS = {
     "tasks.outbox": {"FLUSH_RESULTS_MAX": (1, 2)},
     "tasks.thief": {"LINKS_MAX": (1, 2)},
     "tasks.waiting_shapes": {"WINDOW_MIN": (1,), "WINDOW_MAX": (1, 2)},
-    "tasks.victim": {"BATCH_TASKS_MAX": (1, 3), "LEASED_TASKS_MAX": (2, 5), "LOOK_AHEAD_MAX": (3, 4)},
+    "tasks.batch_size": {"BATCH_TASKS_MAX": (1, 3), "LEASED_TASKS_MAX": (2, 5)},
+    "tasks.queues": {"LOOK_AHEAD_MAX": (3, 4)},
+    "tasks.placement": {"LOOK_AHEAD_MAX": (1, 2), "CANDIDATES_MAX": (1,)},
 }
 PARTITIONS = ("one pair", "one direction")
 OUTAGES = ("drain", "restart", "closed port")  # a program on such a host could not finish

@@ -312,7 +312,7 @@ def client_tables(core: Any) -> dict[str, Any]:
         "open": tasks.open, "retried": tasks.retried, "parents": tasks.parents, "many": tasks.many,
         "dependents": tasks.dependents, "oom": tasks._oom_kills, "thieves": core.victim.thieves,
         "queued": [queue.count for queue in core.victim.queues.values() if queue.count],
-        "told": [queue.reported_workers for queue in core.victim.queues.values() if queue.reported_workers],
+        "told": [queue.request.workers for queue in core.victim.queues.values() if queue.request.workers],
         "lent": references._lent, "borrowed": references._borrowed, "stored": references.catalog.entries(),
         "tickets": core.tickets._tickets, "rounds": core.tickets._rounds, "owed": core.nested._owed,
         "result_refs": core.nested._result_refs, "views": core.borrowed._views, "uncounted": core.borrowed._uncounted,

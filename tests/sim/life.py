@@ -28,6 +28,8 @@ KEPT = {
     "specs.data": "functions live as long as the program",
     "victim.queues": "one for each shape",
     "victim.totals": "grows with the mesh",
+    "victim.placement.transfers._sending_until": "grows with the mesh",
+    "victim.placement.transfers._receiving_until": "grows with the mesh",
     "groups.coordinator._loads": "what each member has free",
     "node_leases._offers": "the same",
     "offers._backlogs": "the same",

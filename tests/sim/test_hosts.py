@@ -544,7 +544,7 @@ def test_a_host_that_joins_while_the_queue_is_empty_gets_the_next_tasks():
     driver = sim.driver("d")
     quiet(sim, 1.0)
     spec, both = sim.spec(driver), driver.core.victim.totals
-    driver.core.victim.set_totals(both[:1])
+    driver.core.victim.set_totals(both[:1], sim.now)
     tasks = [sim.submit(driver, spec, program("work", seconds=1.0, value=1))]
     quiet(sim, 0.5)
     driver.core.receive(driver.core.node, m.MembersChanged(both), sim.now)

@@ -9,8 +9,9 @@ from tests.sim.failing_hosts import Mesh
 from tests.sim.faults import REST_S, at_rest
 from tests.sim.programs import program
 from tests.sim.simulator import NODE
-from zmesh._core.records import Inputs, Spec, Task, TaskQueue
+from zmesh._core.records import Inputs, Spec, Task
 from zmesh._core.tasks import waiting_shapes
+from zmesh._core.tasks.queues import TaskQueue
 from zmesh._core.timers import Timers
 from zmesh._wire import messages as m
 

@@ -6,6 +6,8 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages.tasks import StoredArguments
 from zmesh._wire.schema import ERROR, INLINE, STORED, Failure, Location
 
+SMALL_BYTES_MAX = 64 * 1024  # a stored result up to this size would have been inline, had no other task awaited it
+
 
 def node_of(location: Location) -> NodeID:
     """Return the node that stores the data."""

@@ -1,4 +1,4 @@
-"""The plain data records that a client's state machines share: function specs, object table entries, tasks and workers.
+"""The plain data records that a client's state machines share: function specs, object table entries, tasks and actors.
 
 A million queued tasks must fit in 700 MB. A task with one result therefore doubles as that result's entry, and each
 kind of rarely used state (dependencies, outputs, sharing) takes a single attribute that is usually None.
@@ -8,17 +8,14 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from enum import IntEnum, StrEnum
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakValueDictionary, ref
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._core.shapes import (
-    ShapeKey,
-    shape_key,
-)
+from zmesh._core.shapes import shape_key
 from zmesh._wire.constraints import SPREAD
 from zmesh._wire.ids import ACTOR_INDEX, NodeID, ObjectID, PeerID
-from zmesh._wire.messages import INLINE, PENDING, HostFailure, Location, Shape
+from zmesh._wire.messages import INLINE, PENDING, Location, Shape
 
 # A component's message handlers, by message type. Each handler is called with (component, sender, message, now).
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
@@ -52,6 +49,17 @@ class Siblings:
     least_s: float = inf
 
 
+class StoredBlob:
+    """A pickled function in the object store. `holder` keeps the object alive."""
+
+    __slots__ = ("__weakref__", "holder", "location", "oid")
+
+    def __init__(self, oid: ObjectID, location: Location, holder: object) -> None:
+        self.oid = oid
+        self.location = location
+        self.holder = holder
+
+
 class Spec:
     """A remote function together with one set of options. It is sent to each worker only once.
 
@@ -82,11 +90,12 @@ class Spec:
         "peak_s",
         "plain",
         "priority",
+        "result_bytes",
         "round_robin",
         "shape",
         "shape_key",
         "siblings",
-        "stores",
+        "stored_blob",
         "timeout_s",
     )
 
@@ -131,9 +140,11 @@ class Spec:
         self.base: Spec | None = None  # the original function spec, if this is a copy that differs only in its name
         self.fallbacks = list(fallbacks)  # resource shapes to try in order if no node can provide `shape`
         self.call_site = call_site  # the file:line of the function's first call
-        # Whether the function has ever returned a large result. If so, the file and line of each later call are
-        # recorded, so that memory reports can show where a large object came from.
-        self.stores = False
+        # The size of the function's latest result in the object store, or 0. If there is one, the file and line of each
+        # later call are recorded, so that memory reports can show where a large object came from.
+        self.result_bytes = 0
+        # A ref to a copy of a large `blob` in the object store, from where each remote host fetches it once.
+        self.stored_blob: StoredBlob | None = None
         # The objects whose ObjectRefs the function has captured. Each call keeps these objects alive, as if they were
         # arguments of the call.
         self.held = held
@@ -194,7 +205,8 @@ class Spec:
         spec.shape, spec.shape_key, spec.fallbacks, spec.host = self.shape, self.shape_key, self.fallbacks, self.host
         spec.num_returns, spec.max_retries, spec.oom_retries = self.num_returns, self.max_retries, self.oom_retries
         spec.timeout_s, spec.priority, spec.round_robin = self.timeout_s, self.priority, self.round_robin
-        spec.alone, spec.plain, spec.stores = self.alone, self.plain, self.stores
+        spec.alone, spec.plain, spec.result_bytes = self.alone, self.plain, self.result_bytes
+        spec.stored_blob = self.stored_blob
         spec.peak_s, spec.least_s, spec.siblings = self.peak_s, self.least_s, self.siblings
         return spec
 
@@ -248,10 +260,33 @@ class Copy:
         self.waiters: list[Callable[[Copy], None]] = []
 
 
+class KnownCopies:
+    """The hosts to which a client has sent readers of an object; see _core/tasks/transfer_times.py."""
+
+    __slots__ = ("arriving", "used", "waited_s")
+
+    def __init__(self) -> None:
+        self.arriving: dict[NodeID, float] = {}  # when the object is expected on hosts where no reader has finished
+        self.used: dict[NodeID, float] = {}  # when a reader last finished on each host, oldest first
+        self.waited_s = 0.0  # how long workers have been idle for lack of the object
+
+
 class Share:
     """Extra state of an object, allocated on demand, for example when the object is shared, mapped or copied."""
 
-    __slots__ = ("call_site", "clean", "copy", "holds", "inside", "oid", "pins", "promoted", "readers", "sent")
+    __slots__ = (
+        "call_site",
+        "clean",
+        "copies",
+        "copy",
+        "holds",
+        "inside",
+        "oid",
+        "pins",
+        "promoted",
+        "readers",
+        "sent",
+    )
 
     def __init__(self, oid: ObjectID | None = None) -> None:
         self.oid = oid  # set only for borrowed objects; owned objects are identified by seq and index
@@ -262,6 +297,7 @@ class Share:
         # The objects whose ObjectRefs are nested in this value; they stay alive until this object is freed.
         self.inside: list[Entry] = []
         self.copy: Copy | None = None  # the local copy, if the data is remote
+        self.copies: KnownCopies | None = None
         # False once a process has died while reading the object, after which the object's segment must not be reused.
         self.clean = True
         self.call_site = ""  # file:line of the call that created the object; recorded only for large objects
@@ -318,6 +354,12 @@ class Inputs:
     internal: Sequence[Entry] = ()  # those `deps` that zmesh has added, and to which the program has no ref
 
 
+class Assignee(Protocol):
+    """The record of the worker or actor to which a task was sent: a Thief or an Actor."""
+
+    peer: PeerID
+
+
 class Task(Entry):
     """A task that this process has submitted. With num_returns=1, this is also the object table entry of its result."""
 
@@ -329,6 +371,7 @@ class Task(Entry):
         "inputs",
         "outputs",
         "parent",
+        "queued_in",
         "spec",
         "state",
         "thief",
@@ -349,7 +392,8 @@ class Task(Entry):
         self.attempt = 0
         self.state = QUEUED
         self.cancelled = False
-        self.thief: Thief | Actor | None = None  # the worker or actor to which the task was sent, while LEASED
+        self.thief: Assignee | None = None  # set while the task is LEASED
+        self.queued_in: Any = None  # the ReadyTasks in which the task waits for a worker; see tasks/queues.py
         self.inputs: Inputs | None = None
         # The object table entries of the results, or None if num_returns is 1. For a stream, the list grows as items
         # arrive.
@@ -462,148 +506,6 @@ class Actor:
         # For an owned actor, the timer that kills it if it does not obey an exit request in time. For a borrowed one,
         # the timer that limits how long calls wait for it.
         self.timer = 0
-
-
-class Thief:
-    """A client's record of a worker that runs the client's tasks. All those tasks have the same resource shape."""
-
-    __slots__ = (
-        "accepts_renamed",
-        "alone",
-        "closing",
-        "credit_s",
-        "epoch",
-        "failures",
-        "is_remote",
-        "is_returnable",
-        "leased",
-        "load_s",
-        "paused",
-        "peer",
-        "queue",
-        "round_trip_s",
-        "sent_s",
-        "specs",
-    )
-
-    def __init__(
-        self, peer: PeerID, epoch: int, queue: "TaskQueue", credit_s: float, *, is_remote: bool = False
-    ) -> None:
-        self.peer = peer
-        self.is_remote = is_remote  # whether the worker is on another host
-        # Whether the worker understands the short form of a renamed function spec; see messages.Work.
-        self.accepts_renamed = False
-        self.is_returnable = False  # whether the worker can be returned to the node in a Demand
-        self.epoch = epoch
-        self.queue = queue
-        self.credit_s = credit_s
-        self.leased: dict[int, Task] = {}  # unanswered tasks sent to the worker, by seq, in the order sent
-        # HostFailure messages by task seq. The worker sends such a message just before the task's error.
-        self.failures: dict[int, HostFailure] = {}
-        self.load_s = 0.0  # the estimated total run time of the tasks in `leased`
-        # The shortest network round trip measured so far. It is measured only for remote workers.
-        self.round_trip_s: float | None = None
-        # The start time of a round trip measurement. Set when tasks are sent to an idle worker, and cleared when the
-        # first result arrives.
-        self.sent_s: float | None = None
-        self.alone = False  # whether the worker has a task that must not be batched with others
-        # Whether the worker has returned unstarted tasks. If so, no more tasks are sent until its next Done message.
-        self.paused = False
-        self.closing = False  # the worker has withdrawn its request for work, or has died
-        self.specs: dict[int, ref[Spec]] = {}  # the function specs sent to this worker, by index
-
-    @property
-    def idle_thieves(self) -> "dict[PeerID, Thief]":
-        """The queue's table of idle local or idle remote workers, whichever applies to this worker."""
-        return self.queue.idle_remote if self.is_remote else self.queue.idle
-
-
-class TaskQueue:
-    """The runnable tasks of one resource shape, and the workers assigned to them. Tasks are ordered by priority."""
-
-    __slots__ = (
-        "avoid",
-        "blocked",
-        "count",
-        "crowded_until",
-        "first_s",
-        "gathering",
-        "head",
-        "head_s",
-        "idle",
-        "idle_remote",
-        "is_bursty",
-        "is_hidden",
-        "is_infeasible",
-        "is_nested",
-        "key",
-        "last_batch",
-        "levels",
-        "order",
-        "peak",
-        "released_s",
-        "reported_depth",
-        "reported_priority",
-        "reported_tasks",
-        "reported_workers",
-        "shape",
-        "spec",
-        "standby",
-        "standby_timer",
-        "streak",
-        "thieves",
-        "timer",
-        "work_timer",
-        "workers_max",
-        "workers_max_totals",
-    )
-
-    def __init__(self, key: ShapeKey, shape: Shape) -> None:
-        self.key = key
-        self.shape = shape
-        # Tasks by priority. A cancelled task is removed only when it reaches the front.
-        self.levels: dict[int, deque[Task]] = {}
-        self.order: list[int] = []  # priorities, highest first
-        self.count = 0  # the number of QUEUED tasks, over all priorities
-        self.thieves: dict[PeerID, Thief] = {}
-        self.idle: dict[PeerID, Thief] = {}  # idle local workers; the most recently idle is used first
-        self.standby: dict[PeerID, Thief] = {}  # idle workers that get no tasks while their host is full
-        self.standby_timer = 0
-        # Until this time, a host may still have extra workers that were started while tasks were blocked.
-        self.crowded_until = -inf
-        self.idle_remote: dict[PeerID, Thief] = {}  # idle remote workers, served after the local ones
-        # Workers whose task is waiting for other tasks. Nodes do not count these workers against the requested number
-        # of workers.
-        self.blocked: dict[PeerID, bool] = {}
-        self.workers_max = 1 << 30  # how many workers of this shape can run at once; unlimited until known
-        self.workers_max_totals: list[Shape] | None = None  # the member resources from which `workers_max` was computed
-        # The number of results received since the queue was last inactive; a large count allows larger batches. It is
-        # reset when the queue is empty and all workers are idle, and also when a worker returns unstarted tasks.
-        self.streak = 0
-        self.gathering = False  # whether a timer is set to send the queued tasks as one batch
-        self.last_batch: PeerID = b""  # the worker that was last sent several tasks at once
-        self.reported_workers = 0  # the number of workers requested in the last Demand
-        self.is_hidden = False  # the queue is not reported to the node yet; see waiting_shapes.py
-        self.is_infeasible = False  # the node has replied that no node can provide these resources
-        # Whether the queued tasks were submitted by other tasks. Parent and child tasks may then compete for workers.
-        self.is_nested = False
-        self.released_s = -inf  # when idle workers were last released without the usual delay
-        self.is_bursty = False  # whether the queue needed workers again right after releasing its idle workers early
-        # Hosts that are excluded for all tasks at the front of the queue, as last reported to the node.
-        self.avoid: list[NodeID] = []
-        self.reported_depth = 0
-        self.reported_priority = 0
-        self.peak = 0  # the largest number of workers needed at once since `timer` was set
-        # The timer for the next comparison of `reported_workers` with the number of workers actually needed.
-        self.timer = 0
-        self.reported_tasks = 0  # the number of queued tasks in the last Demand
-        self.work_timer = 0  # the timer for the next report of the queue's length
-        self.head = 0  # seq of the task that was first in line when the work timer last fired; 0 if none
-        self.head_s = 0.0  # when the task `head` was first seen at the front of the queue
-        # When the first unbatched task was sent; used to estimate the run time until the first result arrives.
-        self.first_s: float | None = None
-        # The function spec of the most recently queued task. Requests for workers are made on behalf of its job.
-        self.spec: Spec | None = None
 
 
 # How long the workers of a finished job are given to exit. TASKS_END_S applies to workers that are running a task, and

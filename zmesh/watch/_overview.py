@@ -34,6 +34,7 @@ STARVED_MIN_S = 0.5
 # The reason that a task's owner gives for a wait contains this phrase if the task is queued only behind other calls of
 # the same function.
 BEHIND = "run other calls of it"
+NETWORK = "the network"
 WAITS_MAX, FAILURES_MAX, FUNCTIONS_MAX = 50, 20, 50
 
 
@@ -99,7 +100,25 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
                 count = count - running[row.function] if row.needs.startswith("actor ") else 0
             if count > 0:
                 waits.append(_describe_wait(row, count, longest, now))
+    waits += [
+        Wait(
+            count=host["workers"],
+            function="workers",
+            what=NETWORK,
+            why=f"wait for the network: {host['why']}",
+            holder="",
+            since_s=None,
+            task_id="",
+        )
+        for host in _network_waits(rows)
+        if host["workers"]
+    ]
     return sorted(waits, key=lambda wait: -wait["count"])
+
+
+def _network_waits(rows: Sequence[Row]) -> list[dict[str, Any]]:
+    """Return each host's report of the workers that wait for data. Hosts of earlier releases have none."""
+    return [row.stats["network_waits"] for row in of_type(HostInfo, rows) if "network_waits" in row.stats]
 
 
 def _describe_wait(group: PendingGroup, count: int, longest: Mapping[str, tuple[float, int]], now: float) -> Wait:
@@ -215,8 +234,8 @@ def _seconds(rows: Iterable[Row], since: float, now: float) -> dict[str, float]:
 def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> dict[str, Any]:
     """Return a breakdown of the last minute's CPU time.
 
-    The parts are the time used by each function, the idle time while tasks were waiting, and the remaining idle time.
-    The parts add up to at least the available core-seconds.
+    The parts are the time used by each function, the time that workers waited for data, the idle time while tasks were
+    waiting, and the remaining idle time. The parts add up to at least the available core-seconds.
     """
     seconds = _seconds(rows, now - SPENT_S, now)
     used = sum(seconds.values())
@@ -225,9 +244,13 @@ def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> di
         for name, amount in sorted(seconds.items(), key=lambda pair: -pair[1])
     ]
     idle = max(0.0, cpus * SPENT_S - used)
+    network = _network_waits(rows)
+    if (copying := min(idle, sum(host["seconds"] for host in network))) > STARVED_MIN_S:
+        parts.append({"kind": "copy", "seconds": copying, "why": max(network, key=lambda host: host["seconds"])["why"]})
+        idle -= copying
     waiting = [wait["since_s"] for wait in waits if wait["since_s"]]
     since = max(now - SPENT_S, min(waiting, default=now))
-    starved = min(idle, max(0.0, cpus * (now - since) - sum(_seconds(rows, since, now).values())))
+    starved = min(idle, max(0.0, cpus * (now - since) - copying - sum(_seconds(rows, since, now).values())))
     if starved > STARVED_MIN_S:
         parts.append({"kind": "starved", "seconds": starved, "why": f"{waits[0]['count']:,} x {waits[0]['why']}"})
         idle -= starved
@@ -277,7 +300,8 @@ def overview(
     living = [member for member in members if member["state"] in ("alive", "suspect", "leaving")]
     cpus = sum(member["total"].get("CPU", 0.0) for member in living)
     free = sum(member["available"].get("CPU", member["total"].get("CPU", 0.0)) for member in living)
-    hosts = [row.stats for row in of_type(HostInfo, rows)]
+    guests = {member["node"] for member in members if not member["total"]}  # they only connect remote programs
+    hosts = [row.stats for row in of_type(HostInfo, rows) if row.node.hex() not in guests]
     functions = function_rows(rows, cpus)
     waits = wait_rows(rows, now)
     rows = [*rows, *running_calls(rows, now)]

@@ -201,7 +201,7 @@ class Part(TypedDict):
     kind: Literal["function", "copy", "starved", "idle"]
     seconds: float
     name: NotRequired[str]  # the function's name, if `kind` is "function"
-    why: NotRequired[str]  # why the tasks were waiting, if `kind` is "starved"
+    why: NotRequired[str]  # why the tasks were waiting, if `kind` is "starved"; the latest transfers, if it is "copy"
 
 
 class Wait(TypedDict):

@@ -14,7 +14,7 @@ from zmesh._core.records import Inputs
 from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.execution import Arguments
-from zmesh._core.tasks.victim import DEMAND_WINDOW_S
+from zmesh._core.tasks.worker_demand import DEMAND_WINDOW_S
 from zmesh._runtime.node.table_sizes import table_sizes
 from zmesh._wire import messages as m
 from zmesh._wire.ids import actor_id, node_peer, object_id

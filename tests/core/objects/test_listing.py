@@ -107,7 +107,7 @@ def test_client_lists_stored_objects_until_they_are_freed() -> None:
         (oids[0], m.STORED, 2000, 6, 1, 0, 0, "g", "/x.py:9"),
         (oids[1], m.STORED, 1000, 5, 1, 0, 0, "put", "/x.py:3"),
     ]
-    assert task.spec.stores
+    assert task.spec.result_bytes
     driver.core.references.drop(task)
     driver.core.references.drop(entry)
     assert rows_of(driver) == []

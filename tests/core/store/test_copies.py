@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from tests.core.roles.client_harness import D, Worker
 from zmesh._core.effects import DropCopies, FetchCopy, Send
 from zmesh._core.store.copies import FULL_PAUSE_S, FULL_TRIES, UNUSED_S, Copies
@@ -199,15 +201,27 @@ def test_pulling_or_releasing_a_copy_does_not_scan_all_cached_copies():
 
 def test_a_copy_that_nobody_will_read_again_is_deleted_once_it_is_complete_and_unused():
     harness = Harness()
+    oid = B + bytes(12)
     for client in (A, A, B):
-        harness.copies.pull(client, [(OID, *PLACE)], 0.0)
-    harness.copies.release(A, [(OID, True)], 0.0, [OID])
-    harness.copies.fetched(OID, COPY, "", 1.0)
+        harness.copies.pull(client, [(oid, *PLACE)], 0.0)
+    harness.copies.release(A, [(oid, True)], 0.0, [oid])
+    harness.copies.fetched(oid, COPY, "", 1.0)
     harness.take_sent()
-    harness.copies.release(A, [(OID, True)], 1.0, [OID])
+    harness.copies.release(A, [(oid, True)], 1.0, [oid])
     assert harness.take_sent() == []
-    harness.copies.release(B, [(OID, True)], 1.0, [OID, OID])
-    assert harness.take_sent() == [DropCopies([OID], clean=True)]
+    harness.copies.release(B, [(oid, True)], 1.0, [oid, oid])
+    assert harness.take_sent() == [DropCopies([oid], clean=True)]
+
+
+@pytest.mark.parametrize("readers", [[A], [B, A]])
+def test_the_arguments_of_a_call_stay_if_another_call_has_read_them(readers):
+    harness = Harness()
+    for client in readers:
+        harness.copies.pull(client, [(OID, *PLACE)], 0.0)
+    harness.copies.fetched(OID, COPY, "", 1.0)
+    for client in readers:
+        harness.copies.release(client, [(OID, True)], 1.0, [OID] * (client == A))
+    assert len(harness.copies) == len(readers) - 1
 
 
 def test_only_the_copy_of_arguments_passed_by_value_ends_with_its_task():

@@ -21,8 +21,8 @@ NODE, GOING = node_peer(US), node_peer(LEAVER)
 D, E = US + b"driver.d", US + b"driver.e"
 MAKER = LEAVER + b"worker.."
 FAR = THIRD + b"driver.."
-PLACE = (7, 1000, MAKER)
-HERE = (8, 1000, NODE)
+PLACE = (7, 100_000, MAKER)
+HERE = (8, 100_000, NODE)
 CPU = {"CPU": m.UNIT}
 
 
@@ -92,7 +92,7 @@ def test_evacuation_does_not_wait_for_a_dead_client(host: Host) -> None:
 
 def test_owner_node_copies_shared_objects_from_a_draining_node(host: Host) -> None:
     oid, inline = host.promote(1), host.promote(2, m.INLINE, b"x")
-    elsewhere = host.promote(3, value=(9, 1000, FAR))
+    elsewhere = host.promote(3, value=(9, 100_000, FAR))
     host.receive(GOING, m.Leaving(LEAVER))
     assert host.did(FetchCopy) == [FetchCopy(oid, *PLACE)]
     host.answers()
@@ -106,7 +106,7 @@ def test_owner_node_copies_shared_objects_from_a_draining_node(host: Host) -> No
     host.receive(E, m.Pull([(oid, *PLACE)]))
     assert host.take_sent(E)[-1] == m.Pulled([(oid, m.STORED, HERE)])
     host.receive(E, m.ReleaseCopies([(oid, True)]))
-    host.timers.tick(1000.0)
+    host.timers.tick(100_000.0)
     assert host.did(DropCopies) == []
     host.receive(D, m.Release([(oid, 1, True)]))
     assert host.did(DropCopies) == [DropCopies([oid], clean=True)]
@@ -153,7 +153,7 @@ def test_object_registered_after_a_drain_starts_is_copied_immediately(host: Host
     host.receive(D, m.Resolve([(pending, m.STORED, PLACE, []), (copied, m.STORED, PLACE, [])]))
     assert host.did(FetchCopy) == [], "there is nobody to ask"
     host.receive(E, m.ReleaseCopies([(copied, True)]))
-    host.timers.tick(1000.0)
+    host.timers.tick(100_000.0)
     assert host.did(DropCopies) == [], "its owner's host keeps it, as it is all there is"
 
 
@@ -237,7 +237,7 @@ class Owner:
     def result(self, segment: int) -> Task:
         """Return a task whose result is stored on the departing node."""
         task = self.core.submission.submit(self.spec, b"args", None, 0, 0.0)
-        self.receive(MAKER, m.Done([(task.seq, 0, m.STORED, (segment, 1000, MAKER))], [], []))
+        self.receive(MAKER, m.Done([(task.seq, 0, m.STORED, (segment, 100_000, MAKER))], [], []))
         return task
 
     def oid(self, task: Task) -> bytes:
@@ -262,7 +262,7 @@ def test_client_copies_its_task_results_from_a_draining_node(owner: Owner) -> No
     owner.receive(NODE, m.Leaving(THIRD))
     assert owner.take_sent() == [m.Evacuated(THIRD, 0, 0)]
     owner.receive(NODE, m.Leaving(LEAVER))
-    assert owner.take_sent() == [m.Pull([(owner.oid(task), 7, 1000, MAKER)])], "the other is the node's to copy"
+    assert owner.take_sent() == [m.Pull([(owner.oid(task), 7, 100_000, MAKER)])], "the other is the node's to copy"
     owner.receive(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
     assert owner.take_sent() == [m.Evacuated(LEAVER, 1, 0)]
     owner.receive(NODE, m.NodeGone(LEAVER, "it left"))
@@ -298,7 +298,7 @@ def test_result_that_arrives_after_a_drain_starts_is_copied_immediately(owner: O
     owner.receive(NODE, m.Leaving(LEAVER))
     owner.take_sent()
     task = owner.result(7)
-    assert m.Pull([(owner.oid(task), 7, 1000, MAKER)]) in owner.take_sent()
+    assert m.Pull([(owner.oid(task), 7, 100_000, MAKER)]) in owner.take_sent()
     owner.receive(NODE, m.Pulled([(owner.oid(task), m.STORED, HERE)]))
     owner.receive(NODE, m.NodeGone(LEAVER, "it left"))
     assert owner.core.locations.location(task) == (m.STORED, HERE)
@@ -313,7 +313,7 @@ def test_client_reports_the_loss_if_its_own_node_dies_during_evacuation(owner: O
 
 
 def test_objects_are_evacuated_from_two_draining_nodes_concurrently(host: Host) -> None:
-    here, there = host.promote(1), host.promote(2, value=(9, 1000, FAR))
+    here, there = host.promote(1), host.promote(2, value=(9, 100_000, FAR))
     host.receive(GOING, m.Leaving(LEAVER))
     host.receive(node_peer(THIRD), m.Leaving(THIRD))
     host.receive(D, m.Evacuated(THIRD, 0, 0))

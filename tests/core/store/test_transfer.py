@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from zmesh._core.store import object_transfer
+from zmesh._core.store.bandwidth import MEMORY_S, BandwidthMeter
 from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Receiver, Server
 
 S = b"source.."  # both the producer's node and the home node
 OID = S + b"o" * 20
-LARGE_AT_ONCE = object_transfer.ORIGIN_WINDOW_BYTES // (object_transfer.WINDOW_CHUNKS * CHUNK_BYTES)
-SMALL_AT_ONCE = object_transfer.ORIGIN_WINDOW_BYTES // object_transfer.TRANSFER_BYTES_MIN
+SMALL_AT_ONCE = object_transfer.WINDOW_BYTES_MIN // object_transfer.TRANSFER_BYTES_MIN
 
 
 class Net:
@@ -35,7 +35,7 @@ class Net:
         self.parked: dict[bytes, list[tuple[bytes, int]]] = {name: [] for name in self.names}
         self.ended: dict[bytes, str] = {}
         self.sent: dict[bytes, int] = {S: 0} | dict.fromkeys(self.names, 0)
-        self.known = True
+        self.known, self.share = True, 9
         self.wire: deque[Any] = deque()
         self.most_asked = 0
 
@@ -65,8 +65,7 @@ class Net:
         for effect in taken:
             if isinstance(effect, Finished):
                 self.ended[name] = effect.error
-            else:
-                assert isinstance(effect, Ask)
+            elif isinstance(effect, Ask):
                 self.wire.append(lambda effect=effect: self._asked(name, effect))
         for transfer in self.nodes[name].transfers.values():
             self.most_asked = max(self.most_asked, len(transfer.asked))
@@ -82,10 +81,10 @@ class Net:
             else:
                 self.parked[ask.node].append((name, ask.offset))
             return
-        parent = None if ask.insist else self.server.parent(name, OID, self.now)
+        parent = [] if ask.insist else self.server.ancestors(name, OID, self.now, chunks_per_host=self.share)
         if not self.known:
             self.wire.append(lambda: self.nodes[name].refused(S, OID, "", self.now))
-        elif parent is not None:
+        elif parent:
             self.wire.append(lambda: self.nodes[name].referred(S, OID, parent, self.now))
         else:
             self._send(S, name, ask.offset)
@@ -122,30 +121,32 @@ def test_single_receiver_gets_each_chunk_once_and_limits_its_outstanding_request
     net.run()
     assert whole(net, net.names[0])
     assert net.sent[S] == 40
-    assert object_transfer.WINDOW_CHUNKS <= net.most_asked <= object_transfer.FAST_WINDOW_CHUNKS
+    assert object_transfer.WINDOW_BYTES_MIN < net.most_asked * CHUNK_BYTES <= object_transfer.WINDOW_BYTES_MAX
 
 
 @pytest.mark.parametrize(
     ("gap_s", "window", "lanes"),
-    [(0.1, object_transfer.WINDOW_CHUNKS, {0}), (0.001, object_transfer.FAST_WINDOW_CHUNKS, {0, 1, 2})],
+    [(0.1, 2, {0}), (0.001, 64, {0, 1, 2})],
 )
 def test_transfer_uses_a_large_window_and_several_connections_only_if_the_source_is_fast(gap_s, window, lanes):
-    asks = []
-    receiver = Receiver(asks, reachable=lambda node: True, lanes=3)
+    effects = []
+    receiver = Receiver(effects, reachable=lambda node: True, lanes=3)
     receiver.start(OID, 1, 200 * CHUNK_BYTES, S, 0.0)
     for index in range(50):
-        receiver.arrived(S, OID, asks[index].offset, index * gap_s)
+        receiver.arrived(S, OID, index * CHUNK_BYTES, (index + 1) * gap_s)
+    asks = [effect for effect in effects if isinstance(effect, Ask)]
     assert (len(asks) - 50, {ask.lane for ask in asks}) == (window, lanes)
 
 
-def test_broadcast_forms_a_tree_in_which_the_source_sends_only_two_copies() -> None:
+@pytest.mark.parametrize("copies", [1, 2])
+def test_no_host_sends_more_than_one_copy_in_a_chain_or_two_in_a_tree(copies) -> None:
     net = Net(7, 64)
+    net.share = 9 if copies == 1 else 1
     for name in net.names:
         net.start(name)
     net.run()
     assert all(whole(net, name) for name in net.names)
-    assert net.sent[S] <= 2.2 * 64
-    assert max(net.sent[name] for name in net.names) <= 2.2 * 64
+    assert net.sent[S] == max(net.sent.values()) == copies * 64
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -201,18 +202,18 @@ def test_receiver_falls_back_to_the_source_if_its_broadcast_parent_drops_the_obj
 def test_stopping_a_transfer_starts_the_next_queued_one() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: True)
-    oids = [bytes([index]) * 28 for index in range(LARGE_AT_ONCE + 2)]
+    oids = [bytes([index]) * 28 for index in range(3)]
     for oid in oids:
         receiver.start(oid, 1, CHUNK_BYTES * 30, S, 0.0)
     asked = [effect.oid for effect in effects]
-    assert asked == oids[:LARGE_AT_ONCE]
+    assert asked == oids[:1]
     receiver.stop(oids[0], 1.0)
     receiver.stop(b"unknown" * 4, 1.0)
-    assert [effect.oid for effect in effects if isinstance(effect, Ask)][-1] == oids[LARGE_AT_ONCE]
+    assert [effect.oid for effect in effects if isinstance(effect, Ask)][-1] == oids[1]
     receiver.arrived(S, b"unknown" * 4, 0, 1.0)
     receiver.arrived(S, oids[1], 0, 1.0)
     receiver.arrived(S, oids[1], 0, 1.0)
-    receiver.referred(b"stranger", oids[1], S, 1.0)
+    receiver.referred(b"stranger", oids[1], [S], 1.0)
     receiver.refused(b"stranger", oids[1], "", 1.0)
     assert oids[1] in receiver.transfers
     receiver.reconnected(S, 2.0)
@@ -223,7 +224,7 @@ def test_redirect_to_an_unknown_node_is_declined() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: node == S)
     receiver.start(OID, 1, CHUNK_BYTES * 2, S, 0.0)
-    receiver.referred(S, OID, b"unknown.", 0.0)
+    receiver.referred(S, OID, [b"unknown."], 0.0)
     assert effects[-1].node == S
     assert effects[-1].insist
 
@@ -281,11 +282,10 @@ def test_queued_transfer_falls_back_to_the_owners_node_when_its_source_leaves() 
 
 def test_broadcast_tree_expires_when_its_object_is_no_longer_requested() -> None:
     server = Server()
-    assert server.parent(b"a" * 8, OID, 0.0) is None
-    assert server.parent(b"b" * 8, OID, 0.0) is None
-    assert server.parent(b"c" * 8, OID, 0.0) == b"a" * 8
+    chain = [server.ancestors(name, OID, 0.0, chunks_per_host=9) for name in (b"a", b"b", b"c")]
+    assert chain == [[], [b"a"], [b"b", b"a"]]
     server.poll(object_transfer.FORGET_S + 1)
-    assert server.parent(b"c" * 8, OID, 100.0) is None
+    assert server.ancestors(b"c", OID, 100.0, chunks_per_host=9) == []
 
 
 def start_small_objects(count):
@@ -293,7 +293,7 @@ def start_small_objects(count):
     receiver = Receiver(effects, reachable=lambda node: True)
     oids = [S + index.to_bytes(20) for index in range(count)]
     for oid in oids:
-        receiver.start(oid, 1, 200_000, S, 0.0)
+        receiver.start(oid, 1, 10_000, S, 0.0)
     return receiver, effects, oids
 
 
@@ -341,3 +341,29 @@ def test_lost_chunk_request_is_resent_even_while_later_chunks_keep_arriving():
         receiver.arrived(S, oid, 0, second)
         receiver.poll(second)
     assert sum(isinstance(ask, Ask) and ask.oid == lost for ask in effects) == 2
+
+
+def test_objects_of_one_size_arrive_in_order_and_a_small_one_does_not_wait_for_them():
+    effects = []
+    receiver = Receiver(effects, reachable=lambda node: True)
+    for index, nbytes in enumerate([50 * CHUNK_BYTES, 50 * CHUNK_BYTES, 1000]):
+        receiver.start(S + index.to_bytes(20), 1, nbytes, S, 0.0)
+    assert [ask.oid[-1] for ask in effects] == [0, 2]
+
+
+@pytest.mark.parametrize(("wire_bytes", "rate"), [(None, CHUNK_BYTES), (CHUNK_BYTES // 4, CHUNK_BYTES // 4)])
+def test_bandwidth_is_measured_in_bytes_on_the_wire(wire_bytes, rate):
+    effects = []
+    receiver = Receiver(effects, reachable=lambda node: True)
+    receiver.start(OID, 1, 8 * CHUNK_BYTES, S, 100.0)
+    for index in range(8):
+        receiver.arrived(S, OID, index * CHUNK_BYTES, 101.0 + index, wire_bytes)
+    assert [effect.rate for effect in effects if isinstance(effect, object_transfer.Measured)] == [rate]
+
+
+def test_a_lower_bandwidth_is_believed_only_when_the_higher_one_is_old():
+    meter = BandwidthMeter()
+    for start_s, rate, expected in [(0, 8e6, 8e6), (10, 1e6, 8e6), (20, 9e6, 8e6), (20 + MEMORY_S + 1, 1e6, 1e6)]:
+        meter.begin(start_s)
+        meter.received(int(rate), start_s + 1)
+        assert meter.rate == expected

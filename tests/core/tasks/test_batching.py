@@ -7,7 +7,8 @@ import pytest
 from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker
 from zmesh._core.records import Inputs, Siblings
 from zmesh._core.roles.task_leases import DRAIN_S
-from zmesh._core.tasks.victim import BATCH_DEPENDENTS_S, OVERTAKE_WINDOW
+from zmesh._core.tasks.batch_size import BATCH_DEPENDENTS_S
+from zmesh._core.tasks.queues import OVERTAKE_WINDOW
 from zmesh._wire import messages as m
 
 
@@ -86,7 +87,7 @@ def test_the_rest_of_a_rapid_stream_is_split_evenly_and_not_halved_for_each_work
     for _ in range(count):
         driver.submit()
     (queue,) = driver.core.victim.queues.values()
-    queue.streak, queue.reported_workers = 1000, 2
+    queue.streak, queue.request.workers = 1000, 2
     assert [len(work.tasks) for peer in (W, W2) for work in driver.steal(peer)] == [count // 2] * 2
 
 
@@ -102,7 +103,7 @@ def test_tasks_run_in_order_of_priority_and_used_priorities_are_forgotten(seed):
         running = max(waiting, key=lambda task: task.spec.priority)
         waiting.remove(running)
         assert running.thief is not None
-        assert len(driver.core.victim.queues[driver.spec.shape_key].levels) <= 2 * len(waiting) + 8
+        assert len(driver.core.victim.queues[driver.spec.shape_key].anywhere.levels) <= 2 * len(waiting) + 8
 
 
 @pytest.mark.parametrize("count", [10, OVERTAKE_WINDOW + 10])

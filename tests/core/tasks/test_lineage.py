@@ -63,7 +63,7 @@ class Owner:
 
     def place(self, producer: bytes = MAKER) -> Any:
         self.segments += 1
-        return (self.segments, 1000, producer)
+        return (self.segments, 100_000, producer)
 
     def done(self, task: Any, status: int = m.STORED, value: Any = None, peer: bytes = MAKER, inside: Any = ()) -> None:
         value = self.place(peer) if value is None else value
@@ -136,9 +136,9 @@ def test_lost_result_is_reconstructed_on_demand_with_the_same_id(owner: Owner) -
     owner.steal(NEAR)
     [(seq, attempt, _)] = owner.work()
     assert attempt == 1, "a second start counts"
-    owner.done((seq, attempt), peer=NEAR, value=(7, 1000, NEAR))
+    owner.done((seq, attempt), peer=NEAR, value=(7, 100_000, NEAR))
     assert ticket.status == m.INLINE
-    assert task.value == (7, 1000, NEAR)
+    assert task.value == (7, 100_000, NEAR)
     assert owner.oid(task) == oid
     assert owner.localize(task) is None
     owner.core.references.drop(task)
@@ -151,7 +151,7 @@ def test_local_copy_avoids_reconstruction(owner: Owner) -> None:
     owner.lose()
     ticket = owner.localize(task)
     [pull] = owner.take_sent(NODE, m.Pull)
-    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 1000, NODE))]))
+    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 100_000, NODE))]))
     owner.tick()
     assert ticket.status == m.INLINE
     assert not owner.core.tasks.open
@@ -196,14 +196,14 @@ def test_rerun_with_multiple_returns_replaces_only_lost_results(owner: Owner) ->
     spec = owner.core.new_spec(D, "many", CPU, num_returns=3)
     owner.steal()
     task = owner.submit(spec=spec)
-    places = [(1, 10, MAKER), (2, 10, NEAR)]
+    places = [(1, 100_000, MAKER), (2, 100_000, NEAR)]
     owner.done(task, m.MANY, [(m.STORED, places[0], []), (m.STORED, places[1], []), (m.INLINE, b"x", [])])
     outputs = task.outputs
     assert outputs is not None
     seq, attempt = owner.start_reconstruction(*outputs)
-    again = [(m.STORED, (3, 10, NEAR), []), (m.STORED, (4, 10, NEAR), []), (m.INLINE, b"x", [])]
+    again = [(m.STORED, (3, 100_000, NEAR), []), (m.STORED, (4, 100_000, NEAR), []), (m.INLINE, b"x", [])]
     owner.done((seq, attempt), m.MANY, again, peer=NEAR)
-    assert [output.value for output in outputs] == [(3, 10, NEAR), (2, 10, NEAR), b"x"]
+    assert [output.value for output in outputs] == [(3, 100_000, NEAR), (2, 100_000, NEAR), b"x"]
     assert m.FreeSegments([(NEAR, 4, True)]) in owner.take_sent(NODE)
 
 
@@ -211,12 +211,12 @@ def pair(owner: Owner, *, spec: Any = None) -> tuple[Task, list[Entry]]:
     """A task with two results on the other host."""
     owner.steal()
     task = owner.submit(spec=spec or owner.core.new_spec(D, "pair", CPU, num_returns=2, max_retries=1))
-    owner.done(task, m.MANY, [(m.STORED, (1, 10, MAKER), []), (m.STORED, (2, 10, MAKER), [])])
+    owner.done(task, m.MANY, [(m.STORED, (1, 100_000, MAKER), []), (m.STORED, (2, 100_000, MAKER), [])])
     assert task.outputs is not None
     return task, task.outputs
 
 
-AGAIN = [(m.STORED, (3, 10, NEAR), []), (m.STORED, (4, 10, NEAR), [])]
+AGAIN = [(m.STORED, (3, 100_000, NEAR), []), (m.STORED, (4, 100_000, NEAR), [])]
 
 
 def test_one_rerun_restores_all_results_lost_with_the_same_node(owner: Owner) -> None:
@@ -224,7 +224,7 @@ def test_one_rerun_restores_all_results_lost_with_the_same_node(owner: Owner) ->
     _, outputs = pair(owner)
     seq, attempt = owner.start_reconstruction(outputs[0])
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
-    assert [output.value for output in outputs] == [(3, 10, NEAR), (4, 10, NEAR)]
+    assert [output.value for output in outputs] == [(3, 100_000, NEAR), (4, 100_000, NEAR)]
     assert owner.localize(*outputs) is None
     assert not owner.work()
     for output in outputs:
@@ -241,7 +241,7 @@ def test_reconstructing_one_return_value_also_restores_a_borrowed_sibling_return
     seq, attempt = owner.start_reconstruction(first)
     owner.take_sent(NODE)
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
-    assert m.Resolve([(oid, m.STORED, (4, 10, NEAR), [])]) in owner.take_sent(NODE)
+    assert m.Resolve([(oid, m.STORED, (4, 100_000, NEAR), [])]) in owner.take_sent(NODE)
     owner.receive(NODE, Missing([(oid, 2, MAKER)]))  # this request crossed the Resolve
     assert not owner.work()
     owner.receive(NODE, Forget([oid]))
@@ -253,10 +253,10 @@ def test_rerun_does_not_replace_another_return_value_that_has_a_local_copy(owner
     _, outputs = pair(owner)
     owner.localize(outputs[1])
     [pull] = owner.take_sent(NODE, m.Pull)
-    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 10, NODE))]))
+    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 100_000, NODE))]))
     seq, attempt = owner.start_reconstruction(outputs[0])
     owner.done((seq, attempt), m.MANY, AGAIN, peer=NEAR)
-    assert [output.value for output in outputs] == [(3, 10, NEAR), (2, 10, MAKER)]
+    assert [output.value for output in outputs] == [(3, 100_000, NEAR), (2, 100_000, MAKER)]
     assert m.FreeSegments([(NEAR, 4, True)]) in owner.take_sent(NODE)
 
 
@@ -273,9 +273,9 @@ def test_reconstructed_result_contains_the_refs_returned_by_the_rerun(owner: Own
     owner.core.nested.promote([task])
     seq, attempt = owner.start_reconstruction(task)
     inner = object_id(NEAR, 5)
-    owner.done((seq, attempt), peer=NEAR, value=(7, 1000, NEAR), inside=[inner])
+    owner.done((seq, attempt), peer=NEAR, value=(7, 100_000, NEAR), inside=[inner])
     told = owner.take_sent(NODE)
-    assert m.Resolve([(owner.oid(task), m.STORED, (7, 1000, NEAR), [inner])]) in told
+    assert m.Resolve([(owner.oid(task), m.STORED, (7, 100_000, NEAR), [inner])]) in told
     owner.core.references.drop(task)
     assert m.Release([(inner, 1, True)]) in owner.take_sent(NODE)
 
@@ -294,8 +294,8 @@ def test_task_with_a_lost_argument_waits_without_using_a_retry(owner: Owner) -> 
     owner.pulls_fail()
     [(again, tries, _)] = owner.work()
     assert (again, tries) != (seq, 0)
-    owner.done((again, tries), peer=NEAR, value=(7, 1000, NEAR))
-    assert owner.work() == [(seq, 0, [[(m.STORED, (7, 1000, NEAR), (1, 0))]])]
+    owner.done((again, tries), peer=NEAR, value=(7, 100_000, NEAR))
+    assert owner.work() == [(seq, 0, [[(m.STORED, (7, 100_000, NEAR), (1, 0))]])]
     owner.done((seq, 0), m.INLINE, b"r", peer=NEAR)
     assert (user.status, user.attempt) == (m.INLINE, 0)
 
@@ -303,7 +303,7 @@ def test_task_with_a_lost_argument_waits_without_using_a_retry(owner: Owner) -> 
 def test_task_is_resent_at_once_if_its_argument_was_already_reconstructed(owner: Owner) -> None:
     task = owner.result()
     user = owner.submit(task)
-    owner.core.locations.moved_to(task, m.STORED, (7, 1000, NEAR))
+    owner.core.locations.moved_to(task, m.STORED, (7, 100_000, NEAR))
     owner.done(user, m.LOST, [((task.seq, 0), 1, MAKER)])
     assert [work[0] for work in owner.work(MAKER)][-1] == user.seq
 
@@ -340,7 +340,7 @@ def test_owner_tries_to_copy_a_missing_object_before_reconstructing_it(owner: Ow
     owner.take_sent(NODE)
     owner.receive(NODE, Missing([(owner.oid(task), task.value[0], MAKER)]))
     [pull] = owner.take_sent(NODE, m.Pull)
-    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 1000, NODE))]))
+    owner.receive(NODE, m.Pulled([(pull.objects[0][0], m.STORED, (9, 100_000, NODE))]))
     owner.tick()
     assert owner.take_sent(NODE) == [m.Resolve([(owner.oid(task), m.STORED, task.value, [])])]
 
@@ -355,8 +355,8 @@ def test_released_result_can_be_reconstructed_while_borrowers_hold_it(owner: Own
     owner.receive(NODE, Missing([(oid, task.seq, MAKER)]))
     owner.steal(NEAR)
     [(seq, attempt, _)] = owner.work()
-    owner.done((seq, attempt), peer=NEAR, value=(7, 1000, NEAR))
-    assert owner.take_sent(NODE) == [m.Resolve([(oid, m.STORED, (7, 1000, NEAR), [])])], "and it frees nothing"
+    owner.done((seq, attempt), peer=NEAR, value=(7, 100_000, NEAR))
+    assert owner.take_sent(NODE) == [m.Resolve([(oid, m.STORED, (7, 100_000, NEAR), [])])], "and it frees nothing"
     owner.receive(NODE, Forget([oid, object_id(D, 99)]))
     assert not owner.core.lineage
 
@@ -374,9 +374,9 @@ def test_reconstruction_reuses_an_input_that_the_owner_dropped_but_a_borrower_st
     owner.tick()
     assert owner.take_sent(NODE) == [m.Hold(0, [(oid, D)]), m.Fetch([oid])]
     owner.steal(NEAR)
-    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 1000, NEAR))]))
+    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 100_000, NEAR))]))
     [(seq, attempt, deps)] = owner.work()
-    assert deps == [[(m.STORED, (5, 1000, NEAR), oid)]]
+    assert deps == [[(m.STORED, (5, 100_000, NEAR), oid)]]
     owner.done((seq, attempt), peer=NEAR)
     assert m.Release([(oid, 1, True)]) in owner.take_sent(NODE)
     assert second.value[2] == NEAR
@@ -391,7 +391,7 @@ def test_owner_answers_a_stale_object_loss_report_with_the_current_location(owne
 
 
 def test_owner_reports_a_lost_put_object_as_unrecoverable(owner: Owner) -> None:
-    entry = owner.core.references.put(m.STORED, (3, 10, D), [])
+    entry = owner.core.references.put(m.STORED, (3, 100_000, D), [])
     owner.core.nested.promote([entry])
     owner.take_sent(NODE)
     for oid, segment in ((owner.oid(entry), 3), (object_id(D, 77), 4)):
@@ -406,14 +406,14 @@ def test_borrower_asks_the_owners_node_for_the_new_location_of_a_lost_object(own
     oid = object_id(STRANGER, 3)
     entry = owner.core.references.borrow(oid, counted=True)
     owner.core.fetch(entry)
-    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 1000, MAKER))]))
+    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 100_000, MAKER))]))
     owner.core.effects.clear()
     tickets = [owner.localize(entry), owner.localize(entry)]
     owner.pulls_fail()
     assert owner.take_sent(node_peer(THIRD)) == [Missing([(oid, 5, MAKER)])], "once, whoever waits"
-    owner.receive(node_peer(THIRD), m.Fetched([(oid, m.STORED, (6, 1000, NEAR))]))
+    owner.receive(node_peer(THIRD), m.Fetched([(oid, m.STORED, (6, 100_000, NEAR))]))
     assert [ticket.status for ticket in tickets] == [m.INLINE] * 2
-    assert owner.core.locations.location(entry) == (m.STORED, (6, 1000, NEAR))
+    assert owner.core.locations.location(entry) == (m.STORED, (6, 100_000, NEAR))
 
 
 @pytest.mark.parametrize("end", ["home", "node", "answer"])
@@ -421,7 +421,7 @@ def test_borrower_gets_an_error_for_an_unrecoverable_object(owner: Owner, end: s
     oid = object_id(STRANGER, 3)
     entry = owner.core.references.borrow(oid, counted=True)
     owner.core.fetch(entry)
-    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 1000, MAKER))]))
+    owner.receive(NODE, m.Fetched([(oid, m.STORED, (5, 100_000, MAKER))]))
     ticket = owner.localize(entry)
     owner.pulls_fail()
     if end == "home":
@@ -526,7 +526,7 @@ def test_failed_rerun_is_reported_once_as_object_lost(owner: Owner) -> None:
 
 
 def test_reconstruction_error_names_a_freed_input_that_was_created_by_put(owner: Owner) -> None:
-    put = owner.core.references.put(m.STORED, (3, 10, D), [])
+    put = owner.core.references.put(m.STORED, (3, 100_000, D), [])
     nested = owner.core.references.put(m.INLINE, b"x", [])
     task, other = owner.result(put), owner.result(held=[nested])
     for entry in (put, nested):
@@ -582,7 +582,7 @@ def test_actor_creation_waits_for_reconstruction_of_a_lost_argument(owner: Owner
 
 def test_reconstructed_object_is_listed_with_its_function(owner: Owner) -> None:
     task = owner.result()
-    assert [row[:4] for row in owner.core.references.listed()] == [(owner.oid(task), m.STORED, 1000, task.value[0])]
+    assert [row[:4] for row in owner.core.references.listed()] == [(owner.oid(task), m.STORED, 100_000, task.value[0])]
     seq, attempt = owner.start_reconstruction(task)
     owner.done((seq, attempt), peer=NEAR, value=(7, 2000, NEAR))
     [row] = owner.core.references.listed()
@@ -604,7 +604,7 @@ def test_full_store_does_not_trigger_reconstruction(owner: Owner) -> None:
 def test_reconstruction_fails_at_once_if_an_input_has_since_failed(owner: Owner) -> None:
     entry = owner.core.references.borrow(object_id(STRANGER, 3), counted=True)
     owner.core.fetch(entry)
-    owner.receive(NODE, m.Fetched([(object_id(STRANGER, 3), m.STORED, (5, 1000, NEAR))]))
+    owner.receive(NODE, m.Fetched([(object_id(STRANGER, 3), m.STORED, (5, 100_000, NEAR))]))
     task = owner.result(entry)
     owner.core.locations.moved_to(entry, m.ERROR, ("OwnerDiedError", "its owner is gone", {}))
     assert "f was run again to recompute it, and failed: its owner is gone" in lost(owner, task)
@@ -653,9 +653,9 @@ def test_lineage_over_its_size_limit_evicts_large_entries_and_the_error_reports_
 
 def test_lineage_keeps_large_arguments_until_the_store_is_full(owner: Owner) -> None:
     owner.steal()
-    args = owner.core.references.put(m.STORED, (3, 1000, D), [])
+    args = owner.core.references.put(m.STORED, (3, 100_000, D), [])
     args.refs = 0
-    task = owner.submit(args=(3, 1000, D, args.seq), held=[args])
+    task = owner.submit(args=(3, 100_000, D, args.seq), held=[args])
     owner.done(task)
     assert Recycle([3]) not in owner.core.effects
     owner.receive(NODE, m.Trim())
@@ -665,7 +665,7 @@ def test_lineage_keeps_large_arguments_until_the_store_is_full(owner: Owner) -> 
 
 def test_lineage_keeps_an_internal_dependency_until_the_result_is_freed(owner):
     owner.steal()
-    update = owner.core.references.put(m.STORED, (3, 1000, D), [])
+    update = owner.core.references.put(m.STORED, (3, 100_000, D), [])
     task = owner.submit(update)
     task.inputs.internal = [update]
     owner.core.references.drop(update)
@@ -677,16 +677,16 @@ def test_lineage_keeps_an_internal_dependency_until_the_result_is_freed(owner):
 
 def test_rerun_reuses_stored_arguments(owner: Owner) -> None:
     owner.steal()
-    args = owner.core.references.put(m.STORED, (3, 1000, D), [])
+    args = owner.core.references.put(m.STORED, (3, 100_000, D), [])
     args.refs = 0
-    task = owner.submit(args=(3, 1000, D, args.seq), held=[args])
+    task = owner.submit(args=(3, 100_000, D, args.seq), held=[args])
     owner.done(task)
     owner.lose()
     owner.localize(task)
     owner.pulls_fail()
     owner.steal(NEAR)
     [work] = owner.take_sent(NEAR, m.Work)
-    assert work.tasks[0][4] == (3, 1000, D, args.seq)
+    assert work.tasks[0][4] == (3, 100_000, D, args.seq)
     owner.done((work.tasks[0][0], 1), peer=NEAR)
     owner.core.references.drop(task)
     assert Recycle([3]) in owner.core.effects
@@ -700,8 +700,8 @@ def test_worker_reports_lost_arguments_and_runs_other_tasks() -> None:
     core = WorkerCore(NEAR, effects, Timers(), lambda status: (None, None, ""), lambda message: None)
     core.receive(NODE, m.Attach(D, 1, D, CPU, [], {}), 0.0)
     spec = (0, D, "f", 1, {}, b"", b"")
-    far = (5, 1000, MAKER)
-    starving = (1, 0, 0, 0, (6, 1000, MAKER, 9), [(m.STORED, far, (4, 0)), (m.INLINE, b"x", None)])
+    far = (5, 100_000, MAKER)
+    starving = (1, 0, 0, 0, (6, 100_000, MAKER, 9), [(m.STORED, far, (4, 0)), (m.INLINE, b"x", None)])
     core.receive(D, decode(encode(m.Work([spec], [starving, (2, 0, 0, 0, b"args")]))), 0.0)
     effects.clear()
     for seq in (4, 9):

@@ -59,6 +59,9 @@ class Side:
         self.finished.append(Outcome(oid, error))
         self.full.append(store_full)
 
+    def on_bandwidth_measured(self, rate: int) -> None:
+        pass
+
     def on_port_blocked(self, address: tuple[str, int]) -> None:
         pass
 

@@ -56,7 +56,7 @@ def test_the_result_equals_the_serial_one(run, name):
 def test_writes_by_absolute_path_get_one_warning(run, name):
     result_of(run(name, "serial"))
     errors = run(name, "mesh").stderr
-    assert errors.count("Files at that absolute path stay on their host") == 1, errors
+    assert errors.count("Files there stay on their host") == 1, errors
 
 
 def test_a_writable_memmap_is_refused(run):

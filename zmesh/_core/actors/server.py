@@ -77,7 +77,7 @@ class ActorServer:
         self._node_id = node[:NODE_ID_BYTES]
         self._effects = effects
         self._outbox = Outbox(effects, keeps)
-        self._arguments = Arguments(pulls)
+        self.arguments = Arguments(pulls)
         self.groups: dict[str, ConcurrencyGroup] = {}  # empty until the actor has been created
         self.running: dict[TaskID, Running] = {}  # {(caller, seq): call}
         self.may_have_calls = False  # whether any call may be queued; it can be true although none is
@@ -115,13 +115,13 @@ class ActorServer:
         if self._only_from and not peer.startswith(self._only_from):
             self._give_back(peer)
             return
-        self._arguments.fetch(peer, message.calls)
+        self.arguments.fetch(peer, message.calls)
         self.may_have_calls = True
         for record in message.calls:
             name = caller.specs[spec_index_of(record)].options.get("group", "")
             group = self.groups.get(name)
             if group is None:
-                self._arguments.forget(peer, [record])
+                self.arguments.forget(peer, [record])
                 text = f"the actor has no concurrency group {name!r}; it has: {', '.join(filter(None, self.groups))}"
                 self._add(peer, (*attempt_of(record), ERROR, ("ConfigError", text, {})), 0, now)
             else:
@@ -159,9 +159,7 @@ class ActorServer:
         """
         has_replies = False
         for group in self.groups.values():
-            lost = [
-                (entry, lost_arguments) for entry in group.queue if (lost_arguments := self._arguments.lost(*entry))
-            ]
+            lost = [(entry, lost_arguments) for entry in group.queue if (lost_arguments := self.arguments.lost(*entry))]
             for entry, lost_arguments in lost:
                 peer, call = entry
                 if entry not in group.queue:
@@ -173,7 +171,7 @@ class ActorServer:
                     self._callers[peer].lost += 1
                     later = list(group.queue)[group.queue.index(entry) :]
                     returned = [(caller, record) for caller, record in later if caller == peer]
-                self._arguments.forget(peer, [record for _, record in returned])
+                self.arguments.forget(peer, [record for _, record in returned])
                 group.queue = deque(queued for queued in group.queue if queued not in returned)
         if has_replies:
             self.flush()
@@ -196,7 +194,7 @@ class ActorServer:
                 caller, record = entry
                 if caller == peer and seq_of(record) == message.seq:
                     group.queue.remove(entry)
-                    self._arguments.forget(peer, [record])
+                    self.arguments.forget(peer, [record])
                     self._add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
                     self.flush()
                     return True
@@ -222,7 +220,7 @@ class ActorServer:
 
     def _drop_queued(self, peer: PeerID) -> None:
         for group in self.groups.values():
-            self._arguments.forget(peer, [record for caller, record in group.queue if caller == peer])
+            self.arguments.forget(peer, [record for caller, record in group.queue if caller == peer])
             group.queue = deque((caller, record) for caller, record in group.queue if caller != peer)
 
     def unpacks(self, peer: PeerID) -> bool:
@@ -251,7 +249,7 @@ class ActorServer:
             if group.queue:
                 queued = True
                 if group.busy < group.limit:
-                    entry = self._next_ready(group) if self._arguments.awaited else group.queue.popleft()
+                    entry = self._next_ready(group) if self.arguments.awaited else group.queue.popleft()
                     if entry is not None:
                         return self._start(group, entry, now)
         self.may_have_calls = queued
@@ -264,7 +262,7 @@ class ActorServer:
         held: dict[PeerID, bool] = {}
         for entry in group.queue:
             peer, record = entry
-            if self._arguments.ready(peer, record) and peer not in held:
+            if self.arguments.ready(peer, record) and peer not in held:
                 if entry is group.queue[0]:
                     return group.queue.popleft()
                 group.queue.remove(entry)
@@ -281,8 +279,8 @@ class ActorServer:
             self.flush()
         self.running[peer, running.seq] = running
         group.busy += 1
-        if self._arguments.awaited:
-            self._arguments.localize(running)
+        if self.arguments.awaited:
+            self.arguments.localize(running)
         return running
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
@@ -299,7 +297,7 @@ class ActorServer:
         del self.running[running.victim, running.seq]
         self.groups[running.spec.options.get("group", "")].busy -= 1
         if running.copies:
-            self._arguments.drop(running)
+            self.arguments.drop(running)
         if self.failure is not None:
             return  # `end` has already failed this call
         running.spec.ran(now - running.started)
@@ -374,7 +372,7 @@ class ActorServer:
             self._add(running.victim, (running.seq, running.attempt, *failure), 0, now)
         for group in self.groups.values():
             for peer, record in group.queue:
-                self._arguments.forget(peer, [record])
+                self.arguments.forget(peer, [record])
                 self._add(peer, (*attempt_of(record), *failure), 0, now)
             group.queue.clear()
         self.flush()

@@ -15,8 +15,9 @@ from zmesh._core.monitoring.client_parts import ClientParts
 from zmesh._core.monitoring.own_failures import OwnFailure, OwnFailures
 from zmesh._core.monitoring.process_calls import ProcessCalls
 from zmesh._core.object_values import error_text
-from zmesh._core.records import LEASED, QUEUED, RESOLVED, WAITING, Actor, Creation, MethodCall, Task, TaskQueue
+from zmesh._core.records import LEASED, QUEUED, RESOLVED, WAITING, Actor, Creation, MethodCall, Task
 from zmesh._core.tasks.execution import Running
+from zmesh._core.tasks.queues import TaskQueue
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason
@@ -201,22 +202,23 @@ class ClientReports:
 
     @staticmethod
     def _first(queue: TaskQueue) -> Task | None:
-        queued = (task for priority in queue.order for task in queue.levels[priority] if task.state == QUEUED)
-        return next(queued, None)
+        return queue.head() if queue.count else None
 
     def _queued(self, queue: TaskQueue) -> list[PendingGroup]:
         """Return a row for each function in a queue."""
         needs = Victim.describe(queue.shape)
-        half = COUNTED_MAX // 2
-        rows: list[PendingGroup] = []
-        for level in queue.levels.values():
-            sample = level if len(level) <= COUNTED_MAX else [*islice(level, half), *islice(reversed(level), half)]
-            level_rows = self._grouped((task for task in sample if task.state == QUEUED), "QUEUED", needs)
-            if len(level) > COUNTED_MAX:
-                for row in level_rows:
-                    row.count = round(row.count * len(level) / COUNTED_MAX)
-                    row.work_s = row.work_s * len(level) / COUNTED_MAX
-            rows += level_rows
+        if queue.count <= COUNTED_MAX:
+            return self._grouped(queue, "QUEUED", needs)
+        levels = [(tasks, level) for tasks in queue.lists for level in tasks.levels.values()]
+        sample: list[Task] = []
+        for tasks, level in levels:
+            half = min(len(level) // 2, COUNTED_MAX * len(level) // queue.count // 2)
+            ends = (*islice(level, half or 1), *islice(reversed(level), half))
+            sample += [task for task in ends if task.queued_in is tasks]
+        rows = self._grouped(sample or [queue.head()], "QUEUED", needs)
+        for row in rows:
+            row.count = round(row.count * queue.count / (len(sample) or 1))
+            row.work_s = row.work_s * queue.count / (len(sample) or 1)
         return rows
 
     def _grouped(self, tasks: Iterable[Task], state: PendingState, needs: str) -> list[PendingGroup]:
@@ -266,8 +268,7 @@ class ClientReports:
         for thief in self._parts.victim.thieves.values():
             yield from thief.leased.values()
         for queue in self._parts.victim.queues.values():
-            for level in queue.levels.values():
-                yield from (task for task in level if task.state == QUEUED)
+            yield from queue
         yield from self._parts.actors.unresolved()
         yield from self._parts.tasks.waiting()
 

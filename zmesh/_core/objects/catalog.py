@@ -26,7 +26,7 @@ class Catalog:
         """Add an owned object that is in the object store. `spec` describes the task that produced it, if any."""
         self._stored[entry.seq, entry.index] = (entry, spec)
         if spec is not None:
-            spec.stores = True
+            _, spec.result_bytes, _ = entry.value
 
     def spec_of(self, entry: Entry) -> Spec | None:
         """Return the function spec of the task that produced the value, or None if no task produced it."""

@@ -8,7 +8,7 @@ See _core/tasks/lifecycle.py for tasks, _core/objects/locations.py for fetching 
 _core/objects/nested_references.py for references inside values.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import chain, count
 from typing import Any, ClassVar, Protocol
 
@@ -68,6 +68,7 @@ class References:
 
     Attributes:
         seqs: Sequence numbers for this process's tasks and `put` values.
+        being_read: The objects that each thread in `get` waits for. Each is copied here as soon as it is ready.
         catalog: The objects that this process owns in the object store.
         hold_reporter: Periodically reports this process's reference counts to the owners' nodes.
         borrowed: The references that arrived with other processes' tasks and calls.
@@ -90,6 +91,7 @@ class References:
         self._pulls = pulls
         self._listener = listener
         self.seqs = count(1)
+        self.being_read: dict[int, Container[Entry]] = {}
         self.catalog = Catalog()
         self.hold_reporter = HoldReporter(effects, timers, self.held)
         self.borrowed = BorrowedArguments(node, effects, tickets, self.hold_reporter, pulls)
@@ -236,8 +238,15 @@ class References:
             self.report(entry)
         if entry.status == STORED and self._leavers and self._is_stored_on(entry, self._leavers):
             self.copy_of(entry)
+        self.prefetch(entry)
         if not entry.refs:
             self.free_if_unused(entry)
+
+    def prefetch(self, entry: Entry) -> None:
+        """Start copying a remote object to this host, if a thread is waiting for it together with others."""
+        is_wanted = entry.status == STORED and any(entry in entries for entries in self.being_read.values())
+        if is_wanted and self._pulls.is_remote(entry.value):
+            self.copy_of(entry)
 
     def report(self, entry: Entry) -> None:
         """Send the current value of an owned object to the local node, which serves it to borrowers."""
@@ -356,6 +365,7 @@ class References:
             entry = self._borrowed.get(oid)
             if entry is not None and entry.status == PENDING:
                 self._tickets.resolve(entry, status, value)
+                self.prefetch(entry)
                 resolved.append(entry)
         return resolved
 

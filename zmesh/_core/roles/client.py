@@ -36,7 +36,6 @@ from zmesh._core.records import (
     Specs,
     Task,
     TaskID,
-    Thief,
 )
 from zmesh._core.roles.submission import Submission
 from zmesh._core.roles.task_leases import TaskLeases
@@ -45,6 +44,7 @@ from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.host_failures import HostFailures
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
+from zmesh._core.tasks.queues import Thief
 from zmesh._core.tasks.spreading import Spreading
 from zmesh._core.tasks.unschedulable import Unschedulable
 from zmesh._core.tasks.victim import Victim
@@ -111,6 +111,7 @@ class ClientCore:
         self.lost: Any = None  # set when the local node dies; all operations then fail with this error
         self.leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
         self.others_lack_files = False  # whether some member may be unable to read this host's files
+        self.sends_repeats_once = False  # whether there are other hosts, and all of them can read repeated arguments
         self.specs = Specs()
         self.pulls = Pulls(node, effects)
         self.writers = Writers(me)
@@ -130,7 +131,6 @@ class ClientCore:
             reconstruct=lambda entry, location, why, then: self.lineage.reconstruct(entry, location, why, then),
         )
         self.evacuation = ClientEvacuation(effects, self.references, self.locations, self.direct_links)
-        self.victim = Victim(node, effects, timers, self.references, lambda task, now: self.tasks.limit_time(task, now))
         push = self.queue_task  # create the bound method once, rather than once per component
         self.tasks = OwnedTasks(effects, timers, self.references, self.nested, self.locations, self)
         self.lineage = Lineage(
@@ -140,7 +140,9 @@ class ClientCore:
             locations=self.locations,
             tasks=self.tasks,
             needed=lambda: len(self.victim.totals) > 1,
+            has_choice_of_hosts=lambda spec: self.victim.has_choice_of_hosts(spec),
         )
+        self.victim: Victim = Victim(node, effects, timers, self.references, self.tasks, self.lineage.can_recompute)
         self.host_failures = HostFailures(me[:NODE_ID_BYTES], effects, timers, self.victim)
         self.spreading = Spreading(me, timers, self.specs, self.victim, push)
         self.unschedulable = Unschedulable(effects, timers, self.victim, self.tasks, push)
@@ -309,7 +311,7 @@ class ClientCore:
         del peer
         self.welcome = message
         if not self.victim.totals:
-            self.victim.set_totals([message.total])
+            self.victim.set_totals([message.total], now)
         self.victim.serve(now)
 
     def _members_changed(self, peer: PeerID, message: MembersChanged, now: float) -> None:
@@ -318,11 +320,12 @@ class ClientCore:
         for node, host in message.hosts:
             host_names.remember(node, host)
         before, self.others_lack_files = self.victim.totals, message.others_lack_files
-        self.victim.set_totals(message.totals)
+        self.sends_repeats_once = message.reads_repeated and len(message.totals) > 1
+        self.victim.set_totals(message.totals, now)
         self.unschedulable.members_changed(before, now)
         self.spreading.members_changed(now)
         self.actors.members_changed(message.totals)
-        self.victim.resend_demands(now)
+        self.victim.demand.resend(now)
         if self.victim.host_filter is not None:
             self.victim.serve(now)
 
@@ -338,6 +341,7 @@ class ClientCore:
         self.tickets.node_gone(message.node)
         self.nested.node_gone(message.node)
         self.lineage.home_gone(message.node)
+        self.lineage.secure_small_results()
         self.actors.node_gone(message.node, message.why, now)
         self.victim.serve(now)
 
@@ -401,13 +405,17 @@ class ClientCore:
         else:
             self.victim.forget(task)
 
+    def result_is_needed(self, task: Task) -> None:
+        """Handle the first task that waits for the result of a running task."""
+        self.victim.result_is_needed(task)
+
     def actor_task_resolved(self, task: Task) -> None:
         """Update an actor's state after its creation task or one of its method calls has finished or failed."""
         self.actors.ended(task)
 
-    def record_lineage(self, task: Task, results: list[Entry]) -> None:
+    def record_lineage(self, task: Task, results: list[Entry], bytes_min: int) -> None:
         """Record how to recompute a task's stored results."""
-        self.lineage.record(task, results)
+        self.lineage.record(task, results, bytes_min)
 
     def entry_freed(self, entry: Entry, value: Any) -> None:
         """Drop the lineage records that were kept only for an object that has now been released."""

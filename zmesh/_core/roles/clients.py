@@ -40,6 +40,7 @@ class Clients:
         self.dead_elsewhere: dict[PeerID, bool] = {}
         self._remote_configs: dict[PeerID, dict[str, Any]] = {}  # worker configuration of each remote job
         self.others_lack_files = False  # whether some member may be unable to read this host's files
+        self.old_members: dict[NodeID, None] = {}  # the members whose workers run a release before 0.4.0
         self._node = node
         self._host = host
         self._effects = effects
@@ -147,4 +148,4 @@ class Clients:
     def _members(self) -> MembersChanged:
         totals = [dict(self._resources.total), *(dict(total) for total in self._remote_nodes.usable)]
         hosts = [(node, name) for node in (self._node, *self._remote_nodes.totals) if (name := host_name(node))]
-        return MembersChanged(totals, self.others_lack_files, hosts)
+        return MembersChanged(totals, self.others_lack_files, hosts, not self.old_members)

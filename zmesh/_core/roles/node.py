@@ -23,6 +23,7 @@ from zmesh._core.links.detours import Detours
 from zmesh._core.links.direct_links import OfferedLinks
 from zmesh._core.links.reliable_link import Links
 from zmesh._core.links.unknown_nodes import UnknownNodes
+from zmesh._core.monitoring.network_waits import NetworkWaits
 from zmesh._core.monitoring.node_side import NodeMonitoring
 from zmesh._core.objects.dead_holders import DeadHolders, lends
 from zmesh._core.objects.directory import Directory
@@ -157,6 +158,7 @@ class NodeCore:
             offers=self.offers,
         )
         self.monitoring = NodeMonitoring(node, host, effects, timers, clients=self._watched)
+        self.network_waits = NetworkWaits(node_peer(node), lambda: self.copies.awaited_by(self._is_idle_worker))
         self.pools = Autoscaler(
             node,
             effects,
@@ -350,6 +352,7 @@ class NodeCore:
 
     def _demand(self, peer: PeerID, m: Demand, now: float) -> None:
         self.stalled_programs.heard_from(peer, now)
+        self.remote_work.tell_bandwidth(peer)
         if m.avoid and (demand := self.matchmaking.demands.get(lease_key(peer, m.shape))) is not None:
             self.node_leases.revoke(demand, m.avoid)
         self.matchmaking.demand(peer, m, now)
@@ -447,6 +450,7 @@ class NodeCore:
             for worker in self.matchmaking.workers.values():
                 worker.lost_remote_client |= peer in worker.victims
         self.node_leases.client_gone(peer)
+        self.remote_work.client_gone(peer)
         self.offered_links.client_gone(peer)
         lent: list[PeerID] = []
         for worker in self.matchmaking.client_gone(peer):
@@ -695,6 +699,11 @@ class NodeCore:
     def _copied(self, oid: ObjectID, error: str) -> None:
         if not self.replicas.copied(oid, error):
             self.evacuation.copied(oid, error)
+
+    def _is_idle_worker(self, peer: PeerID) -> bool:
+        """Return whether a client is a worker that runs no task. Whether an actor runs a call is not known here."""
+        worker = self.matchmaking.workers.get(peer)
+        return worker is not None and worker.state is ATTACHED and not self.matchmaking.executes(worker)
 
     def _watched(self, with_idle: bool) -> dict[PeerID, int]:
         """Return the pid of each client that may have tasks or calls. Include idle workers if `with_idle` is true."""

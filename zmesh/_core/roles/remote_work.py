@@ -17,7 +17,7 @@ from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.workers import SERVING
 from zmesh._core.shapes import ShapeKey
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages import FreeResources, LeasePending, NodeLease, ReduceNodeLease
+from zmesh._wire.messages import Bandwidth, FreeResources, LeasePending, NodeLease, ReduceNodeLease
 from zmesh._wire.messages.nodes import Demand, StateSaved
 
 # A backlog that differs from the last one only in the amounts of its resources is announced at most this often. In a
@@ -66,6 +66,8 @@ class RemoteWork:
         # The set of (job, resource shape) pairs in the last announced backlog.
         self._announced: dict[tuple[PeerID, ShapeKey], bool] = {}
         self._announced_s = 0.0
+        self._rate = 0  # the measured bandwidth of this node's link, in bytes per second, or 0
+        self._told_rate: dict[PeerID, None] = {}  # the clients that know it
         self.draining = False
         # While this node is leaving, the set of its actors that have not yet reported that their state is saved.
         self._saving: dict[PeerID, bool] = {}
@@ -86,6 +88,23 @@ class RemoteWork:
             if self._offers.backlog(node, load.get("backlog", ()), now):
                 self._offer(now)
 
+    def bandwidth_measured(self, rate: int) -> None:
+        """Tell the clients that have workers here about a new measurement, by which they place their tasks."""
+        self._rate, self._told_rate = rate, {}
+        for demand in self._matchmaking.demands.values():
+            if demand.grant is None:
+                self.tell_bandwidth(demand.client)
+
+    def tell_bandwidth(self, client: PeerID) -> None:
+        """Send this node's bandwidth to a client that does not know it."""
+        if self._rate and client not in self._told_rate:
+            self._told_rate[client] = None
+            self._effects.append(Send(client, Bandwidth(self._rate)))
+
+    def client_gone(self, client: PeerID) -> None:
+        """Forget a local or remote client."""
+        self._told_rate.pop(client, None)
+
     def _state_saved(self, peer: PeerID, message: StateSaved, now: float) -> None:
         del message, now
         self._saving.pop(peer, None)
@@ -100,6 +119,7 @@ class RemoteWork:
         if m.client[:NODE_ID_BYTES] != node or not (self._clients.alive(m.client) and self._clients.alive(m.job)):
             return
         if m.workers:
+            self.tell_bandwidth(m.client)
             self._clients.set_config(m.job, dict(m.config))
             if m.client == m.job:
                 self._offered_links.offer(m.client)

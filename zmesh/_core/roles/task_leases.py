@@ -7,11 +7,12 @@ from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Disconnect, Effect, Send, SendByNode
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
-from zmesh._core.records import QUEUED, Creation, Entry, ExitStatus, Handles, Specs, Task, TaskQueue, Thief
+from zmesh._core.records import QUEUED, Creation, Entry, ExitStatus, Handles, Specs, Task
 from zmesh._core.shapes import shape_key
 from zmesh._core.tasks.host_failures import HostFailures
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
+from zmesh._core.tasks.queues import CLOSING, TaskQueue, Thief
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, home_of
@@ -28,6 +29,7 @@ from zmesh._wire.messages import (
     RESULT_FIELDS,
     RETRYABLE,
     STORED,
+    Bandwidth,
     Blocked,
     Done,
     GiveBack,
@@ -99,6 +101,7 @@ class TaskLeases:
             queue = self._victim.queues[key] = TaskQueue(key, dict(message.shape))
         thief = self._victim.steal(peer, message.epoch, queue, message.credit_s)
         thief.accepts_renamed, thief.is_returnable = message.accepts_renamed, message.returnable
+        thief.fetches_functions = message.fetches_functions
         for crashed, replacements in self._crashed.items():
             if crashed[:NODE_ID_BYTES] == peer[:NODE_ID_BYTES]:
                 replacements.append(thief)
@@ -128,7 +131,7 @@ class TaskLeases:
             if task is None:
                 tasks.late(peer, result, now)
             elif status == INLINE and len(result) == RESULT_FIELDS and not task.attempt:
-                victim.returned(thief, task)
+                victim.finished(thief, task, now)
                 tasks.resolve(task, INLINE, value)
                 if tasks.dependents:
                     victim.prefer(thief, task)
@@ -145,13 +148,13 @@ class TaskLeases:
             elif status in (FAILED, RETRYABLE):
                 self._raised(thief, task, result, now)
             else:
-                victim.returned(thief, task)
+                victim.finished(thief, task, now)
                 if tasks.dependents:
                     victim.prefer(thief, task)
                 tasks.outcome(task, result, now)
                 self._nested.take(peer, result)
         victim.refill(thief, now)
-        if thief.closing and not leased:
+        if thief.state is CLOSING and not leased:
             victim.thief_gone(thief, now)
 
     def _record_successes(self, thief: Thief, message: Done, now: float) -> None:
@@ -194,12 +197,13 @@ class TaskLeases:
         thief = self._victim.thieves.get(peer)
         if thief is None:
             return
-        thief.paused, thief.sent_s = True, None
-        thief.queue.streak = 0
-        thief.idle_thieves.pop(peer, None)
-        self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
-        if thief.closing and not thief.leased:
+        tasks = [thief.leased[seq] for seq, _ in message.tasks if seq in thief.leased]
+        self._victim.gave_back(thief, tasks, now, was_recalled=message.recalled)
+        self._requeue(thief, tasks, now)
+        if thief.state is CLOSING and not thief.leased:
             self._victim.thief_gone(thief, now)  # the worker withdrew its request while these tasks were in transit
+        elif message.recalled and not thief.leased:
+            self._victim.refill(thief, now)
         self._victim.serve(now, thief.queue)
 
     def _requeue(self, thief: Thief, tasks: list[Task], now: float) -> None:
@@ -223,7 +227,7 @@ class TaskLeases:
         """Handle a worker's withdrawal of its request for tasks."""
         thief = self._victim.thieves.get(peer)
         if thief is not None and thief.epoch == message.epoch:
-            self._victim.close(thief)
+            thief.enter(CLOSING)
             if not thief.leased:
                 self._victim.thief_gone(thief, now)
         self._effects.append(Send(peer, Unstolen(message.epoch)))
@@ -238,7 +242,7 @@ class TaskLeases:
         del peer
         thief = self._victim.thieves.get(message.worker)
         if thief is not None:
-            self._victim.close(thief)
+            thief.enter(CLOSING)
             if type(thief.leased.get(message.seq)) is Task and not message.over and len(self._victim.totals) > 1:
                 self._crashed.setdefault(message.worker, [])
         _, _, description = self._describe_status(message.status)
@@ -291,9 +295,10 @@ class TaskLeases:
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
         """Retry the tasks that were sent to a dead node's workers. It is not known which tasks had started."""
-        gone = [thief for thief in self._victim.thieves.values() if thief.peer[:NODE_ID_BYTES] == node]
+        self._victim.placement.transfers.node_gone(node)
+        gone = [thief for thief in self._victim.thieves.values() if thief.host == node]
         for thief in gone:
-            self._victim.close(thief)
+            thief.enter(CLOSING)
         for thief in gone:
             self._nested.victim_died(thief.peer)
             # The first task sent to the worker was probably running, and may have killed the host, so only that task
@@ -310,6 +315,9 @@ class TaskLeases:
         Blocked: lambda self, peer, message, now: self._victim.blocked(peer, True, now),
         Unblocked: lambda self, peer, message, now: self._victim.blocked(peer, False, now),
         HostFailure: _host_failure,
+        Bandwidth: lambda self, peer, message, now: self._victim.placement.transfers.measured(
+            peer[:NODE_ID_BYTES], message.rate, now
+        ),
         Steal: steal,
         GiveBack: give_back,
         Unsteal: unsteal,

@@ -1,7 +1,7 @@
 """Lists and cancels a client's unfinished work, and stops that work when the job exits."""
 
 from zmesh._core.actors.caller import ActorCalls
-from zmesh._core.records import QUEUED, RESOLVED, WAITED, Actor, Creation, MethodCall, Task
+from zmesh._core.records import RESOLVED, WAITED, Actor, Creation, MethodCall, Task
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.unhandled_errors import held
 from zmesh._core.tasks.victim import Victim
@@ -18,8 +18,7 @@ class Unresolved:
     def all(self) -> list[Task]:
         """Return all unfinished tasks: those sent to workers, those queued, and those waiting for arguments."""
         leased = [task for thief in self._victim.thieves.values() for task in thief.leased.values()]
-        levels = [level for queue in self._victim.queues.values() for level in queue.levels.values()]
-        queued = [task for level in levels for task in level if task.state is QUEUED]
+        queued = [task for queue in self._victim.queues.values() for task in queue]
         return leased + queued + self._actors.unresolved() + self._tasks.waiting()
 
     def calls(self) -> list[Task]:

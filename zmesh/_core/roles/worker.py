@@ -122,7 +122,7 @@ class WorkerCore(ClientCore):
             # Send the result now, so that the owner learns promptly which of the task's arguments are still in use.
             self.thief.flush()
         if self.victim.queues:
-            self.victim.release_idle(now)
+            self.victim.demand.release_idle(now)
         calls_max = running.spec.options.get("max_calls", 0)
         if calls_max:
             # A function has a new spec for each set of options, and a new digest for each value of its globals.

@@ -151,6 +151,7 @@ class Matchmaking:
         demand.workers, demand.depth, demand.priority = workers, request.depth, request.priority
         demand.tasks, demand.seconds, demand.modules = request.tasks, request.seconds, request.modules
         demand.stalled_s, demand.actors, demand.avoid = request.stalled_s, request.actors, request.avoid
+        demand.hosts, demand.has_new_hosts = dict(request.hosts), bool(request.hosts)
         for worker in list(demand.attached.values()) if self._node in demand.avoid else ():
             self.recall(worker)
         for peer, epoch in request.returned:

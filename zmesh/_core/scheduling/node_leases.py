@@ -92,9 +92,12 @@ class NodeLeases:
         needed.
         """
         for demand in self._by_need():
+            if demand.has_new_hosts:
+                self._lease_to_named_nodes(demand)
             if demand.pending > max(0, demand.deficit):
                 self._reduce(demand, demand.pending - max(0, demand.deficit), pending=True)
-            if demand.leased and demand.deficit < 0:
+            # A named node may still refuse, so the leases that it would replace stay until the client names none.
+            if demand.leased and demand.deficit < 0 and not (demand.hosts and demand.workers):
                 self._reduce(demand, -demand.deficit, pending=False)
             if demand.overflow > 0 and demand.host:
                 self._lease_to_required_node(demand)
@@ -110,7 +113,7 @@ class NodeLeases:
                 self._send_lease(demand, thief, lease)
 
     def _by_need(self) -> list[ClientDemand]:
-        demands = [demand for demand in self._demands() if demand.leased or demand.overflow > 0]
+        demands = [demand for demand in self._demands() if demand.leased or demand.overflow > 0 or demand.has_new_hosts]
         return sorted(demands, key=lambda demand: demand.leased)
 
     def _use_offers(self, demand: ClientDemand, thieves: list[NodeID]) -> None:
@@ -122,7 +125,7 @@ class NodeLeases:
             offer = self._offers[thief]
             fit = Resources.count(demand.needs, offer.free) if offer.free else 0
             if fit > 0 and not self._congested(thief):
-                self._lease(demand, thief, min(fit, -(-demand.overflow // 2) if len(self._offers) > 1 else fit))
+                self._lease(demand, thief, min(fit, -(-demand.overflow // min(2, len(self._offers)))))
         # Free resources are exhausted, so ask other nodes to preempt other jobs. Workers that are already waiting for
         # such a preemption are not requested twice.
         claim = (demand.job, shape_key(demand.needs))
@@ -132,6 +135,15 @@ class NodeLeases:
             if workers > 0 and not self._congested(thief):
                 claimable[claim] -= workers
                 self._lease(demand, thief, workers)
+
+    def _lease_to_named_nodes(self, demand: ClientDemand) -> None:
+        """Ask the nodes that have a client's data for workers, without waiting for an offer. Each is asked once."""
+        demand.has_new_hosts = False
+        for node, workers in demand.hosts.items():
+            lease = self._leases.get((demand.client, demand.key), {}).get(node)
+            lacking = workers - (0 if lease is None else lease.workers)
+            if lacking > 0 and node in self._members and node not in demand.avoid and not self._congested(node):
+                self._lease(demand, node, lacking)
 
     def _lease_to_required_node(self, demand: ClientDemand) -> None:
         """Request all missing workers from the node that a resource request is pinned to, without waiting for an offer.
@@ -147,10 +159,9 @@ class NodeLeases:
             self._effects.append(Send(demand.client, NoRoom(dict(demand.shape))))
 
     def _lease(self, demand: ClientDemand, thief: NodeID, workers: int) -> None:
-        workers = min(workers, demand.overflow)
         lease = self._leases.setdefault((demand.client, demand.key), {}).setdefault(thief, Lease())
         self._resize(demand, thief, lease, lease.workers + workers, lease.pending)
-        demand.overflow -= workers
+        demand.overflow = max(0, demand.overflow - workers)
         if thief in self._offers:
             add_to(self._offers[thief].free, demand.needs, -workers)
         self._send_lease(demand, thief, lease)

@@ -94,6 +94,8 @@ class ClientDemand:
     workers: int = 0
     suspended_workers: int = 0  # the value of `workers` to restore when the client responds again
     avoid: Sequence[NodeID] = ()  # nodes whose workers the client would not use
+    hosts: dict[NodeID, int] = field(default_factory=dict)  # how many of the workers should be on certain nodes
+    has_new_hosts: bool = False  # whether those nodes have yet to be asked
     depth: int = 0
     priority: int = 0
     attached: dict[PeerID, Worker] = field(default_factory=dict)

@@ -35,6 +35,7 @@ class HostCopy:
     clean: bool = True  # False once a reader has died, after which the segment must not be reused
     unused_s: float = 0.0  # when the last user released the copy
     tries: int = 1
+    requests: int = 0
 
 
 class Copies:
@@ -89,6 +90,7 @@ class Copies:
             else:
                 self._lost(copy, oid, "the node that stores it is gone")
         copy.users[peer] = copy.users.get(peer, 0) + 1
+        copy.requests += 1
         if copy.status == PENDING:
             copy.waiting[peer] = True
         else:
@@ -138,7 +140,10 @@ class Copies:
             self._effects.append(FetchCopy(oid, copy.segment, copy.nbytes, copy.producer))
 
     def release(self, peer: PeerID, objects: list[Any], now: float, final: Sequence[ObjectID] = ()) -> None:
-        """Decrement a client's use count of each of these copies. Delete those in `final` if they are then unused."""
+        """Decrement a client's use count of each of these copies.
+
+        Those in `final` are deleted once unused. Only the owner can know that of an object with several readers.
+        """
         for oid, clean in objects:
             copy = self._copies.get(oid)
             if copy is not None and peer in copy.users:
@@ -147,6 +152,7 @@ class Copies:
                 if not copy.users[peer]:
                     self._remove_user(copy, peer, now)
         copies = {oid: self._copies[oid] for oid in final if oid in self._copies}
+        copies = {oid: copy for oid, copy in copies.items() if copy.requests == 1 or oid.startswith(peer)}
         self._drop([oid for oid, copy in copies.items() if not copy.users and copy.status != PENDING])
 
     def _remove_user(self, copy: HostCopy, peer: PeerID, now: float) -> None:
@@ -181,6 +187,14 @@ class Copies:
             if peer in copy.users:
                 copy.clean = False
                 self._remove_user(copy, peer, now)
+
+    def awaited_by(self, is_idle: Callable[[PeerID], bool]) -> dict[PeerID, dict[ObjectID, Location]]:
+        """Return the transfers that each client is waiting for, among the clients that have nothing else to do."""
+        awaited: dict[PeerID, dict[ObjectID, Location]] = {}
+        for oid, copy in self._copies.items():
+            for peer in copy.waiting:
+                awaited.setdefault(peer, {})[oid] = (copy.segment, copy.nbytes, copy.producer)
+        return {peer: objects for peer, objects in awaited.items() if is_idle(peer)}
 
     def stored_objects(self) -> list[ObjectID]:
         """Return the IDs of the remote objects that have a complete copy on this host."""

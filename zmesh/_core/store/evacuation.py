@@ -15,7 +15,7 @@ from collections.abc import Collection
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_names import node_text
-from zmesh._core.object_values import node_of
+from zmesh._core.object_values import SMALL_BYTES_MAX, node_of
 from zmesh._core.store.copies import Copies
 from zmesh._wire.ids import NodeID, ObjectID, PeerID, node_peer
 from zmesh._wire.messages import Evacuated, Leaving, Location
@@ -118,7 +118,7 @@ class Evacuation:
         self._leavers[node] = True
         progress = self._rounds[node] = EvacuationRound(dict.fromkeys(self._clients, True))
         self._effects += [Send(client, Leaving(node)) for client in self._clients]
-        progress.objects = {oid: True for oid, _ in objects if oid not in self._evacuated}
+        progress.objects = {oid: True for oid, _ in objects if not self._evacuated.get(oid)}
         for oid, location in objects:
             self._evacuate(oid, location)
         self._finish(node, progress)
@@ -129,12 +129,15 @@ class Evacuation:
             self._copies.keep(oid, *location)
 
     def stored(self, oid: ObjectID, location: Location) -> None:
-        """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
+        """Handle a shared object stored on another node: copy it at once if that node is leaving or has left.
+
+        A small object is always copied. Like an inline one, it must outlive both its owner and that node.
+        """
         node = node_of(location)
         if node in self._rounds and oid not in self._evacuated:
             # The object was created after the node had announced its departure. The node must wait for this copy too.
             self._rounds[node].objects[oid] = True
-        if node in self._leavers or node not in self._members:
+        if node in self._leavers or node not in self._members or location[1] <= SMALL_BYTES_MAX:
             self._evacuate(oid, location)
 
     def has(self, oid: ObjectID) -> bool:

@@ -1,36 +1,46 @@
 """Object transfer between hosts: which chunk is requested from which node, and which receivers a node serves.
 
 The receiver requests a window of chunks at a time, which provides flow control. If a request times out, the receiver
-sends it again, to another node if necessary. Chunks are written in place, so a duplicate is harmless. A node sends an
-object to FANOUT receivers itself. Later receivers are redirected to earlier ones, which serve the chunks that have
-arrived so far. A broadcast thus becomes a tree in which all links are busy at once. While a source is fast, the window
-widens, and chunks are spread over several connections, each with its own thread for encryption.
-_runtime/network/bulk.py manages the sockets.
+sends it again, to another node if necessary. Chunks are written in place, so a duplicate is harmless. Objects of a
+similar size from one node arrive one after another, so that the first can be used while the next is under way.
 
-Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
+A node sends an object to one receiver itself. Each later receiver is redirected to the one before it, which serves the
+chunks that have arrived so far. A broadcast thus becomes a chain in which all links are busy at once, or a binary tree
+if the object has too few chunks to fill a chain. A receiver regularly asks its source's source for a chunk, and moves
+up if that is much faster, so a slow or silent host delays only itself. _runtime/network/bulk.py manages the sockets.
+
+Source: pipelined broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import cycle
 from math import inf
 from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
+from zmesh._core.store.bandwidth import BandwidthMeter
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
-# The size of the pieces in which an object is transferred. libzmq encrypts one frame at a time, so a larger frame would
-# delay all the frames behind it.
+# The largest piece in which an object is transferred, and the only size before zmesh 0.4.0. libzmq encrypts one frame
+# at a time, so a larger frame would delay all the frames behind it.
 CHUNK_BYTES = 1024 * 1024
-WINDOW_CHUNKS = 16  # outstanding chunk requests per transfer
-# Used instead of WINDOW_CHUNKS for a fast source. It is enough for 800 MB/s at a round trip of 80 ms.
-FAST_WINDOW_CHUNKS = 64
-FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if it delivers FAST_BYTES within FAST_S seconds
-ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # the limit on bytes in flight from one node; further transfers are queued
-# Each transfer counts as at least this many bytes towards ORIGIN_WINDOW_BYTES. This limits the transfers of small
-# objects from one node to 128 at a time.
-TRANSFER_BYTES_MIN = CHUNK_BYTES // 2
-FANOUT = 2
+# Each host in a chain delays the next by one chunk. A chunk is therefore what the link carries in CHUNK_S, unless that
+# is tiny or would split the object into more than CHUNKS_MAX.
+CHUNK_BYTES_MIN, CHUNK_S, CHUNKS_MAX = 32 * 1024, 0.005, 8192
+# Until the link is measured, an object is split into this many chunks of at most this size, which suits any link.
+FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX = 64, 128 * 1024
+CHAIN_CHUNKS_PER_HOST = 2  # with fewer chunks than this for each host of the mesh, a binary tree is faster
+# The bytes in flight from a node are what it has delivered in the last one or two WINDOW_S, within these limits. The
+# upper one is enough for 800 MB/s at a round trip of 80 ms.
+WINDOW_BYTES_MIN, WINDOW_BYTES_MAX, WINDOW_S = 2 * CHUNK_BYTES, 64 * CHUNK_BYTES, 0.25
+LANES_ABOVE_BYTES = 8 * CHUNK_BYTES  # with a larger window, chunks are spread over several connections
+TRANSFER_BYTES_MIN = 16 * 1024  # the least that a transfer counts towards a window
+ANCESTORS_MAX = 4  # how many hosts before a receiver in a chain are named to it
+# A receiver in a chain tries the host before its source at this interval. It moves there if the trial chunk takes less
+# than 1/TRIAL_GAIN of the time that its source has lately needed for one, and the source has not sped up since.
+TRIAL_INTERVAL_S, TRIAL_GAIN = 0.4, 2
+TRIAL_RATE_MAX = 400_000  # large chunks are tried less often, so that trials take at most this many bytes per second
 GONE = "the node that stores it is gone"
 CHUNK_TIMEOUT_S = 5.0  # a source that delivers no chunk for this long has timed out
 SILENT_S = 15.0  # the user is warned if a source that has timed out stays silent for this much longer
@@ -65,12 +75,28 @@ class Finished:
 
 
 @dataclass(slots=True)
+class Measured:
+    """The estimate of this node's bandwidth has changed to `rate` bytes per second."""
+
+    rate: int
+
+
+@dataclass(slots=True)
+class Trial:
+    """A chunk that was requested from the source's own source, which counts as faster if it arrives by `due_s`."""
+
+    offset: int
+    due_s: float
+
+
+@dataclass(slots=True)
 class Transfer:
     """The state of one object's transfer to this host."""
 
     oid: ObjectID
     segment: int
     nbytes: int
+    chunk_bytes: int
     origin: NodeID
     source: NodeID
     wanted: deque[int]  # offsets not yet requested
@@ -85,16 +111,25 @@ class Transfer:
     has_stalled: bool = False
     # Whether the transfer is waiting to start, because too many bytes are in flight from its origin node.
     queued: bool = True
+    ancestors: list[NodeID] = field(default_factory=list)  # the hosts before `source` in a chain, nearest first
+    period_s: float = 0.0  # when the source was chosen, or last compared with its own source
+    period_chunks: int = 0  # how many chunks it has delivered since
+    trial: Trial | None = None
 
     @property
-    def window_bytes(self) -> int:
-        """The bytes that this transfer counts towards ORIGIN_WINDOW_BYTES while it runs."""
-        return max(TRANSFER_BYTES_MIN, min(self.nbytes, WINDOW_CHUNKS * CHUNK_BYTES))
+    def stream(self) -> tuple[NodeID, int]:
+        """The origin and the size class. A small object does not wait for a much larger one."""
+        return self.origin, self.nbytes.bit_length() // 3
+
+    @property
+    def remaining_bytes(self) -> int:
+        """The bytes that this transfer counts towards its stream's window while it runs."""
+        return max(TRANSFER_BYTES_MIN, self.nbytes - self.received_bytes)
 
 
 @dataclass(slots=True)
-class Origin:
-    """The transfers of objects that are stored on one node."""
+class Stream:
+    """The transfers of objects of a similar size that are stored on one node."""
 
     queue: OrderedDict[ObjectID, Transfer] = field(default_factory=OrderedDict)
     running_bytes: int = 0
@@ -105,12 +140,12 @@ class Rate:
     """The recent throughput of one source."""
 
     since_s: float = -inf
-    nbytes: int = 0
-    fast_until_s: float = -inf
+    nbytes: int = 0  # received since then
+    earlier_bytes: int = 0  # received in the period before
 
 
 class Receiver:
-    """Schedules the object transfers to this host, by emitting Ask and Finished effects.
+    """Schedules the object transfers to this host, by emitting Ask, Finished and Measured effects.
 
     It uses at most `lanes` connections to each source.
     """
@@ -118,82 +153,100 @@ class Receiver:
     def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool], lanes: int = 1) -> None:
         self._lanes = cycle(range(lanes))
         self._rates: dict[NodeID, Rate] = {}
+        self._meter = BandwidthMeter()
         # The time at which the source of each stalled transfer was first found to be silent.
         self._silent_s: dict[NodeID, float] = {}
         self._effects = effects
         self._reachable = reachable
         self.transfers: dict[ObjectID, Transfer] = {}
-        self._origins: dict[NodeID, Origin] = {}  # only nodes with queued or running transfers
+        self._streams: dict[tuple[NodeID, int], Stream] = {}  # only those with queued or running transfers
         # When the latest chunk from each source was requested, and when it arrived.
         self._last_chunk: dict[NodeID, tuple[float, float]] = {}
 
-    def start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float) -> None:
+    def chunk_bytes(self, nbytes: int) -> int:
+        """Return the best chunk size for an object, a power of two. One of two chunks or less is not split."""
+        wanted = int(self._meter.rate * CHUNK_S) or min(nbytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
+        wanted = max(wanted, nbytes // CHUNKS_MAX, CHUNK_BYTES_MIN)
+        size = 1 << (wanted.bit_length() - 1)
+        return min(CHUNK_BYTES, size if nbytes > 2 * size else 2 * size)
+
+    def start(
+        self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float, chunk_bytes: int = CHUNK_BYTES
+    ) -> None:
         """Start fetching an object from `origin`, the node that produced it."""
-        offsets = deque(range(0, nbytes, CHUNK_BYTES))
-        transfer = Transfer(oid, segment, nbytes, origin, origin, offsets, received_s=now)
+        if not self.transfers:
+            self._meter.begin(now)
+        offsets = deque(range(0, nbytes, chunk_bytes))
+        transfer = Transfer(oid, segment, nbytes, chunk_bytes, origin, origin, offsets, received_s=now)
         self.transfers[oid] = transfer
         self._enqueue(transfer, now)
         if not self._reachable(origin):
             self._give_up(transfer, GONE, now)
 
     def _enqueue(self, transfer: Transfer, now: float) -> None:
-        self._origins.setdefault(transfer.origin, Origin()).queue[transfer.oid] = transfer
-        self._start_queued(transfer.origin, now)
+        self._streams.setdefault(transfer.stream, Stream()).queue[transfer.oid] = transfer
+        self._start_queued(transfer, now)
 
     def _release(self, transfer: Transfer, now: float) -> None:
-        """Remove a queued or running transfer from its origin node, and start the queued transfers that now fit."""
-        origin = self._origins[transfer.origin]
+        """Remove a queued or running transfer from its stream, and start the queued transfers that now fit."""
+        stream = self._streams[transfer.stream]
         if transfer.queued:
-            del origin.queue[transfer.oid]
+            del stream.queue[transfer.oid]
         else:
-            origin.running_bytes -= transfer.window_bytes
+            stream.running_bytes -= transfer.remaining_bytes
             transfer.queued = True
-        if origin.queue:
-            self._start_queued(transfer.origin, now)
-        elif not origin.running_bytes:
-            del self._origins[transfer.origin]
+        if stream.queue:
+            self._start_queued(transfer, now)
+        elif not stream.running_bytes:
+            del self._streams[transfer.stream]
 
-    def _start_queued(self, node: NodeID, now: float) -> None:
-        origin = self._origins[node]
-        while origin.queue and origin.running_bytes < ORIGIN_WINDOW_BYTES and self._reachable(node):
-            _, transfer = origin.queue.popitem(last=False)
-            origin.running_bytes += transfer.window_bytes
+    def _start_queued(self, previous: Transfer, now: float) -> None:
+        """Start the next transfers of a stream, if what remains of the running ones does not fill the window."""
+        stream, origin = self._streams[previous.stream], previous.origin
+        while stream.queue and stream.running_bytes < self._window_bytes(origin, now) and self._reachable(origin):
+            _, transfer = stream.queue.popitem(last=False)
+            stream.running_bytes += transfer.remaining_bytes
             transfer.queued = False
             transfer.received_s = now
             self._ask(transfer, now)
 
+    def _window_bytes(self, source: NodeID, now: float) -> int:
+        rate = self._rates.get(source)
+        recent = rate.nbytes + rate.earlier_bytes if rate is not None and now - rate.since_s < 2 * WINDOW_S else 0
+        return min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, recent // 2, int(self._meter.rate * WINDOW_S / 2)))
+
     def _ask(self, transfer: Transfer, now: float) -> None:
+        window_bytes = self._window_bytes(transfer.source, now)
         # Request the first chunk alone, because the reply may redirect the transfer to another node.
-        fast = transfer.source in self._rates and now < self._rates[transfer.source].fast_until_s
-        window = (FAST_WINDOW_CHUNKS if fast else WINDOW_CHUNKS) if transfer.received_bytes or transfer.insist else 1
+        is_settled = transfer.received_bytes or transfer.insist or transfer.source != transfer.origin
+        window = window_bytes // transfer.chunk_bytes if is_settled else 1
         while not transfer.queued and transfer.wanted and len(transfer.asked) < window:
             offset = transfer.wanted.popleft()
             transfer.asked[offset] = now
-            length = min(CHUNK_BYTES, transfer.nbytes - offset)
-            lane = next(self._lanes) if fast else 0
-            self._effects.append(
-                Ask(
-                    transfer.source,
-                    transfer.oid,
-                    transfer.segment,
-                    offset,
-                    length,
-                    transfer.insist,
-                    lane,
-                    transfer.has_stalled,
-                )
-            )
+            uses_lanes = window_bytes > LANES_ABOVE_BYTES and transfer.nbytes > CHUNK_BYTES
+            self._request(transfer, transfer.source, offset, next(self._lanes) if uses_lanes else 0)
+
+    def _request(self, transfer: Transfer, node: NodeID, offset: int, lane: int = 0) -> None:
+        length = min(transfer.chunk_bytes, transfer.nbytes - offset)
+        # After the first chunk, a redirect would only cost time.
+        insist = transfer.insist or node != transfer.source or bool(transfer.received_bytes)
+        self._effects.append(
+            Ask(node, transfer.oid, transfer.segment, offset, length, insist, lane, transfer.has_stalled)
+        )
 
     def _count(self, source: NodeID, nbytes: int, now: float) -> None:
         rate = self._rates.setdefault(source, Rate())
-        if now - rate.since_s > FAST_S:
+        if now - rate.since_s > WINDOW_S:
+            rate.earlier_bytes = rate.nbytes if now - rate.since_s < 2 * WINDOW_S else 0
             rate.since_s, rate.nbytes = now, 0
         rate.nbytes += nbytes
-        if rate.nbytes >= FAST_BYTES:
-            rate.fast_until_s = now + FAST_S
 
-    def arrived(self, node: NodeID, oid: ObjectID, offset: int, now: float) -> None:
-        """Record that a chunk has been written to its segment, then request more chunks or finish the transfer."""
+    def arrived(self, node: NodeID, oid: ObjectID, offset: int, now: float, wire_bytes: int | None = None) -> None:
+        """Record that a chunk has been written to its segment, then request more chunks or finish the transfer.
+
+        Args:
+            wire_bytes: The size of the chunk as it was sent, if it was compressed.
+        """
         transfer = self.transfers.get(oid)
         if transfer is None or offset in transfer.chunks:
             return
@@ -203,26 +256,31 @@ class Receiver:
             transfer.wanted.remove(offset)
         transfer.chunks[offset] = True
         self._silent_s.pop(node, None)
-        length = min(CHUNK_BYTES, transfer.nbytes - offset)
+        length, counted = min(transfer.chunk_bytes, transfer.nbytes - offset), transfer.remaining_bytes
         transfer.received_bytes += length
+        if not transfer.queued:
+            self._streams[transfer.stream].running_bytes += transfer.remaining_bytes - counted
         self._count(node, length, now)
-        if node == transfer.source:
-            transfer.received_s = now
+        if self._meter.received(wire_bytes or length, now):
+            self._effects.append(Measured(self._meter.rate))
         if transfer.received_bytes == transfer.nbytes:
             self._finish(transfer, "", now)
-        else:
-            self._ask(transfer, now)
-
-    def referred(self, node: NodeID, oid: ObjectID, to: NodeID, now: float) -> None:
-        """Follow a redirect from the origin node. If the new source is unreachable, ask the origin again."""
-        transfer = self.transfers.get(oid)
-        if transfer is None or node != transfer.source or node != transfer.origin:
             return
-        if self._reachable(to):
-            self._switch_source(transfer, to, now)
-        else:
-            transfer.insist = True
-            self._switch_source(transfer, node, now)
+        trial = transfer.trial
+        if node == transfer.source:
+            transfer.received_s = now
+            transfer.period_chunks += 1
+        elif trial and offset == trial.offset and now <= trial.due_s and transfer.period_chunks <= 1:
+            self._move_up(transfer, now)
+        self._ask(transfer, now)
+        self._start_queued(transfer, now)
+
+    def referred(self, node: NodeID, oid: ObjectID, ancestors: Sequence[NodeID], now: float) -> None:
+        """Follow a redirect from the origin node, which names the hosts before this one in a chain, nearest first."""
+        transfer = self.transfers.get(oid)
+        if transfer is not None and node == transfer.source == transfer.origin:
+            transfer.ancestors = list(ancestors)
+            self._move_up(transfer, now)
 
     def refused(self, node: NodeID, oid: ObjectID, why: str, now: float, *, full: bool = False) -> None:
         """Handle a source's refusal by trying another source, or failing the transfer if there is none.
@@ -236,19 +294,23 @@ class Receiver:
             if node == transfer.origin:
                 self._give_up(transfer, why or "its node does not know it", now)
             else:
-                self._fall_back_to_origin(transfer, now)
+                self._move_up(transfer, now)
 
     def _switch_source(self, transfer: Transfer, node: NodeID, now: float) -> None:
         """Request all missing chunks from `node`, including those already requested."""
         transfer.source = node
-        transfer.received_s = now
+        transfer.received_s = transfer.period_s = now
+        transfer.period_chunks, transfer.trial = 0, None
         transfer.wanted.extendleft(sorted(transfer.asked, reverse=True))
         transfer.asked.clear()
         self._ask(transfer, now)
 
-    def _fall_back_to_origin(self, transfer: Transfer, now: float) -> None:
-        """Fetch from the origin again, because the node to which it redirected us cannot serve the object."""
-        if self._reachable(transfer.origin):
+    def _move_up(self, transfer: Transfer, now: float) -> None:
+        """Fetch from the nearest earlier host of the chain that is left, or else from the origin."""
+        transfer.ancestors = [node for node in transfer.ancestors if self._reachable(node)]
+        if transfer.ancestors:
+            self._switch_source(transfer, transfer.ancestors.pop(0), now)
+        elif self._reachable(transfer.origin):
             transfer.insist = True
             self._switch_source(transfer, transfer.origin, now)
         else:
@@ -263,7 +325,7 @@ class Receiver:
         if transfer.origin != home and self._reachable(home):
             transfer.why = why
             self._release(transfer, now)
-            transfer.origin = home
+            transfer.origin, transfer.ancestors = home, []
             transfer.insist = True
             self._switch_source(transfer, home, now)
             self._enqueue(transfer, now)
@@ -278,7 +340,7 @@ class Receiver:
             if node == transfer.origin:
                 self._give_up(transfer, GONE, now)
             else:
-                self._fall_back_to_origin(transfer, now)
+                self._move_up(transfer, now)
 
     def reconnected(self, node: NodeID, now: float) -> None:
         """Repeat the requests that were outstanding on the previous connection to a node."""
@@ -293,13 +355,26 @@ class Receiver:
         return [node for node, since_s in self._silent_s.items() if now - since_s >= SILENT_S]
 
     def poll(self, now: float) -> None:
-        """Retry stalled transfers at their origin. Called every second while there are transfers."""
+        """Retry stalled transfers, and start trials. Called several times a second while there are transfers."""
+        for transfer in self.transfers.values():
+            due_s = transfer.period_s + max(TRIAL_INTERVAL_S, transfer.chunk_bytes / TRIAL_RATE_MAX)
+            if transfer.source != transfer.origin and transfer.asked and now >= due_s:
+                self._try_ancestor(transfer, now)
         for transfer in [transfer for transfer in self.transfers.values() if self._stalled(transfer, now)]:
             if transfer.source == transfer.origin:
                 transfer.has_stalled = True
                 self._switch_source(transfer, transfer.origin, now)
             else:
-                self._fall_back_to_origin(transfer, now)
+                self._move_up(transfer, now)
+
+    def _try_ancestor(self, transfer: Transfer, now: float) -> None:
+        """Ask the source's own source for the chunk that would arrive last. It lacks that unless it is far ahead."""
+        offset = transfer.wanted[0] if transfer.wanted else max(transfer.asked)
+        chunk_s = (now - transfer.period_s) / max(1, transfer.period_chunks)
+        transfer.trial, transfer.period_s, transfer.period_chunks = Trial(offset, now + chunk_s / TRIAL_GAIN), now, 0
+        ancestor = next((node for node in (*transfer.ancestors, transfer.origin) if self._reachable(node)), None)
+        if ancestor is not None:
+            self._request(transfer, ancestor, offset)
 
     def _stalled(self, transfer: Transfer, now: float) -> bool:
         if not transfer.asked or now - transfer.received_s <= CHUNK_TIMEOUT_S:
@@ -326,6 +401,7 @@ class Receiver:
 class Served:
     """The receivers of one object that was produced on this node."""
 
+    fanout: int
     order: list[NodeID] = field(default_factory=list)  # in the order of their first requests
     asked_s: float = 0.0
 
@@ -336,14 +412,22 @@ class Server:
     def __init__(self) -> None:
         self._served: dict[ObjectID, Served] = {}
 
-    def parent(self, receiver: NodeID, oid: ObjectID, now: float) -> NodeID | None:
-        """Return the node that should serve a receiver, or None if this node should."""
-        served = self._served.setdefault(oid, Served())
+    def ancestors(self, receiver: NodeID, oid: ObjectID, now: float, *, chunks_per_host: float) -> list[NodeID]:
+        """Return the nodes through which a receiver should get an object, nearest first; none if this node serves it.
+
+        Args:
+            chunks_per_host: The number of the object's chunks, divided by that of the other hosts in the mesh.
+        """
+        served = self._served.setdefault(oid, Served(1 if chunks_per_host >= CHAIN_CHUNKS_PER_HOST else 2))
         served.asked_s = now
         if receiver not in served.order:
             served.order.append(receiver)
         position = served.order.index(receiver)
-        return None if position < FANOUT else served.order[position // FANOUT - 1]
+        ancestors: list[NodeID] = []
+        while position >= served.fanout and len(ancestors) < ANCESTORS_MAX:
+            position = position // served.fanout - 1
+            ancestors.append(served.order[position])
+        return ancestors
 
     def node_gone(self, node: NodeID) -> None:
         """Stop redirecting receivers to a node that is gone."""

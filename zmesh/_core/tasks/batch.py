@@ -22,10 +22,11 @@ class Batch:
     `specs` and `tasks` become the fields of the message. `size` is their estimated size in bytes.
     """
 
-    __slots__ = ("_accepts_renamed", "size", "specs", "tasks")
+    __slots__ = ("_accepts_renamed", "_fetches_functions", "size", "specs", "tasks")
 
-    def __init__(self, accepts_renamed: bool = False) -> None:
+    def __init__(self, accepts_renamed: bool = False, fetches_functions: bool = False) -> None:
         self._accepts_renamed = accepts_renamed
+        self._fetches_functions = fetches_functions
         self.specs: list[Any] = []
         self.tasks: list[TaskRecord] = []
         self.size = 0
@@ -64,7 +65,10 @@ class Batch:
             self.specs.append((index,))
         known[spec.index] = ref(spec)
         if base is None:
-            self.specs.append((spec.index, spec.job, spec.name, spec.num_returns, spec.options, spec.digest, spec.blob))
+            stored = spec.stored_blob if self._fetches_functions else None
+            blob = spec.blob if stored is None else (stored.oid, *stored.location)
+            self.specs.append((spec.index, spec.job, spec.name, spec.num_returns, spec.options, spec.digest, blob))
+            size = size if stored is None else 0
         else:
             self.specs.append((spec.index, base.index, spec.name))
         self.size += size

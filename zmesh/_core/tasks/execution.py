@@ -11,7 +11,7 @@ from typing import Any
 from zmesh._core.object_values import is_lost, segment_key, split_arguments
 from zmesh._core.records import Copy, TaskID
 from zmesh._core.store.pulls import Pulls
-from zmesh._wire.ids import PeerID, object_id
+from zmesh._wire.ids import ObjectID, PeerID, object_id
 from zmesh._wire.messages import (
     ABANDONED,
     END,
@@ -21,6 +21,7 @@ from zmesh._wire.messages import (
     Dependency,
     Failure,
     Key,
+    Location,
     LostArgument,
     TaskRecord,
     seq_of,
@@ -55,6 +56,11 @@ class WorkSpec:
         self.calls = 0
         self.reported_calls = 0  # the value of `calls` when the run time was last reported to the owner
         self.unreported_s = 0.0  # the total run time of the calls since then
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the pickled function, which `blob` contains or locates."""
+        return len(self.blob) if type(self.blob) is bytes else int(self.blob[2])
 
     def renamed(self, index: int, name: str) -> "WorkSpec":
         """Return a copy with a new index and name, and without run time statistics."""
@@ -190,6 +196,11 @@ class Arguments:
         # Transfers mostly finish in order, so the last one is the most likely to be pending. Checking it first keeps
         # the repeated calls of this method from taking quadratic time.
         return all(copy.status != PENDING for copy in reversed(copies.values()))
+
+    def pending(self, sender: PeerID, seq: int) -> dict[ObjectID, Location]:
+        """Return the remote objects that a queued call is waiting for."""
+        copies = self.awaited.get((sender, seq), {}).values()
+        return {copy.oid: copy.source for copy in copies if copy.status == PENDING}
 
     def lost(self, sender: PeerID, record: TaskRecord) -> list[LostArgument]:
         """Return (key, segment, producer) for each lost argument. Return an empty list while transfers are pending."""

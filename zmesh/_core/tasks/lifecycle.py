@@ -56,10 +56,13 @@ class TaskOwner(Protocol):
     def dequeue_task(self, task: Task) -> None:
         """Remove a task or call from its queue."""
 
+    def result_is_needed(self, task: Task) -> None:
+        """Handle the first task that waits for the result of a running task."""
+
     def actor_task_resolved(self, task: Task) -> None:
         """Handle an actor's creation task or method call that has finished, or has failed permanently."""
 
-    def record_lineage(self, task: Task, results: list[Entry]) -> None:
+    def record_lineage(self, task: Task, results: list[Entry], bytes_min: int) -> None:
         """Record how to recompute a task's stored results. Called before the task's arguments are released."""
 
 
@@ -145,7 +148,10 @@ class OwnedTasks:
             if entry.status == PENDING:
                 task.state = WAITING
                 inputs.missing += 1
+                is_first = id(entry) not in self.dependents
                 self._add_dependent(task, entry)
+                if is_first and (producer := self.producer_of(entry)) is not None and producer.state is LEASED:
+                    self._owner.result_is_needed(producer)
                 self._references.fetch(entry)
         for entry in inputs.deps:
             if entry.status in FAILURE_STATUSES:
@@ -257,7 +263,7 @@ class OwnedTasks:
             if inside is not None:
                 self._nested.inside(task, inside)
             if status == STORED:
-                self._owner.record_lineage(task, [task])
+                self._owner.record_lineage(task, [task], value[1])
             self.resolve(task, status, value)
         elif attempt != task.attempt and status not in (MANY, END):
             return  # ignore the failure of an earlier attempt
@@ -294,7 +300,7 @@ class OwnedTasks:
         assert task.outputs is not None
         stored = [output for output, (status, _, _) in zip(task.outputs, values, strict=True) if status == STORED]
         if stored:
-            self._owner.record_lineage(task, stored)
+            self._owner.record_lineage(task, stored, min(value[1] for status, value, _ in values if status == STORED))
         for output, (status, value, inside) in zip(task.outputs, values, strict=True):
             if inside:
                 self._nested.inside(output, inside)
@@ -310,7 +316,7 @@ class OwnedTasks:
         else:
             stored = [output for output in task.outputs if output.status == STORED and output.refs]
             if stored:
-                self._owner.record_lineage(task, stored)
+                self._owner.record_lineage(task, stored, min(output.value[1] for output in stored))
             self.resolve(task, INLINE, None)
 
     def resolve(self, task: Task, status: int, value: Any) -> None:
@@ -544,7 +550,7 @@ class OwnedTasks:
             return entry
         task = self.many.get(entry.seq)
         outputs = task.outputs if task is not None else None
-        return task if outputs and any(output is entry for output in outputs) else None
+        return task if outputs and entry.index < len(outputs) and outputs[entry.index] is entry else None
 
     def is_passed_on(self, entry: Entry) -> bool:
         """Return whether a pending object is an argument of a waiting task, or was shared with another process."""

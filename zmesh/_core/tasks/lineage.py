@@ -9,16 +9,21 @@ needed. A record does not keep its inputs alive: a freed input is recomputed too
 inputs created by `put` cannot be recomputed, so a rerun is possible only while they are still referenced. Reruns and
 ordinary retries share the limit max_retries. _core/objects/locations.py requests the reconstruction.
 
+A small result normally travels to its owner, where no other host's death can affect it. It may stay on its host only if
+its lineage is *complete*: it leads back to values that the records themselves contain. Such results are secured, by a
+copy or a rerun, as soon as that could change: when a host is lost, or well before records are evicted.
+
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
 
 from collections.abc import Callable, Sequence
 from itertools import islice
+from math import inf
 from typing import Any, ClassVar
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
-from zmesh._core.object_values import error_text, is_lost, node_of, segment_key
+from zmesh._core.object_values import SMALL_BYTES_MAX, error_text, is_lost, node_of, segment_key
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import Entry, Handles, Inputs, Spec, Task
@@ -42,6 +47,9 @@ from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # the limit on the total size of one process's lineage records
 RECIPE_BYTES = 512  # the estimated size of a lineage record without its arguments
 EVICT_AMONG = 16  # to free memory, the largest of this many oldest lineage records is evicted
+# A small result goes to its owner if recomputing its inputs would take longer than REPLAY_S_MAX, so that a host's death
+# does not replay a long iteration. Each step counts as at least RERUN_S_MIN.
+REPLAY_S_MAX, RERUN_S_MIN = 5.0, 0.05
 _GONE_FROM = "its data is no longer on the node that stored it"
 NO_LINEAGE = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
@@ -74,6 +82,10 @@ class LineageRecord:
     large: Entry | None = None  # holds the serialized arguments, if they are in the object store
     internal: Sequence[Entry] = ()  # the stored `Inputs.internal`, which the record keeps alive
     nbytes: int = 0
+    # How long recomputing the results and their inputs would take, or inf if the lineage is incomplete. It is valid
+    # only while `epoch` equals `Lineage._epoch`.
+    replay_s: float = inf
+    epoch: int = 0
     # The task's stored results that this process still references, by result index.
     entries: dict[int, Entry] = field(default_factory=dict)
     # For results that only borrowers still hold, maps the result's index to the node that stores the result.
@@ -86,12 +98,18 @@ class LineageRecord:
     wanted: dict[int, list[Then]] = field(default_factory=dict)  # callbacks that wait for lost results, by index
     gone: dict[NodeID, bool] = field(default_factory=dict)  # the nodes that stored the results in `wanted`
 
+    @property
+    def total_bytes(self) -> int:
+        """The size of the record, including the internal inputs that it may share with others."""
+        return self.nbytes + sum(int(entry.value[1]) for entry in self.internal)
+
 
 class Lineage:
     """The lineage of one client's results, and the reconstructions in progress.
 
     Args:
         needed: Returns whether the mesh has other hosts. Only then can results be lost while this process lives.
+        has_choice_of_hosts: Returns whether a function could still run after the loss of any one host.
     """
 
     def __init__(
@@ -103,6 +121,7 @@ class Lineage:
         locations: Locations,
         tasks: OwnedTasks,
         needed: Callable[[], bool],
+        has_choice_of_hosts: Callable[[Spec], bool],
     ) -> None:
         self._effects = effects
         self._timers = timers
@@ -110,10 +129,13 @@ class Lineage:
         self._locations = locations
         self._tasks = tasks
         self._needed = needed
+        self._has_choice_of_hosts = has_choice_of_hosts
         self._recipes: dict[int, LineageRecord] = {}  # lineage records, by task seq
         self._runnable: dict[int, LineageRecord] = {}  # records of tasks that can be rerun, oldest first
         self._nbytes = 0  # the total size of the records in `_runnable`
-        self._counted_seq = 0  # the newest internal input whose size is part of a record's size
+        self._epoch = 0  # counts the events after which no earlier lineage is known to be complete
+        self._has_small_results = False  # whether a small result may exist only on another host
+        self._internal: dict[Entry, int] = {}  # how many records keep each internal input, which counts only once
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
         self._is_finishing = False  # whether `_ended` is running; keeps it from being re-entered
         # Lost borrowed objects, each with the callbacks that are waiting for it. The owner's node has been asked for
@@ -125,10 +147,13 @@ class Lineage:
 
     # Recording and evicting lineage.
 
-    def record(self, task: Task, results: list[Entry]) -> None:
+    def record(self, task: Task, results: list[Entry], bytes_min: int) -> None:
         """Record the lineage of a task's stored results, just before the task is resolved.
 
         Results of actor calls are never reconstructed, because they depend on the actor's state at the time.
+
+        Args:
+            bytes_min: The size of the smallest result.
         """
         if type(task) is not Task or not self._needed():
             return
@@ -143,11 +168,55 @@ class Lineage:
         elif not task.spec.max_retries:
             recipe.why = f"{name} has max_retries=0"
         else:
+            inputs_s = self._replay_s(task)
+            recipe.epoch, recipe.replay_s = self._epoch, inputs_s + max(RERUN_S_MIN, task.spec.expected_s or 0.0)
             self._keep(recipe, task)
-            if recipe.nbytes > LINEAGE_BYTES_MAX:
+            self._has_small_results |= bytes_min <= SMALL_BYTES_MAX
+            if self._has_small_results and self._is_crowded:
+                self._timers.set(0.0, lambda now: self.secure_small_results())
+            elif bytes_min <= SMALL_BYTES_MAX and inputs_s == inf:  # its lineage was complete when it was sent
+                self._timers.set(0.0, lambda now: self._secure(recipe))
+            if recipe.total_bytes > LINEAGE_BYTES_MAX:
                 # Evict an oversized record first, or `_trim` would needlessly evict older records to make room for it.
                 self._evict(recipe)
             self._trim()
+
+    @property
+    def _is_crowded(self) -> bool:
+        return self._nbytes > LINEAGE_BYTES_MAX // 2
+
+    def can_recompute(self, task: Task) -> bool:
+        """Return whether the lineage of an unresolved task's results would be complete, and short."""
+        return self._replay_s(task) <= REPLAY_S_MAX
+
+    def _replay_s(self, task: Task) -> float:
+        """Return how long recomputing a task's inputs would take, or inf if its lineage would be incomplete."""
+        spec, inputs = task.spec, task.inputs
+        if type(task) is not Task or type(task.args) is not bytes or task.attempt or self._is_crowded:
+            return inf
+        if not spec.max_retries or spec.num_returns < 1 or not self._has_choice_of_hosts(spec):
+            return inf
+        return 0.0 if inputs is None else inf if inputs.held else max(map(self._input_replay_s, inputs.deps), default=0)
+
+    def _input_replay_s(self, entry: Entry) -> float:
+        if entry.status == INLINE:
+            return 0.0 if entry.share is None or not entry.share.inside else inf
+        recipe = self._recipes.get(entry.seq)
+        if recipe is None or recipe.entries.get(entry.index) is not entry or recipe.epoch != self._epoch:
+            return inf
+        return recipe.replay_s
+
+    def secure_small_results(self) -> None:
+        """Copy the small results that are only on other hosts to this one, and recompute those that are lost."""
+        self._epoch += 1
+        has_small_results, self._has_small_results = self._has_small_results, False
+        for recipe in list(self._recipes.values()) if has_small_results else ():
+            self._secure(recipe)
+
+    def _secure(self, recipe: LineageRecord) -> None:
+        for entry in list(recipe.entries.values()):
+            if self._locations.needs_transfer(entry) and entry.value[1] <= SMALL_BYTES_MAX:
+                self.recover(entry, lambda failure, now: None)  # a reader of the result will see any failure
 
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
         args, inputs = task.args, task.inputs
@@ -181,18 +250,18 @@ class Lineage:
             recipe.internal = [entry for entry in stored if entry.share is None or not entry.share.inside]
         for entry in recipe.internal:
             entry.refs += 1
-            if entry.seq > self._counted_seq:  # many tasks share one
-                self._counted_seq, (_, nbytes, _) = entry.seq, entry.value
-                recipe.nbytes += nbytes
+            self._nbytes += 0 if entry in self._internal else entry.value[1]
+            self._internal[entry] = self._internal.get(entry, 0) + 1
         self._runnable[recipe.seq] = recipe
         self._nbytes += recipe.nbytes
 
     def _trim(self) -> None:
         while self._nbytes > LINEAGE_BYTES_MAX:
             oldest = islice(self._runnable.values(), EVICT_AMONG)
-            self._evict(max(oldest, key=lambda recipe: recipe.nbytes))
+            self._evict(max(oldest, key=lambda recipe: recipe.total_bytes))
 
     def _evict(self, recipe: LineageRecord) -> None:
+        self._epoch += recipe.replay_s < inf
         recipe.why = (
             f"the lineage of {recipe.spec.name} was evicted: lineage took more than {LINEAGE_BYTES_MAX:,} bytes, or "
             "the store needed the space"
@@ -201,8 +270,9 @@ class Lineage:
 
     def free_space(self) -> None:
         """Evict the lineage records whose arguments occupy the object store. Called when the store is full."""
-        for recipe in [recipe for recipe in self._runnable.values() if recipe.large is not None or recipe.internal]:
-            self._evict(recipe)
+        for recipe in list(self._runnable.values()):
+            if recipe.large is not None or any(entry.value[1] > SMALL_BYTES_MAX for entry in recipe.internal):
+                self._evict(recipe)
 
     def _empty(self, recipe: LineageRecord) -> list[LineageRecord]:
         """Release a lineage record's arguments, and return the records that it depended on."""
@@ -218,6 +288,10 @@ class Lineage:
             self._references.drop(large)
         internal, recipe.internal = recipe.internal, ()
         for entry in internal:
+            self._internal[entry] -= 1
+            if not self._internal[entry]:
+                del self._internal[entry]
+                self._nbytes -= entry.value[1]
             self._references.drop(entry)
         return parents
 
@@ -593,7 +667,8 @@ class Lineage:
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
-        assert self._nbytes == sum(recipe.nbytes for recipe in self._runnable.values())
+        internal_bytes = sum(entry.value[1] for entry in self._internal)
+        assert self._nbytes == sum(recipe.nbytes for recipe in self._runnable.values()) + internal_bytes
         assert self._nbytes <= LINEAGE_BYTES_MAX
         assert not self._finished_runs
         needed: dict[int, int] = {}

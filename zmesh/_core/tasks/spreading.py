@@ -10,9 +10,10 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from zmesh._core.records import Creation, Handles, RoundRobin, Spec, Specs, Task, TaskQueue
+from zmesh._core.records import Creation, Handles, RoundRobin, Spec, Specs, Task
 from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.shapes import ShapeKey, shape_key, without_environment
+from zmesh._core.tasks.queues import TaskQueue
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import NODE
@@ -129,7 +130,9 @@ class Spreading:
         self._timer = 0
         seen, self._seen = self._seen, {}
         for queue in self._queues():
-            self._seen[queue.key] = max(level[-1].seq for level in queue.levels.values() if level)
+            self._seen[queue.key] = max(
+                level[-1].seq for tasks in queue.lists for level in tasks.levels.values() if level
+            )
             since = seen.get(queue.key, 0)
             idle = [
                 host for host in self._hosts(queue.spec.round_robin) if self._is_idle(queue.spec.round_robin, host, now)

@@ -54,6 +54,7 @@ REMOTE_STALL_MAX_S = 5.0
 # A worker that is detached from a task owner before running any task may still start one task within this many seconds.
 # After that time, the node may already have given the worker's resources to another worker.
 RUN_FIRST_S = 0.5
+PREFETCHED_S = 2.0  # a task whose arguments were prefetched waits at least this long behind a running task
 LINKS_MAX = 64  # the limit on open connections to task owners; a worker usually serves only a few
 
 
@@ -108,9 +109,10 @@ class Attachment:
         self._ran: dict[int, WorkSpec] = {}
         self._forgotten: list[WorkSpec] = []  # functions that the task owner no longer references
         self._queue: deque[TaskRecord] = deque()  # tasks that have not started, in arrival order
+        self._keep_bytes: dict[int, int] = {}  # for each task in Work.keep, the size above which results are stored
         self._outbox = Outbox(effects, keeps)
         self._links: dict[PeerID, bool] = {}  # the task owners to which a connection is open
-        self._arguments = Arguments(pulls)
+        self.arguments = Arguments(pulls)
 
     # Messages from the node.
 
@@ -124,7 +126,14 @@ class Attachment:
         if not is_remote and message.victim not in self._links:
             self._link(message.victim)
         credit_s = REMOTE_CREDIT_S if is_remote else CREDIT_S
-        steal = Steal(message.epoch, message.shape, credit_s, accepts_renamed=True, returnable=not is_remote)
+        steal = Steal(
+            message.epoch,
+            message.shape,
+            credit_s,
+            accepts_renamed=True,
+            returnable=not is_remote,
+            fetches_functions=is_remote,
+        )
         self._effects.append(Send(message.victim, steal))
         if self.blocked:  # it has reached `max_calls`, and stays only for its own tasks and objects
             self._effects.append(Send(self._node, Blocked()))
@@ -155,7 +164,7 @@ class Attachment:
         if message.returned:
             self._become_free()
         elif message.dead:
-            self._arguments.forget(self.victim, self._queue)
+            self.arguments.forget(self.victim, self._queue)
             self._queue.clear()
             self._outbox.forget(self.victim)
             self._withdrawn = self.victim_dead = True
@@ -179,7 +188,7 @@ class Attachment:
         """
         records = list(self._queue)
         may_keep = records and not self._has_run and now < self._keep_first_until
-        self._return(records[1:] if may_keep and not self._arguments.awaits(self.victim, records[0]) else records)
+        self._return(records[1:] if may_keep and not self.arguments.awaits(self.victim, records[0]) else records)
 
     def _leave(self) -> None:
         if self.state is not CLOSING or self.running is not None or self._queue or not self._withdrawn:
@@ -193,7 +202,7 @@ class Attachment:
         assert not self._outbox.due
         self.state = FREE
         self.victim = b""
-        self._specs, self._digests, self._ran = {}, {}, {}
+        self._specs, self._digests, self._ran, self._keep_bytes = {}, {}, {}, {}
 
     # Messages from the task owner.
 
@@ -213,7 +222,14 @@ class Attachment:
         if unused:
             self._forget(unused)
         self._queue.extend(message.tasks)
-        self._arguments.fetch(peer, message.tasks)
+        self.arguments.fetch(peer, message.tasks)
+        if message.keep:
+            known = message.tasks or self._queue
+            unfinished = dict.fromkeys([*map(seq_of, known), self.running and self.running.seq])
+            self._keep_bytes |= {seq: message.keep_bytes for seq in message.keep if seq in unfinished}
+        if message.recall:
+            self._return([record for record in self._queue if seq_of(record) in message.recall], recalled=True)
+            self._leave()
         if self.blocked or self.victim_dead:
             self.give_back()
         elif self.state is CLOSING:
@@ -266,7 +282,7 @@ class Attachment:
         for record in self._queue:
             if seq_of(record) == message.seq:
                 self._queue.remove(record)
-                self._arguments.forget(peer, [record])
+                self.arguments.forget(peer, [record])
                 self._outbox.add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
                 self.flush()
                 self._leave()
@@ -280,7 +296,7 @@ class Attachment:
 
         The buffered results are sent first if running the task would delay them for too long.
         """
-        record = self._arguments.next_ready(self.victim, self._queue) if self._queue else None
+        record = self.arguments.next_ready(self.victim, self._queue) if self._queue else None
         if record is None:
             if self._outbox.due:
                 self.flush()
@@ -296,17 +312,17 @@ class Attachment:
             self.flush()
         self._has_run = True
         self.running = running
-        if self._arguments.awaited:
-            self._arguments.localize(running)
+        if self.arguments.awaited:
+            self.arguments.localize(running)
         return running
 
     def pulled(self, now: float) -> None:
         """Handle finished transfers: dequeue the tasks whose arguments are lost, and report those tasks as LOST."""
         for record in list(self._queue):
-            lost = self._arguments.lost(self.victim, record)
+            lost = self.arguments.lost(self.victim, record)
             if lost:
                 self._queue.remove(record)
-                self._arguments.forget(self.victim, [record])
+                self.arguments.forget(self.victim, [record])
                 self._outbox.add(self.victim, (*attempt_of(record), LOST, lost), 64 * len(lost), now)
                 self.flush()
 
@@ -316,8 +332,10 @@ class Attachment:
         assert running is not None
         self.running = None
         self._stalled = False
+        if self._keep_bytes:
+            self._keep_bytes.pop(running.seq, None)
         if running.copies:
-            self._arguments.drop(running)
+            self.arguments.drop(running)
         running.spec.ran(now - running.started)
         self._ran[running.spec.index] = running.spec
         if self.victim_dead:
@@ -328,6 +346,10 @@ class Attachment:
         if self.state is CLOSING:
             self.flush()
             self._leave()
+
+    def keep_bytes(self, running: Running) -> int | None:
+        """Return the size above which a task's results should stay on this host, if its owner has said so."""
+        return self._keep_bytes.get(running.seq) if running is self.running else None
 
     def report_failure(self, reason: str, *, started: bool) -> None:
         """Tell the owner that the running task is about to fail, possibly because of this host."""
@@ -355,7 +377,7 @@ class Attachment:
         """Send all unstarted tasks back to their owner, newest first."""
         self._return(list(self._queue))
 
-    def _return(self, records: list[TaskRecord]) -> None:
+    def _return(self, records: list[TaskRecord], *, recalled: bool = False) -> None:
         if not records:
             return
         if len(records) == len(self._queue):
@@ -363,8 +385,10 @@ class Attachment:
         else:
             for record in records:
                 self._queue.remove(record)
-        self._arguments.forget(self.victim, records)
-        self._effects.append(Send(self.victim, GiveBack([attempt_of(record) for record in reversed(records)])))
+        self.arguments.forget(self.victim, records)
+        for record in records if self._keep_bytes else ():
+            self._keep_bytes.pop(seq_of(record), None)
+        self._effects.append(Send(self.victim, GiveBack([*map(attempt_of, reversed(records))], recalled)))
 
     def block(self) -> None:
         """Release the running task's resources while it waits for other tasks.
@@ -410,15 +434,19 @@ class Attachment:
         self._stalled = True
         self.flush()
         self._give_back_stalled()
-        return None
+        due = self.running.started + max(PREFETCHED_S, 2 * (self.running.spec.expected_s or 0.0))
+        if now >= due:
+            self.give_back()
+        return due if self._queue else None
 
     def _give_back_stalled(self) -> None:
-        # Tasks with remote arguments stay queued here, so that their transfers overlap with the running task.
-        self._return([record for record in self._queue if not self._arguments.awaits(self.victim, record)])
+        # One task with remote arguments stays for longer, so that its transfer overlaps the running task.
+        staying = next((record for record in self._queue if self.arguments.awaits(self.victim, record)), None)
+        self._return([record for record in self._queue if record is not staying])
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
-        self._arguments.check(self.victim, self._queue)
+        self.arguments.check(self.victim, self._queue)
         if self.state is FREE:
             assert not self._queue
             assert not self._outbox.due

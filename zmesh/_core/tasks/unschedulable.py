@@ -119,7 +119,7 @@ class Unschedulable:
             self._fail(key, now)
         elif queue is not None and queue.count:
             # Request workers again. The maximum number of workers depends on the group's bundles, which are now known.
-            self._victim.request_workers(queue, now)
+            self._victim.demand.request_workers(queue, now)
 
     def _fail(self, key: ShapeKey, now: float) -> None:
         """Fail the queued tasks of a resource shape that is still infeasible."""

@@ -12,8 +12,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._core.records import Task, TaskQueue
+from zmesh._core.records import Task
 from zmesh._core.shapes import ShapeKey
+from zmesh._core.tasks.queues import TaskQueue
 from zmesh._core.timers import Timers
 
 # A family's most urgent queues are reported to the node, up to one queue per CPU in the mesh. WINDOW_MIN is the lower
@@ -73,7 +74,7 @@ class WaitingShapes:
         if known is None:
             family.queues[queue.key] = queue
             bisect.insort(family.by_size, queue.key)
-            queue.is_hidden = len(family.queues) > self._window and not queue.reported_workers
+            queue.is_hidden = len(family.queues) > self._window and not queue.request.workers
             if not queue.is_hidden:
                 family.shown[queue.key] = None
         else:
@@ -130,7 +131,9 @@ class WaitingShapes:
         # shapes may be included too.
         minimal: list[ShapeKey] = []
         for key in family.by_size:
-            if not (minimal and all(map(tuple.__le__, minimal[-1], key)) and not family.queues[minimal[-1]].avoid):
+            if not (
+                minimal and all(map(tuple.__le__, minimal[-1], key)) and not family.queues[minimal[-1]].request.avoid
+            ):
                 minimal.append(key)
         start = bisect.bisect_right(minimal, family.in_turn[-1]) if family.in_turn else 0
         family.in_turn = (minimal[start:] + minimal[:start])[:WINDOW_MAX]

@@ -20,6 +20,7 @@ from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.scheduling.resource_users import Row, describe, is_progressing
 from zmesh._core.shapes import group_of, host_of, shape_key, without_environment
 from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.queues import Site
 from zmesh._core.tasks.unschedulable import Unschedulable
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
@@ -117,6 +118,8 @@ class Reasons:
             text += f" behind {queue.count - 1} others for {Victim.describe(queue.shape)}"
             workers = len(queue.thieves)
             text += f"; {workers} worker{'s are' if workers != 1 else ' is'} attached for that"
+            if isinstance(task.queued_in, Site):
+                text += f"; it waits for {node_text(task.queued_in.host)}, which is quicker than moving its data"
             if impossible:
                 _, problem = impossible
                 text += f"; {problem}"
@@ -196,11 +199,11 @@ class Reasons:
             then(Reason(f"{spec.name} cannot run: {problem}", STUCK, queue.key), now)
         elif group and not self._groups.is_ready(group):
             self._explain_group(group, f"{spec.name} waits for its placement group: ", spec.job, then, now)
-        elif queue.avoid and not running:
-            hosts = ", ".join(host.hex() for host in queue.avoid[:NODES_MAX])
+        elif queue.request.avoid and not running:
+            hosts = ", ".join(host.hex() for host in queue.request.avoid[:NODES_MAX])
             then(Reason(f"{spec.name} waits for another node, because it has failed on {hosts}", STUCK, hosts), now)
-        elif spec.name in running:
-            then(Reason(f"{self.of(task)}, and run other calls of it"), now)
+        elif spec.name in running or isinstance(task.queued_in, Site):
+            then(Reason(self.of(task) + ", and run other calls of it" * (task.queued_in is queue.anywhere)), now)
         else:
             what = f"{'actor ' if type(task) is Creation else ''}{spec.name} waits for {Victim.describe(spec.shape)}"
             busy = f"the workers that could run it are busy with {', '.join(dict.fromkeys(running))}" if running else ""

@@ -8,6 +8,7 @@ from zmesh._core.scheduling.resource_users import LONG_S
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.thief import Attachment
 from zmesh._core.waiting.reasons import Reason, Reasons
+from zmesh._core.waiting.transfers import transfer_text
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages.waiting import DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE, RUNS, STUCK, AskWhy
 
@@ -29,6 +30,10 @@ class RunningReasons:
         running, task = self._server.running, self._thief.running
         own = task if task is not None and (task.victim, task.seq) == (peer, m.seq) else running.get((peer, m.seq))
         call = own or (next(iter(running.values())) if self._server.waits(peer, m.seq) else None)
+        copies = self._thief.arguments.pending(peer, m.seq) or self._server.arguments.pending(peer, m.seq)
+        if call is None and copies:
+            self._reasons.reply(peer, m, Reason(f"waits for the network: {transfer_text(copies, self._reasons.me)}"))
+            return
         if call is None:
             self._reasons.reply(peer, m, Reason("is about to start"))
             return

@@ -59,15 +59,18 @@ const phrase = ({ function: name, what, why, holder }) => {
 };
 
 // The main finding, as one sentence with an optional reason.
-function verdict({ spent, tasks, waits }) {
+function verdict({ spent, tasks, waits, silent }) {
   const share = (kind) => spent.parts.filter((part) => part.kind === kind).reduce((sum, part) => sum + part.seconds, 0) / (spent.core_s || 1);
   const first = spent.parts.find((part) => part.kind === "function");
   const causes = waits.filter((wait) => !isPlain(wait));
   const cause = causes.find((wait) => !/argument/.test(wait.what)) ?? causes[0]; // waiting for arguments is not a root cause
+  const transfers = waits.find((wait) => wait.what === "the network");
+  const copy = spent.parts.find((part) => part.kind === "copy");
+  if (transfers && share("copy") >= share("function")) return ["Workers are waiting for the network.", `${transfers.why.split(": ")[1]}.`];
+  if (share("copy") >= 0.2) return [`${percent(share("copy"))} of the time is spent on transfers between hosts.`, `Most recently ${copy.why}.`];
   if (share("starved") >= (cause ? 0.05 : 0.25))
     return [`${percent(share("starved"))} of the cores are idle with work queued.`, cause && `${cause.function} ${phrase(cause)}.`];
-  if (share("copy") >= 0.2) return `${percent(share("copy"))} of the time is spent on transfers between hosts.`;
-  if (share("idle") > 0.5 && !tasks.queued) return "Most cores are idle: nothing is queued.";
+  if (share("idle") > 0.5 && !tasks.queued && !silent.length) return "Most cores are idle: nothing is queued.";
   if (!first) return "No function has run in the last minute.";
   const most = `${percent(first.seconds / spent.core_s)} of the time with ${first.name.slice(0, 80)}.`;
   return share("idle") > 0.2 ? `The cores were idle ${percent(share("idle"))} of the time, and busy ${most}` : `The cores are busy, ${most}`;
@@ -120,7 +123,7 @@ function Waits({ now }) {
   return html`<section>
     <${Head} title="Waiting tasks" />
     ${now.waits.length === 0
-      ? html`<p class="calm">Nothing is waiting.</p>`
+      ? html`<p class="calm">${now.silent.length ? "Nothing is known to be waiting, but not every process has responded." : "Nothing is waiting."}</p>`
       : html`<ul class="found">
           ${causes.map((wait) => html`<li key=${wait.function + wait.what + wait.task_id}><${Wait} wait=${wait} now=${now.time_s} /></li>`)}
           ${plain.length > 0 &&

@@ -30,6 +30,7 @@ from zmesh._wire.ids import NodeID, ObjectID
 
 # Time between checks for requested chunks that are overdue, and for memory mappings that are no longer used.
 CHECK_INTERVAL_S = 1.0
+RECEIVING_INTERVAL_S = 0.2  # the same, while a transfer is in progress
 # The maximum number of I/O threads, and of parallel connections (lanes) to one node. Several connections are faster
 # because libzmq encrypts each connection in a single thread.
 LANES_MAX = 8
@@ -91,14 +92,23 @@ class Bulk:
         """Run the callbacks that the transfer thread has queued for the event loop thread."""
         self._to_loop.run_pending()
 
-    def add_member(self, node: NodeID, address: Address, key_id: str, *, guest: bool = False) -> None:
-        """Record a node's address and server key ID. `guest` marks a remote client's node.
+    def add_member(
+        self, node: NodeID, address: Address, key_id: str, *, guest: bool = False, is_old: bool = False
+    ) -> None:
+        """Record a node's address and server key ID.
+
+        `guest` marks a remote client's node, and `is_old` one that runs a release before 0.4.0.
 
         The transfer thread is not woken, because one wake-up per member would stall a node that joins a large mesh. The
         thread empties its queue before it does anything else, and at least every CHECK_INTERVAL_S during a transfer.
         """
         tunnelled = guest or self._is_guest
-        self._to_bulk.stage(lambda: self._bulk_receiver.add_member(node, address, key_id, tunnelled=tunnelled))
+
+        def add() -> None:
+            self._bulk_receiver.add_member(node, address, key_id, tunnelled=tunnelled, is_old=is_old)
+            self._bulk_server.add_member(node)
+
+        self._to_bulk.stage(add)
 
     def remove_member(self, node: NodeID) -> None:
         """Forget a dead node."""
@@ -176,14 +186,15 @@ class Bulk:
             while self._running and server.router is router and not receiver.sockets_changed:
                 has_timeouts = receiver.is_busy or self._segments.can_expire
                 self._authenticator.serve()
-                ready = poller.poll(int(CHECK_INTERVAL_S * 1000) if has_timeouts else None)
+                interval_s = RECEIVING_INTERVAL_S if receiver.is_busy else CHECK_INTERVAL_S
+                ready = poller.poll(int(interval_s * 1000) if has_timeouts else None)
                 self._to_bulk.run_pending()
                 self._authenticator.serve()
                 server.read_requests()
                 for node, lane in {connections[socket] for socket, _ in ready if socket in connections}:
                     receiver.read(node, lane)
                 now = monotonic()
-                if now - checked_s >= CHECK_INTERVAL_S:
+                if now - checked_s >= interval_s:
                     checked_s = now
                     receiver.check_timeouts(now)
                     server.check_timeouts(now)

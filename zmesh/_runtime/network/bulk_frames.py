@@ -2,7 +2,7 @@
 
     receiver to server   REQUEST, object, segment, offset, length, whether a referral is forbidden
     server to receiver   CHUNK, object, offset, whether it is compressed | the data
-                         REFERRAL, object, NodeID of another node that serves it
+                         REFERRAL, object, NodeIDs of other nodes that serve it, the best first
                          ERROR or STORE_FULL, object, the error message
 
 These messages normally use the object transfer sockets. If one side is a remote client's node or the transfer port is

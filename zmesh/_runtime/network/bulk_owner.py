@@ -29,6 +29,9 @@ class BulkOwner(Protocol):
         `error` is "" on success. `store_full` is True if the fetch failed for lack of space.
         """
 
+    def on_bandwidth_measured(self, rate: int) -> None:
+        """Report a new estimate of this node's bandwidth, in bytes per second."""
+
     def on_port_blocked(self, address: Address) -> None:
         """Report that a member's object transfer port is unreachable. `address` is the member's base address."""
 

@@ -1,6 +1,7 @@
 """Requests chunks of objects from other hosts, and writes them into this host's segments."""
 
 import contextlib
+import functools
 from time import monotonic
 from typing import Any
 
@@ -8,7 +9,7 @@ import lz4.block
 import zmq
 
 from zmesh._core.effects import Address
-from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Receiver
+from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Measured, Receiver
 from zmesh._runtime.host.mailbox import Mailbox
 from zmesh._runtime.network import bulk_frames as wire
 from zmesh._runtime.network.bulk_owner import BulkOwner
@@ -89,14 +90,17 @@ class BulkReceiver:
         self._tunnelled: dict[NodeID, bool] = {}
         # Members whose transfer port is unreachable. Requests to them use the control sockets until the port responds.
         self._blocked: dict[NodeID, bool] = {}
+        self._old: dict[NodeID, None] = {}  # the members that serve only chunks of the full size
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
-        self._effects: list[Ask | Finished] = []
+        self._effects: list[Ask | Finished | Measured] = []
         self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
 
     # Members and connections.
 
-    def add_member(self, node: NodeID, address: Address, key_id: str, *, tunnelled: bool) -> None:
+    def add_member(self, node: NodeID, address: Address, key_id: str, *, tunnelled: bool, is_old: bool) -> None:
         """Record or update how to reach a member."""
+        if is_old:
+            self._old[node] = None
         if tunnelled:
             self._tunnelled[node] = True
             # A remote client's node reaches the mesh through one member, and may have switched to another. Requests in
@@ -114,6 +118,7 @@ class BulkReceiver:
         self._addresses.pop(node, None)
         self._key_ids.pop(node, None)
         self._tunnelled.pop(node, None)
+        self._old.pop(node, None)
         self._receiver.node_gone(node, monotonic())
         self._hang_up(node)
 
@@ -180,12 +185,13 @@ class BulkReceiver:
         The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
         local segment's memory.
         """
+        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
         try:
-            self._segments.expect(oid, nbytes, extent, local_segment)
+            self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
         except OSError as error:
             self._finish(Finished(oid, _no_memory(error)))
         else:
-            self._receiver.start(oid, segment, nbytes, origin, monotonic())
+            self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes)
 
     def drop(self, oid: ObjectID) -> None:
         """Forget an object, and cancel its transfer if there is one."""
@@ -205,8 +211,10 @@ class BulkReceiver:
             for effect in effects:
                 if isinstance(effect, Ask):
                     self._request_chunk(effect)
-                else:
+                elif isinstance(effect, Finished):
                     self._finish(effect)
+                else:
+                    self._to_loop.stage(functools.partial(self._owner.on_bandwidth_measured, effect.rate))
 
     def _request_chunk(self, ask: Ask) -> None:
         request = wire.REQUEST_FRAME.pack(wire.REQUEST, ask.oid, ask.segment, ask.offset, ask.length, ask.insist)
@@ -278,7 +286,8 @@ class BulkReceiver:
                 kind, oid = wire.STATUS_HEADER.unpack_from(header)
                 body = header[wire.STATUS_HEADER.size :]
                 if kind == wire.REFERRAL:
-                    self._receiver.referred(node, oid, body[:NODE_ID_BYTES], monotonic())
+                    ancestors = [body[at : at + NODE_ID_BYTES] for at in range(0, len(body), NODE_ID_BYTES)]
+                    self._receiver.referred(node, oid, ancestors, monotonic())
                 elif kind in (wire.ERROR, wire.STORE_FULL):
                     error = body.decode(errors="replace")
                     self._receiver.refused(node, oid, error, monotonic(), full=kind == wire.STORE_FULL)
@@ -291,34 +300,33 @@ class BulkReceiver:
         mapped = self._segments.objects.get(oid)
         if mapped is None or mapped.received is None or offset in mapped.received or not 0 <= offset < mapped.nbytes:
             return
-        if offset % CHUNK_BYTES:
+        if offset % mapped.chunk_bytes:
             return
-        length = min(CHUNK_BYTES, mapped.nbytes - offset)
-        buffer = mapped.view[offset : offset + length]
+        length = wire_bytes = min(mapped.chunk_bytes, mapped.nbytes - offset)
+        buffer = mapped.buffer(offset, length)
         if is_compressed:
+            compressed = socket.recv(DONTWAIT)
             try:
-                data = lz4.block.decompress(socket.recv(DONTWAIT), uncompressed_size=length)
+                data = lz4.block.decompress(compressed, uncompressed_size=length)
             except lz4.block.LZ4BlockError:
                 return
             if len(data) != length:
                 return
-            buffer[:] = data
+            buffer[:], wire_bytes = data, len(compressed)
         elif socket.recv_into(buffer, flags=DONTWAIT) != length:
             return
         try:
-            mapped.store()
+            mapped.store(offset, buffer)
         except OSError as error:
             self._receiver.stop(oid, monotonic(), _no_memory(error))
             return
         self.received_bytes += length
         mapped.received[offset] = True
-        self._receiver.arrived(node, oid, offset, monotonic())
+        self._receiver.arrived(node, oid, offset, monotonic(), wire_bytes)
         if mapped.parked:
-            self._bulk_server.serve_parked(oid, mapped, offset)
-        # Forget a small object immediately. Its view points into the shared receive buffer, which the next object will
-        # overwrite.
-        if mapped.extent is not None:
-            self._segments.forget(oid)
+            self._bulk_server.serve_parked(oid, mapped)
+        if mapped.extent is not None and oid not in self._receiver.transfers:
+            self._segments.forget(oid)  # a small object is opened again for each request
 
 
 def _no_memory(error: OSError) -> str:

@@ -1,8 +1,8 @@
 """Manages the memory mappings of objects that are being received from or sent to other hosts.
 
-Segments stay mapped between transfers, because receiving into a fresh mapping is several times slower. A single-chunk
-object is read and written through its descriptor instead, which costs less than mapping it. Only the transfer thread
-may use this module.
+Segments stay mapped between transfers, because receiving into a fresh mapping is several times slower. An object of
+up to 1 MiB is read and written through its descriptor instead, which costs less than mapping it. Only the transfer
+thread may use this module.
 """
 
 import os
@@ -39,14 +39,35 @@ class Mapped:
     # Whether the object was produced on this host. If so, every node that fetches the object asks here first, so this
     # node can redirect requests to the nodes that already have a copy.
     original: bool = False
-    # The final location of a single-chunk object. The data is first received into `view`, a temporary buffer.
+    # The location of a small object that is being received. `view` is then a buffer that all such objects share.
     extent: Extent | None = None
+    chunk_bytes: int = CHUNK_BYTES  # the size of the chunks in `received`
+    complete_bytes: int = 0  # up to here, all chunks have arrived
 
-    def store(self) -> None:
-        """Copy a single-chunk object from the receive buffer to its segment. Do nothing for larger objects."""
+    def buffer(self, offset: int, length: int) -> memoryview:
+        """Return the memory into which to receive a chunk."""
+        return self.view[offset : offset + length]
+
+    def store(self, offset: int, chunk: memoryview) -> None:
+        """Copy a small object's chunk from the receive buffer to its segment. Do nothing for larger objects."""
         done = 0
-        while self.extent is not None and done < self.nbytes:
-            done += os.pwrite(self.extent.fd, self.view[done:], self.extent.offset + done)
+        while self.extent is not None and done < len(chunk):
+            done += os.pwrite(self.extent.fd, chunk[done:], self.extent.offset + offset + done)
+
+    def has(self, offset: int, length: int) -> bool:
+        """Return whether everything up to the end of a range has arrived.
+
+        A chunk after a gap is not passed on, because its requester would conclude that this host is far ahead.
+        """
+        while self.received is not None and self.complete_bytes in self.received:
+            self.complete_bytes += self.chunk_bytes
+        return self.received is None or offset + length <= self.complete_bytes
+
+    def read(self, offset: int, length: int) -> memoryview:
+        """Return a range that has arrived."""
+        if self.extent is None:
+            return self.view[offset : offset + length]
+        return memoryview(os.pread(self.extent.fd, length, self.extent.offset + offset))
 
 
 class Segments:
@@ -80,21 +101,25 @@ class Segments:
 
     # Receiving.
 
-    def expect(self, oid: ObjectID, nbytes: int, extent: Extent, segment: int) -> None:
+    def expect(self, oid: ObjectID, nbytes: int, chunk_bytes: int, extent: Extent, segment: int) -> None:
         """Prepare a segment of this node to receive an object.
 
         Raises:
             OSError: the segment's memory cannot be allocated.
         """
         if extent.size <= CHUNK_BYTES:
-            self.objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), segment, extent=extent)
+            self.objects[oid] = Mapped(
+                self._buffer[:nbytes], nbytes, {}, monotonic(), segment, extent=extent, chunk_bytes=chunk_bytes
+            )
             return
         if segment not in self._destinations:
             if len(self._destinations) >= DESTINATIONS_MAX:
                 del self._destinations[next(iter(self._destinations))]
             _system.allocate(extent.fd, extent.offset, extent.size)
             self._destinations[segment] = extent.map(writable=True)
-        self.objects[oid] = Mapped(self._destinations[segment][:nbytes], nbytes, {}, monotonic(), segment)
+        self.objects[oid] = Mapped(
+            self._destinations[segment][:nbytes], nbytes, {}, monotonic(), segment, chunk_bytes=chunk_bytes
+        )
 
     # Serving.
 
@@ -112,12 +137,12 @@ class Segments:
         self._sources[segment] = (view, monotonic())
         return view
 
-    def served(self, oid: ObjectID, mapped: Mapped) -> None:
+    def served(self, oid: ObjectID, mapped: Mapped, *, is_split: bool) -> None:
         """Cache a large object's mapping for further requests, evicting the oldest mapping if the cache is full.
 
-        Single-chunk objects are not cached.
+        An object that was requested in one piece is not cached.
         """
-        if mapped.nbytes > CHUNK_BYTES:
+        if is_split:
             self._served.append((oid, mapped.segment))
             if len(self._served) > SERVED_MAPS_MAX:
                 self._unmap_served(*self._served.popleft())

@@ -7,7 +7,7 @@ from typing import Any
 import lz4.block
 import zmq
 
-from zmesh._core.store.object_transfer import CHUNK_BYTES, Server
+from zmesh._core.store.object_transfer import CHUNK_BYTES, CHUNK_BYTES_MIN, Server
 from zmesh._runtime.host.mailbox import Mailbox
 from zmesh._runtime.network import bulk_frames as wire
 from zmesh._runtime.network.bulk_frames import ChunkRequest
@@ -69,6 +69,7 @@ class BulkServer:
         self._owner = owner
         self._to_loop, self._to_bulk = to_loop, to_bulk
         self._server = Server()
+        self._members: dict[NodeID, None] = {}
         # Chunk requests that are waiting for the event loop thread to locate their object.
         self._opening: dict[ObjectID, list[ChunkRequest]] = {}
         self.router: Any = None
@@ -96,8 +97,13 @@ class BulkServer:
         self.router.close(linger=0)
         rebind(lambda: self._bind(key))
 
+    def add_member(self, node: NodeID) -> None:
+        """Count a node that may take part in a broadcast."""
+        self._members[node] = None
+
     def remove_member(self, node: NodeID) -> None:
         """Stop redirecting chunk requests to a node that has died."""
+        self._members.pop(node, None)
         self._server.node_gone(node)
 
     def check_timeouts(self, now: float) -> None:
@@ -144,12 +150,12 @@ class BulkServer:
                 self._to_loop.stage(lambda: self._open(oid, segment, waiting))
             return
         client, start, end = request.client, request.offset, request.offset + request.length
-        if end > mapped.nbytes or start % CHUNK_BYTES:
+        if end > mapped.nbytes or start % CHUNK_BYTES_MIN:
             error = f"bytes {start}-{end} of {mapped.nbytes} were asked for"
             self._send_status(client, wire.ERROR, oid, error.encode())
             return
         if mapped.received is not None:
-            if start in mapped.received:
+            if mapped.has(start, request.length):
                 self._send_chunk(oid, mapped, request)
             else:
                 mapped.parked.append(request)
@@ -157,9 +163,9 @@ class BulkServer:
         # Redirect the request to another node that has fetched the object, if possible. Remote clients' nodes are
         # excluded, because they cannot pass the object on to other nodes.
         if not request.forbids_referral and mapped.original and client[:1] == ROUTING_ID:
-            parent = self._server.parent(client[len(ROUTING_ID) : -1], oid, monotonic())
-            if parent is not None:
-                self._send_status(client, wire.REFERRAL, oid, parent)
+            receiver, share = client[len(ROUTING_ID) : -1], mapped.nbytes / max(1, request.length * len(self._members))
+            if ancestors := self._server.ancestors(receiver, oid, monotonic(), chunks_per_host=share):
+                self._send_status(client, wire.REFERRAL, oid, b"".join(ancestors))
                 return
         self._send_chunk(oid, mapped, request)
 
@@ -192,16 +198,18 @@ class BulkServer:
         self._segments.objects.setdefault(oid, mapped)
         for request in waiting:
             self._serve(oid, segment, request)
-        self._segments.served(oid, mapped)
+        self._segments.served(oid, mapped, is_split=_is_split(waiting[0]))
 
     # Objects that this host is still receiving.
 
-    def serve_parked(self, oid: ObjectID, mapped: Mapped, offset: int) -> None:
-        """Reply to the requests that were waiting for the chunk at `offset`, which has just arrived."""
-        ready = [request for request in mapped.parked if request.offset == offset]
-        mapped.parked = [request for request in mapped.parked if request.offset != offset]
-        for request in ready:
-            self._send_chunk(oid, mapped, request)
+    def serve_parked(self, oid: ObjectID, mapped: Mapped) -> None:
+        """Reply to the requests that were waiting for a chunk that has just arrived."""
+        parked, mapped.parked = mapped.parked, []
+        for request in parked:
+            if mapped.has(request.offset, request.length):
+                self._send_chunk(oid, mapped, request)
+            else:
+                mapped.parked.append(request)
 
     def fail_requests(self, oid: ObjectID, error: str) -> None:
         """Answer all pending requests for an object with an error, because this host has failed to fetch the object."""
@@ -212,7 +220,7 @@ class BulkServer:
     # Replies.
 
     def _send_chunk(self, oid: ObjectID, mapped: Mapped, request: ChunkRequest) -> None:
-        chunk = mapped.view[request.offset : request.offset + request.length]
+        chunk = mapped.read(request.offset, request.length)
         mapped.used_s = monotonic()
         if mapped.served % SAMPLE_EVERY == 0:
             sample = chunk[:SAMPLE_BYTES]
@@ -221,8 +229,8 @@ class BulkServer:
         self.sent_bytes += request.length
         header = wire.CHUNK_HEADER.pack(wire.CHUNK, oid, request.offset, mapped.compress)
         payload = lz4.block.compress(chunk, store_size=False) if mapped.compress else chunk
-        # Have ZeroMQ copy a small object: it may be in the shared receive buffer, which the next object overwrites.
-        self._send(request.client, header, payload, copy=mapped.nbytes <= CHUNK_BYTES)
+        # A copy's segment may be reused before ZeroMQ has sent the chunk.
+        self._send(request.client, header, payload, copy=mapped.nbytes <= CHUNK_BYTES or not mapped.original)
 
     def _send_status(self, client: bytes, kind: bytes, oid: ObjectID, body: bytes) -> None:
         self._send(client, wire.STATUS_HEADER.pack(kind, oid) + body)
@@ -238,3 +246,8 @@ class BulkServer:
             for frame in frames[:-1]:
                 self.router.send(frame, _MORE)
             self.router.send(frames[-1], DONTWAIT, copy=copy)
+
+
+def _is_split(request: ChunkRequest) -> bool:
+    """Return whether a request is probably one of several for its object. Only a last chunk has an odd length."""
+    return request.offset > 0 or request.length % CHUNK_BYTES_MIN == 0

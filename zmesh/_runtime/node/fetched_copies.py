@@ -188,6 +188,10 @@ class FetchedCopies:
             self._segments.fill(copy.segment)
             self._core.copies.fetched(oid, (copy.segment, copy.nbytes, self._me), "", monotonic())
 
+    def on_bandwidth_measured(self, rate: int) -> None:
+        """Pass a new estimate of this node's bandwidth to the node's state machine."""
+        self._core.remote_work.bandwidth_measured(rate)
+
     def on_port_blocked(self, address: fx.Address) -> None:
         """Log that a member's object transfer port cannot be reached."""
         host, port = address

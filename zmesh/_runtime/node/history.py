@@ -48,9 +48,17 @@ class History:
 
     Args:
         memory, store: functions that return the used fraction of memory and of the object store.
+        also: called with the time of each sample.
     """
 
-    def __init__(self, timers: Timers, memory: Callable[[], float], store: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        timers: Timers,
+        memory: Callable[[], float],
+        store: Callable[[], float],
+        also: Callable[[float], None] = lambda now: None,
+    ) -> None:
+        self._also = also
         self._timers = timers
         self._memory = memory
         self._store = store
@@ -66,6 +74,7 @@ class History:
     def _tick(self, now: float) -> None:
         self._timers.set(now + SAMPLE_INTERVAL_S, self._tick)
         self._last = self.sample(now)
+        self._also(now)
         for series in self._series:
             series.add(self._last)
 

@@ -227,7 +227,10 @@ class Node:
         """Create the data source for monitoring queries. A private node measures its load only when queried."""
         gauge, accounting = MemoryGauge(capacity.memory_limit(settings)), self._segments.accounting
         history = History(
-            self._timers, lambda: gauge.read(0), lambda: accounting.used_bytes / max(1, accounting.capacity_bytes)
+            self._timers,
+            lambda: gauge.read(0),
+            lambda: accounting.used_bytes / max(1, accounting.capacity_bytes),
+            self.core.network_waits.sample,
         )
         if not settings["driver"]:
             history.start()
@@ -246,10 +249,12 @@ class Node:
             self._traffic,
         )
 
-    def _traffic(self) -> dict[str, int]:
-        """Return the counts of bytes sent, received and spilled, and of retransmissions."""
+    def _traffic(self) -> dict[str, Any]:
+        """Return the counts of bytes sent, received and spilled, and of retransmissions, and the waits for data."""
         counters = {"spilled": self._segments.accounting.disk_bytes, "resends": self.core.links.resends}
-        return counters if self._mesh is None else counters | self._mesh.copies.traffic
+        if self._mesh is None:
+            return counters
+        return {**counters, **self._mesh.copies.traffic, "network_waits": self.core.network_waits.report()}
 
     def _effect_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
         return {

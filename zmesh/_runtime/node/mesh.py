@@ -314,9 +314,11 @@ class Mesh:
         if row.node == self._core.node or total is None:
             return
         host_names.remember(row.node, row.meta.get("host") or row.host)  # earlier releases announce no name
-        key_id = row.meta.get("key", "")
+        key_id, is_old = row.meta.get("key", ""), row.meta.get("version", "").startswith(("0.2.", "0.3."))
         self._sockets.add_member(row.node, (row.host, row.port), key_id, row.relay)
-        self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay))
+        self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay), is_old=is_old)
+        if total and is_old:
+            self._core.clients.old_members[row.node] = None
         self._choose_key_soon()
         if total and row.meta.get("files") != self.membership.me.meta["files"]:
             self._core.clients.others_lack_files = True
@@ -339,6 +341,7 @@ class Mesh:
             address = machine.format_address(*member.row.address)
             log_line(f"zmesh node: {host_names.node_text(effect.node)} at {address} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
+        self._core.clients.old_members.pop(effect.node, None)
         self._detoured.discard(effect.node)
         self._sockets.remove_member(effect.node)
         self._bulk.remove_member(effect.node)

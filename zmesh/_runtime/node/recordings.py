@@ -112,7 +112,7 @@ class Recordings:
         logs: JobLogs | None = None,
         history: History | None = None,
         programs: Callable[[], dict[PeerID, int]] = dict,
-        links: Callable[[], dict[str, int]] = dict,
+        links: Callable[[], dict[str, Any]] = dict,
     ) -> None:
         self._node = node
         self._boxes = boxes

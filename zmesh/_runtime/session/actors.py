@@ -314,13 +314,17 @@ class Actors:
             core.actors.outgoing.send(actor, SENT_MAX)
             return [ObjectRef(call, session) for call in calls]
 
-    def pack(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
+    def pack(
+        self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_recorded: bool = False
+    ) -> tuple[Any, Inputs | None]:
         """Serialize constructor or method arguments. Also return the objects that they depend on, or None."""
         payload: Any = None if kwargs or spec.held else calls.pack_plain(args)
         inputs = None
         if payload is None:
             captured = self._session.tasks.captured(spec) if spec.held else ()
-            payload, inputs = self._session.values.pack_call(spec, args, kwargs, None, captured)
+            payload, inputs = self._session.values.pack_call(
+                spec, args, kwargs, None, captured, is_recorded=is_recorded
+            )
         return payload, with_captured(spec, inputs) if spec.held else inputs
 
     def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:

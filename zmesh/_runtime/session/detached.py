@@ -254,7 +254,7 @@ class Detached:
                 return existing, holder.description, False
             session.actors.await_name(actor_name, attempts)
             attempts += 1
-        payload, inputs = session.actors.pack(spec, *self._put_large_arguments(args, kwargs))
+        payload, inputs = session.actors.pack(spec, *self._put_large_arguments(args, kwargs), is_recorded=True)
         inputs = inputs or Inputs()
         shapes = [spec.shape, *spec.fallbacks]
         # `drain` is the policy for when the actor's node leaves the mesh. The libraries' own actors have none.

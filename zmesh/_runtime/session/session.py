@@ -35,7 +35,7 @@ from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID, home_of
-from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, UNIT, CancelObject
+from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, UNIT, CancelObject
 from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 if TYPE_CHECKING:
@@ -198,6 +198,8 @@ class Session:
         pending = [entry for entry in entries if entry.status == PENDING]
         if len(pending) == 1 and len(entries) == 1 and timeout is None:
             self._wait_one(pending[0])
+        elif pending and len(entries) > 1 and len(self.core.victim.totals) > 1:
+            self._wait_and_fetch(entries, pending, timeout)
         elif pending:
             self.wait(pending, len(pending), timeout, first_error=True)
         elif self.core.timers.next_deadline() is not None and monotonic() - self.reactor.last_pump > 0.1:
@@ -224,6 +226,20 @@ class Session:
         except Exception:
             self._mark_retrieved(entries)
             raise
+
+    def _wait_and_fetch(self, entries: list[Entry], pending: list[Entry], timeout: float | None) -> None:
+        """Wait for the pending objects, and meanwhile copy those that are ready from other hosts."""
+        references, wanted = self.core.references, set(entries)
+        try:
+            with self.reactor.lock:
+                references.being_read[id(wanted)] = wanted
+                for entry in entries:
+                    if entry.status == STORED:
+                        references.prefetch(entry)
+            self.wait(pending, len(pending), timeout, first_error=True)
+        finally:
+            with self.reactor.lock:
+                references.being_read.pop(id(wanted), None)
 
     def _mark_retrieved(self, entries: list[Entry]) -> None:
         """Keep these objects' errors from being reported as unhandled, because `get` is about to raise one of them."""
@@ -482,6 +498,7 @@ class Session:
         for segment in effect.segments:
             self.store.recycle(segment)
         if not effect.segments:
+            self.values.trim()
             self.store.trim()
 
     def unmap(self, effect: fx.UnmapSegments) -> None:

@@ -1,5 +1,6 @@
 """Registers functions and submits tasks. A function is pickled once for all its calls."""
 
+import contextlib
 import sys
 import threading
 import weakref
@@ -8,13 +9,14 @@ from collections.abc import Callable, Hashable, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from zmesh._core.records import Entry, Inputs, Spec
-from zmesh._runtime.session.function_cache import FunctionCache
+from zmesh._core.records import Entry, Inputs, Spec, StoredBlob
+from zmesh._runtime.session.function_cache import FunctionCache, PickledFunction
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef, handles_of
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection
+from zmesh._runtime.values.serialization import Packed
 from zmesh._runtime.values.state import ClassVersions
-from zmesh.exceptions import LocalProtocolError
+from zmesh.exceptions import LocalProtocolError, StoreFullError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
@@ -26,6 +28,7 @@ RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
 # A module that submits its own task on import would recurse forever. Such a submission is rejected once tasks are
 # nested this deeply.
 IMPORT_DEPTH_MAX = 8
+SENT_BYTES_MAX = 64 * 1024  # a larger function is fetched once by each host, instead of being sent to each worker
 
 
 class Tasks:
@@ -39,6 +42,7 @@ class Tasks:
         # name) for a renamed spec.
         self._recent: OrderedDict[Hashable, Spec] = OrderedDict()
         self._recent_bytes = 0
+        self._stored_blobs: weakref.WeakValueDictionary[bytes, StoredBlob] = weakref.WeakValueDictionary()  # by digest
         # What the refs of each spec's `held` objects have recorded; see class_updates.py.
         self._held_classes: weakref.WeakKeyDictionary[Spec, list[ClassVersions]] = weakref.WeakKeyDictionary()
         # Whether a function or class of the user has been registered. Those of zmesh._jobs do not count.
@@ -99,6 +103,7 @@ class Tasks:
             }
             if "program" in sent and self.check_files:  # replacing the method keeps calls on one host free of this
                 self.submit = self._check_files_and_submit  # type: ignore[method-assign]
+        stored_blob = None if spec is not None and spec.stored_blob else self._store_if_large(pickled)
         with self._reactor.lock:
             # Workers fetch tasks by connecting to the process that submitted them, so start accepting connections. This
             # is delayed until now because many workers never submit a task.
@@ -116,13 +121,24 @@ class Tasks:
                     **options,
                 )
                 spec.join(pickled.siblings)
-            spec.held = tuple(held)
+            spec.held, spec.stored_blob = tuple(held), spec.stored_blob or stored_blob
             if held:
                 self._held_classes[spec] = [ref._classes if isinstance(ref, ObjectRef) else {} for ref in captured.refs]
             spec.defined = captured.defined
             spec.modules = pickled.modules
             self._mark_recent(spec.index, spec)
         return spec, captured
+
+    def _store_if_large(self, pickled: PickledFunction) -> StoredBlob | None:
+        """Put a large function into the object store if other hosts may need it, and there is space."""
+        if len(pickled.blob) <= SENT_BYTES_MAX or len(self._core.victim.totals) < 2:
+            return None
+        stored = self._stored_blobs.get(pickled.digest)
+        if stored is None:
+            with contextlib.suppress(StoreFullError):
+                ref = self._session.values.store_packed(Packed([pickled.blob], [], [], len(pickled.blob)))
+                stored = self._stored_blobs[pickled.digest] = StoredBlob(ref.binary(), ref._entry.value, ref)
+        return stored
 
     def has_current_context(self, spec: Spec) -> bool:
         """Return whether a task spec's job, directory and environment are still the defaults for new tasks."""
@@ -213,7 +229,7 @@ class Tasks:
                 # Create the refs under the lock, which defers signals. An exception between submitting
                 # the task and creating its refs would leave results that are never freed.
                 handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
-                if task.spec.stores:
+                if task.spec.result_bytes:
                     task.need_share().call_site = calls.call_site()
                 if now - reactor.last_pump > reactor.poll_interval_s:
                     reactor.pump_between_calls(now)

@@ -6,12 +6,14 @@ released (_core/objects/nested_references.py). For copies on other hosts, see _c
 _core/objects/replicas.py.
 """
 
+import contextlib
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from types import MethodType
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from zmesh._base.lazy import lazy_attribute
 from zmesh._base.pickling import Call
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Inputs, Spec
@@ -25,10 +27,18 @@ from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.state import THREAD, ClassVersions
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
-from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError, ObjectLostError, SerializationError
+from zmesh.exceptions import (
+    ArgumentError,
+    GetTimeoutError,
+    LocalProtocolError,
+    ObjectLostError,
+    SerializationError,
+    StoreFullError,
+)
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
+    from zmesh._runtime.session.repeated_arguments import RepeatedArguments
 
 # Before a value of this size is stored, the objects whose refs or arrays were just deleted are freed. The value can
 # then reuse their memory, which is several times faster than filling new pages.
@@ -72,6 +82,18 @@ class Values:
         self.borrows = 0  # the number of refs that have been deserialized from values and functions
         # (copies requested, copies made) for the last `put` with replicas, kept to avoid repeating a warning.
         self._last_replication: tuple[int, int] | None = None
+
+    @lazy_attribute
+    def repeated(self) -> "RepeatedArguments":
+        """The large arguments of earlier calls. Only a program on several hosts uses them."""
+        from zmesh._runtime.session.repeated_arguments import RepeatedArguments
+
+        return RepeatedArguments(self._session)
+
+    def trim(self) -> None:
+        """Release what is stored only to speed up later calls. Requires the lock."""
+        if "repeated" in vars(self):
+            self.repeated.trim()
 
     # Serializing and storing values.
 
@@ -134,6 +156,7 @@ class Values:
         inline: bool = True,
         known: Mapping[str, Any] | None = None,
         found: list[type[Any]] | None = None,
+        keep_bytes: int | None = None,
     ) -> tuple[int, Any, list[Entry], int]:
         """Serialize a value.
 
@@ -144,15 +167,19 @@ class Values:
             inline: whether small values may be sent in messages. If False, they go to shared memory too.
             known: the functions and classes that the reader already has in `__main__`, by name.
             found: collects the classes in the value; see `serialization.pack`.
+            keep_bytes: a result above this size is stored if possible, even if it could be sent in a message.
         """
         plain = calls.pack_plain_value(value) if inline else None
-        if plain is not None:
+        if plain is not None and (keep_bytes is None or len(plain) <= keep_bytes):
             return INLINE, plain, [], len(plain)
         packed = serialization.pack(value, what, known, found)
         inside: list[Entry] = []
         if packed.refs:
             inside = _Entries(packed.refs)
             self._session.promote(inside)
+        elif keep_bytes is not None and keep_bytes < serialization.segment_bytes(packed) <= self.inline_bytes_max:
+            with contextlib.suppress(StoreFullError):
+                return STORED, self._write_segment(packed, waits=False), inside, 64
         if inline and packed.nbytes <= self.inline_bytes_max:
             blob = serialization.to_inline(packed)
             return INLINE, blob, inside, len(blob)
@@ -165,6 +192,8 @@ class Values:
         kwargs: dict[str, Any],
         versions: ClassVersions | None,
         captured_refs: Sequence[ObjectRef[Any]],
+        *,
+        is_recorded: bool = False,
     ) -> tuple[Any, Inputs | None]:
         """Serialize call arguments of any kind, replacing each top-level ObjectRef with a placeholder.
 
@@ -172,12 +201,27 @@ class Values:
             versions: The versions of the script's classes that the function includes. Those of the arguments are added.
                 None for an actor.
             captured_refs: The refs that the function or actor class includes.
+            is_recorded: Whether the call outlives this process, so that it must not refer to earlier calls.
 
         Returns:
             (payload, inputs). `inputs` lists the objects that the task waits for or keeps alive. It is None if there
             are no such objects.
         """
         self._reactor.check_usable()
+        payload, inputs = self._pack_call(spec, args, kwargs, versions, captured_refs, is_recorded)
+        if inputs is not None and len(self._core.victim.totals) > 1 and not is_recorded:
+            self.repeated.store_inline_refs(inputs)
+        return payload, inputs
+
+    def _pack_call(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        versions: ClassVersions | None,
+        captured_refs: Sequence[ObjectRef[Any]],
+        is_recorded: bool,
+    ) -> tuple[Any, Inputs | None]:
         given = [*args, *kwargs.values()]
         deps = [value for value in given if isinstance(value, ObjectRef)]
         updates: list[ObjectRef[Any]] = []
@@ -216,6 +260,14 @@ class Values:
             updates += of_nested
             held = [ref._entry for ref in packed.refs]
             self._session.promote(held)
+        entries = [ref._entry for ref in deps]
+        may_repeat = self._core.sends_repeats_once and not is_recorded and packed.nbytes > self.repeated.bytes_min
+        if may_repeat:
+            packed, layout, bases = self.repeated.remove_repeats(packed)
+            if layout is not None:
+                entries += [layout, *(base._entry for base in bases)]
+                deps += bases
+                updates += bases
         payload: Any
         refs = [*deps, *packed.refs]
         if packed.nbytes <= self.inline_bytes_max:
@@ -228,18 +280,33 @@ class Values:
                 refs.append(ObjectRef(entry, self._session))  # frees the arguments if the call is never submitted
             held.append(entry)
             payload = (*location, entry.seq)
+            if may_repeat:
+                self.repeated.stored(packed, entry)
         if not deps and not held:
             return payload, None
         internal = [ref._entry for ref in updates]
-        return payload, Inputs([ref._entry for ref in deps], held, refs=refs, internal=internal)
+        return payload, Inputs(entries, held, refs=refs, internal=internal)
 
-    def _write_segment(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
+    def store_packed(self, packed: serialization.Packed) -> ObjectRef[Any]:
+        """Store a serialized value without refs, or raise StoreFullError at once if there is no space."""
+        site, owned = calls.call_site(), False
+        location = self._write_segment(packed, waits=False)
+        try:
+            with self._reactor.lock:
+                owned = True
+                return ObjectRef(self._core.references.put(STORED, location, [], site), self._session)
+        finally:
+            if not owned:
+                self._session.store.recycle(location[0])
+
+    def _write_segment(self, packed: serialization.Packed, *, waits: bool = True) -> tuple[int, int, PeerID]:
         """Copy a serialized value into shared memory, and return (segment ID, size, this process's ID)."""
         nbytes = serialization.segment_bytes(packed)
         if nbytes >= REUSE_BYTES_MIN and (self._reactor.dropped or self._reactor.unpinned):
             with self._reactor.turn():
                 self._reactor.drop_finalized()
-        slab = self._session.store.allocate(nbytes)
+        store = self._session.store
+        slab = store.allocate(nbytes) if waits else store.allocate(nbytes, 0.0)
         try:
             serialization.write_segment(packed, slab.view)
             self._session.store.commit(slab, nbytes)

@@ -46,6 +46,7 @@ MAPPINGS_MAX = 4096  # the maximum number of mappings that a process caches for 
 MAPPINGS_SHARE = 4  # cached mappings cover at most 1/4 of the store's capacity
 # How long an allocation waits for other processes to release their cached segments when the store is full.
 FULL_WAIT_S = 1.0
+WRITABLE_BYTES_MAX = 128 * 1024  # such a value may also travel in a message, and then always arrives writable
 # A process requests several small segments at once, to save round trips to the node. These are the limits on the number
 # of segments in such a batch, and on their total size.
 BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20
@@ -138,6 +139,11 @@ class Store:
         _stores.add(self)
 
     # Writing.
+
+    @property
+    def capacity_bytes(self) -> int:
+        """The size of the store, or 0 before this process has used it."""
+        return self._channel.capacity_bytes
 
     def allocate(self, nbytes: int, wait_s: float = FULL_WAIT_S) -> Slab:
         """Return a writable segment (slab) of at least `nbytes`, reusing a free one of that size class if possible.
@@ -404,7 +410,7 @@ class Store:
                 may not be called.
 
         Returns:
-            A writable, copy-on-write view. The view is read-only if the host limits private memory
+            A writable, copy-on-write view. A large view is read-only if the host limits private memory
             (vm.overcommit_memory=2, ulimit -d).
 
         Raises:
@@ -444,7 +450,8 @@ class Store:
         # is deleted.
         weakref.finalize(base, _unpin, mapping, release, os.getpid()).atexit = False
         # NumPy's type stubs do not declare that an array supports the buffer protocol.
-        return memoryview(base)[:nbytes]  # type: ignore[arg-type]
+        view = memoryview(base)[:nbytes]  # type: ignore[arg-type]
+        return memoryview(bytearray(view)) if view.readonly and nbytes <= WRITABLE_BYTES_MAX else view
 
     def copy(self, segment: int, nbytes: int) -> memoryview | None:
         """Return a copy of the start of a small segment, or None if this process does not know where the segment is.

@@ -34,7 +34,7 @@ from zmesh.exceptions import LocalProtocolError, SerializationError
 _SEARCH_DEPTH_MAX = 6
 _SEARCH_OBJECTS_MAX = 2000
 
-_INLINE_ALIGN = 16  # the alignment of buffers in an inline value; no NumPy dtype needs more than 16 bytes
+INLINE_ALIGN = 16  # the alignment of buffers in an inline value; no NumPy dtype needs more than 16 bytes
 _SEGMENT_ALIGN = 64  # the alignment of buffers in a segment: a cache line, and the size of the widest vector loads
 # The header contains 0x00, a flag that is set if any buffer was read-only, the number of buffers and the size of the
 # pickle stream. The header is followed by the size of each buffer.
@@ -266,7 +266,7 @@ def inline_parts(packed: Packed) -> list[bytes | memoryview]:
     parts: list[bytes | memoryview] = [head, *packed.chunks]
     offset = sum(map(len, parts))
     for view in packed.buffers:
-        pad = -offset % _INLINE_ALIGN
+        pad = -offset % INLINE_ALIGN
         parts += (bytes(pad), view)
         offset += pad + view.nbytes
     return parts
@@ -283,7 +283,7 @@ def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
     if blob[:1] == b"\x80":
         return pickle.loads(blob)
     view = memoryview(blob if isinstance(blob, bytearray) else bytearray(blob))
-    return _load(view.toreadonly() if read_only else view, _INLINE_ALIGN)
+    return load_parts(*split_packed(view.toreadonly() if read_only else view, INLINE_ALIGN))
 
 
 def dumps_function(
@@ -384,12 +384,12 @@ def unpack_segment(view: memoryview) -> Any:
     Raises:
         SerializationError: the segment holds no packed value. Exceptions from user code propagate unchanged.
     """
-    return _load(view, _SEGMENT_ALIGN)
+    return load_parts(*split_packed(view))
 
 
-def _load(view: memoryview, align: int) -> Any:
-    stream, buffers, frozen = _split(view, align)
-    if not frozen or view.readonly:
+def load_parts(stream: memoryview, buffers: list[memoryview], frozen: bool) -> Any:
+    """Return the value whose parts `split_packed` has returned."""
+    if not frozen or stream.readonly:
         return pickle.loads(stream, buffers=buffers)
     import numpy
 
@@ -425,7 +425,7 @@ def _copy(target: memoryview, source: bytes | memoryview) -> None:
         )
 
 
-def _split(view: memoryview, align: int) -> tuple[memoryview, list[memoryview], bool]:
+def split_packed(view: memoryview, align: int = _SEGMENT_ALIGN) -> tuple[memoryview, list[memoryview], bool]:
     """Return the stream and the buffers of a packed value, and whether any buffer was read-only."""
     try:
         zero, frozen, count, length = _HEAD.unpack_from(view)

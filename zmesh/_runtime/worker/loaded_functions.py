@@ -75,7 +75,7 @@ class LoadedFunctions:
         borrows = self._values.borrows
         self._evict_dropped()
         loaded = self._loaded[spec.digest] = self._load(spec)
-        self._sizes[spec.digest] = len(spec.blob)
+        self._sizes[spec.digest] = spec.nbytes
         if self._values.borrows != borrows:
             self._capturing[spec.digest] = monotonic()
             with self._reactor.lock:

@@ -29,6 +29,7 @@ from zmesh._core.records import Entry
 from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.shapes import outside_group
 from zmesh._core.tasks.execution import Running, WorkSpec
+from zmesh._core.tasks.transfer_times import SMALL_BYTES_MIN
 from zmesh._core.timers import Timers
 from zmesh._runtime.files import missing
 from zmesh._runtime.files.cache import cache_root
@@ -349,10 +350,12 @@ class Worker:
             self._check_host()
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
-            if plain is not None:
+            if plain is not None and (len(plain) <= SMALL_BYTES_MIN or self.core.thief.keep_bytes(running) is None):
                 return INLINE, plain, [], len(plain)
-            known = pool_globals.known_to_caller()
-            status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
+            known, keep_bytes = pool_globals.known_to_caller(), self.core.thief.keep_bytes(running)
+            status, packed, nested_refs, size = self.session.values.pack(
+                value, f"result of {spec.name}", known=known, keep_bytes=keep_bytes
+            )
             oids = self._hold_refs(running, nested_refs)
             # The value may contain the last ref to an object, so delete the value only after calling `_hold_refs`.
             del value
@@ -360,8 +363,10 @@ class Worker:
         return self._pack_many(running, spec, value)
 
     def _load(self, spec: WorkSpec) -> Loaded:
+        blob = spec.blob if type(spec.blob) is bytes else self._arguments.fetch_function(*spec.blob)
+
         def read() -> tuple[Any, Any]:
-            function, retry = pickle.loads(spec.blob)
+            function, retry = pickle.loads(blob)
             main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
             return function, retry
 
@@ -484,9 +489,11 @@ class Worker:
         if isinstance(values, Exception):
             return self.failure(values, spec)
         results = []
-        total = 0
+        total, keep_bytes = 0, self.core.thief.keep_bytes(running)
         for index, item in enumerate(values):
-            status, packed, nested_refs, size = self.session.values.pack(item, f"result {index} of {spec.name}")
+            status, packed, nested_refs, size = self.session.values.pack(
+                item, f"result {index} of {spec.name}", keep_bytes=keep_bytes
+            )
             results.append((status, packed, self._hold_refs(running, nested_refs)))
             total += size
         return MANY, results, [], total

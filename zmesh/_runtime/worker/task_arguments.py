@@ -20,6 +20,8 @@ from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.view_pin import ViewPin
+from zmesh._runtime.reactor.waiter import Waiter
+from zmesh._runtime.session import repeated_arguments
 from zmesh._runtime.session.values import Values
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.wait_for_space import retry_while_full
@@ -28,9 +30,9 @@ from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.state import THREAD
 from zmesh._runtime.values.updates import ClassUpdate
-from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import ERROR, INLINE, STORED
-from zmesh._wire.messages.tasks import Key
+from zmesh._wire.ids import ObjectID, PeerID
+from zmesh._wire.messages import ERROR, INLINE, PENDING, STORED
+from zmesh._wire.messages.tasks import Dependency, Key
 from zmesh.exceptions import ObjectLostError
 
 # Arguments that were passed by value are read only once. Up to this size, copying them is faster than mapping them.
@@ -101,7 +103,11 @@ class TaskArguments:
     def _deserialize_each(self, running: Running, captured: Sequence[Any]) -> Arguments:
         values = []
         updates: dict[str, ClassUpdate] = {}
-        for status, value, key in running.deps:
+        repeated: Sequence[Dependency] = ()
+        for index, (status, value, key) in enumerate(running.deps):
+            if status == INLINE and value[:1] == repeated_arguments.LAYOUT:
+                repeated = running.deps[index:]
+                break
             unpack: Callable[[Any], Any] = serialization.unpack_inline
             if status != INLINE:
                 segment, nbytes, producer = value
@@ -113,22 +119,56 @@ class TaskArguments:
         if running.args == calls.ONLY_REFS.get(len(values)):
             return tuple(values), {}
         if updates:
-            (args, kwargs), refs = self._values.with_refs(self._payload, running)
+            (args, kwargs), refs = self._values.with_refs(self._payload, running, repeated)
             self._values.classes.attach([*captured, *refs], updates)
         else:
-            args, kwargs = self._payload(running)
+            args, kwargs = self._payload(running, repeated)
         if values:
             args = calls.fill(args, values)
             kwargs = kwargs and dict(zip(kwargs, calls.fill(tuple(kwargs.values()), values), strict=True))
         return args, kwargs
 
-    def _payload(self, running: Running) -> Any:
-        if type(running.args) is bytes:
-            return serialization.unpack_inline(running.args)
+    def _payload(self, running: Running, repeated: Sequence[Dependency]) -> Any:
+        """Return (args, kwargs). `repeated` has the layout and the bases if the call repeats earlier arguments."""
+        is_inline = type(running.args) is bytes
+        if not repeated:
+            return (
+                serialization.unpack_inline(running.args)
+                if is_inline
+                else serialization.unpack_segment(self._stored_call(running))
+            )
+        (_, layout, _), *stored = repeated
+        views = [self._view(running, segment, nbytes, producer, key) for _, (segment, nbytes, producer), key in stored]
+        bases = [*map(serialization.split_packed, views)]
+        call = (
+            repeated_arguments.split_inline(running.args)
+            if is_inline
+            else serialization.split_packed(self._stored_call(running))
+        )
+        return repeated_arguments.restore(layout, call, bases)
+
+    def _stored_call(self, running: Running) -> memoryview:
         segment, nbytes, producer, source = running.args
         key = (source, 0) if isinstance(source, int) else source
         view = self._store.copy(segment, nbytes) if nbytes <= COPY_BYTES_MAX else None
-        return serialization.unpack_segment(view or self._view(running, segment, nbytes, producer, key))
+        return view or self._view(running, segment, nbytes, producer, key)
+
+    def fetch_function(self, oid: ObjectID, segment: int, nbytes: int, producer: PeerID) -> bytes:
+        """Return a pickled function that its owner has stored. The task keeps its CPU while it waits."""
+        with self._reactor.turn():
+            copy = self._core.pulls.want(oid, (segment, nbytes, producer))
+        try:
+            self._reactor.wait_until(Waiter(1), lambda: copy.status != PENDING)
+            if copy.status == ERROR:
+                raise build_error(copy.value)
+            segment, nbytes, _ = copy.value
+            stream, _, _ = serialization.split_packed(
+                retry_while_full(lambda: self._store.view(segment, nbytes, lambda: None))
+            )
+            return bytes(stream)
+        finally:
+            with self._reactor.turn():
+                self._core.pulls.drop(copy)
 
     def _view(self, running: Running, segment: int, nbytes: int, producer: PeerID, key: Key | Copy) -> memoryview:
         """Return a view of an argument in shared memory.

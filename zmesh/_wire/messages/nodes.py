@@ -118,6 +118,8 @@ class Demand:
 
     `returned` lists `[worker, epoch]` of idle workers to which the client will send no more tasks. The node can
     reassign them at once, without waiting for the exchange of Unsteal and Unstolen.
+
+    `hosts` lists `[node, workers]`: that many of the workers should be on that node, where their tasks' inputs are.
     """
 
     job: PeerID
@@ -132,6 +134,7 @@ class Demand:
     actors: Count = 0
     avoid: list[NodeID] = field(default_factory=list)
     returned: list[tuple[PeerID, Count]] = field(default_factory=list)
+    hosts: list[tuple[NodeID, Count]] = field(default_factory=list)
 
 
 @message(5)
@@ -287,11 +290,13 @@ class MembersChanged:
 
     `totals` lists the resources of each live member, starting with the client's own node. `others_lack_files` is true
     if some member runs on another host, in a container or as another user. `hosts` lists `[NodeID, host name]`.
+    `reads_repeated` says whether all workers can read arguments that refer to parts of an earlier call's.
     """
 
     totals: list[Shape]
     others_lack_files: bool = False
     hosts: list[tuple[NodeID, str]] = field(default_factory=list)
+    reads_repeated: bool = False
 
 
 @message(38)

@@ -107,7 +107,8 @@ class Steal:
     The request stays pending until there is work.
 
     `accepts_renamed` says whether the worker understands the short form of a renamed function spec; see Work.
-    `returnable` says whether the worker and its node understand `Demand.returned`.
+    `returnable` says whether the worker and its node understand `Demand.returned`. `fetches_functions` says whether the
+    worker prefers the location of a large function to its bytes.
     """
 
     epoch: int
@@ -115,6 +116,7 @@ class Steal:
     credit_s: float
     accepts_renamed: bool = False
     returnable: bool = False
+    fetches_functions: bool = False
 
 
 @message(27)
@@ -122,19 +124,26 @@ class Work:
     """Client to worker: tasks to run.
 
     Each item of `specs` describes a function and its options. The item is `[index, job, name, num_returns, options,
-    digest, function]`, and is sent once per attachment. `num_returns` is -1 for a stream. The short form `[index,
-    earlier index, name]` defines a renamed copy of an earlier spec, and `[index]` alone evicts a spec.
+    digest, function]`, and is sent once per attachment. `num_returns` is -1 for a stream. `function` is a pickle, or
+    `[ObjectID, segment, nbytes, producer]` of a stored one. The short form `[index, earlier index, name]` defines a
+    renamed copy of an earlier spec, and `[index]` alone evicts a spec.
 
     Each item of `tasks` is `[seq, attempt, spec index, depth, arguments, dependencies?]`. `arguments` is either bytes
     or `[segment, nbytes, producer, seq]`, which locates an object that the client owns. A dependency is
     `[status, value, key]`, where the key identifies the dependency in `Done.kept`. The key is an ObjectID if the node
     counts the object's references, `[seq, index]` if only the client counts them, and nil if the object is not in the
     store.
+
+    `keep` lists tasks, of this message or an earlier one, whose results other tasks await. Those above `keep_bytes`
+    should be stored, however small. `recall` lists earlier tasks to give back if they have not started.
     """
 
     specs: list[Any]
     # The task records are not validated: only nodes validate messages, and nodes never read these records.
     tasks: list[Annotated[TaskRecord, Any]]
+    keep: list[int] = field(default_factory=list)
+    keep_bytes: Count = 0
+    recall: list[int] = field(default_factory=list)
 
 
 @message(28)
@@ -156,10 +165,11 @@ class Done:
 class GiveBack:
     """Worker to client: return tasks that have not started.
 
-    The client sends no more tasks until it receives the worker's next Done.
+    The client sends no more tasks until it receives the worker's next Done, unless it has `recalled` these.
     """
 
     tasks: list[Attempt]
+    recalled: bool = False
 
 
 @message(30)
@@ -260,3 +270,10 @@ class HostFailure:
     seq: int
     started: bool
     reason: str
+
+
+@message(160)
+class Bandwidth:
+    """Node to a client that it has given workers: the measured bandwidth of the node's link, in bytes per second."""
+
+    rate: Count

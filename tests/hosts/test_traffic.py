@@ -1,0 +1,184 @@
+"""What crosses the links between hosts, and that values which travel only once still arrive unchanged."""
+
+import pytest
+
+from tests.hosts.cluster import Cluster
+from tests.hosts.namespaces import why_not
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+
+PROGRAM = """
+import hashlib, pickle, random
+def through_driver():
+    row = next(line for line in open("/proc/net/dev") if "eth0" in line).split(":")[1].split()
+    return (int(row[0]) + int(row[8])) / 1e6
+def noise(megabytes):
+    return np.random.default_rng().integers(0, 2**63, int(megabytes * 125_000))
+def on(host):
+    return {"resources": {f"h{host}": 1}}
+zmesh.get([where.options(**on(n)).remote() for n in (1, 2)])
+work_on(2, 1)
+before = through_driver()
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(3, cpus=2) as cluster:
+        cluster.up(0, None, "--num-cpus", "0")
+        for host in (1, 2):
+            cluster.hosts.throttle(host, 10e6)
+            cluster.up(host, 0, "--resources", f'{{"h{host}": 9}}')
+        cluster.await_members(0, 3)
+        yield cluster
+
+
+def megabytes_through_driver(cluster, code):
+    return cluster.ask(0, f"{PROGRAM}{code}\nprint(through_driver() - before)", seconds=120)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "x = noise(2); f = zmesh.remote(lambda: time.sleep(0.1) or x[0])\nfound = [f.remote() for _ in range(12)]",
+        "x = noise(2); f = zmesh.remote(lambda n, x: x[0])\nfound = [f.remote(n, x) for n in range(12)]",
+        "x = noise(1.5).tolist(); f = zmesh.remote(lambda n, x: x[0])\nfound = [f.remote(n, x) for n in range(12)]",
+        "x = noise(0.06); r = zmesh.put(x); f = zmesh.remote(lambda x: x[0])\nfound = map(f.remote, [r] * 200)",
+    ],
+    ids=["captured", "array by value", "list by value", "small ref"],
+)
+def test_a_value_that_many_tasks_need_leaves_the_driver_once(cluster, code):
+    assert megabytes_through_driver(cluster, f"{code}\nassert set(zmesh.get([*found])) == {{x[0]}}") < 3
+
+
+def test_small_results_go_from_producer_to_consumer(cluster):
+    code = """
+split = zmesh.remote(num_returns=12)(lambda n: time.sleep(0.5) or [noise(0.05) * 0 + n for _ in range(12)])
+total = zmesh.remote(lambda *parts: sum(int(part[-1]) for part in parts))
+rows = [split.remote(n) for n in range(12)]
+assert zmesh.get([total.remote(*column) for column in zip(*rows)]) == [66] * 12
+"""
+    assert megabytes_through_driver(cluster, code) < 1
+
+
+def test_tasks_and_actors_run_where_their_inputs_are_and_explain_names_a_transfer(cluster):
+    code = """
+shards = {n: zmesh.remote(noise).options(**on(n)).remote(30) for n in (1, 2)}
+zmesh.wait(list(shards.values()), num_returns=2)
+host = lambda *inputs: os.uname().nodename
+moving = zmesh.remote(host).options(**on(1)).remote(zmesh.put(noise(20)))
+while "network" not in (text := str(zmesh.explain(moving))) and not zmesh.wait([moving], timeout=0.05)[0]:
+    pass
+zmesh.get(moving)
+class Holder:
+    def __init__(self, shard): pass
+    def host(self): return host()
+found = []
+for shard in shards.values():
+    found += zmesh.get([zmesh.remote(host).remote(shard), zmesh.remote(host).remote([shard])])
+    found.append(zmesh.get(zmesh.remote(Holder).remote(shard).host.remote()))
+print(json.dumps([found, text]))
+"""
+    found, text = cluster.ask(0, PROGRAM + code, seconds=120)
+    assert found == ["host-1"] * 3 + ["host-2"] * 3
+    assert all(word in text for word in ("waits for the network", "20.0 MB from", "host-0", "host-1", "object"))
+
+
+CALLS = """
+rng = random.Random(SEED)
+def array():
+    data = np.zeros(rng.choice([10, 200, 3000, 40_000]), rng.choice(["i8", "f4"]))
+    data[rng.randrange(3)] = rng.randrange(2)  # many are equal, or differ in one place
+    data.flags.writeable = rng.random() < 0.8
+    return data
+makers = [array, array, lambda: bytes(300_000), lambda: list(range(30_000)), lambda: {n: array() for n in range(9)}]
+pool = [rng.choice(makers)() for _ in range(6)]
+def describe(args, kwargs, changes):
+    '''Return a digest of each argument. Changing each array after it is read reveals which ones share memory.'''
+    values = [*args, *kwargs.values()]
+    found = []
+    for value in (one for value in values for one in (value.values() if type(value) is dict else [value])):
+        found.append(hashlib.md5(value.tobytes() if type(value) is np.ndarray else repr(value).encode()).hexdigest())
+        if type(value) is np.ndarray and changes:
+            value += 1
+    return found
+def in_this_process(args, kwargs):
+    copies = {}
+    def copied(value):
+        if type(value) is dict:
+            return {key: copied(one) for key, one in value.items()}
+        return copies.setdefault(id(value), value.copy()) if type(value) is np.ndarray else value
+    return describe([*map(copied, args)], copied(kwargs), True)
+task = zmesh.remote(lambda *args, **kwargs: describe(args, kwargs, True))
+class Reader:
+    def read(self, *args, **kwargs): return describe(args, kwargs, True)
+actor, calls = zmesh.remote(Reader).remote(), []
+for number in range(150):
+    target = rng.choice(pool)
+    if rng.random() < 0.3 and type(target) in (list, np.ndarray) and (type(target) is list or target.flags.writeable):
+        target[rng.randrange(len(target))] += 1
+    elif rng.random() < 0.1:
+        pool[rng.randrange(len(pool))] = rng.choice(makers)()
+    args = [number * rng.choice([1, 10**6]), *rng.choices(pool, k=rng.randrange(1, 4)), "x" * rng.randrange(3)]
+    kwargs = {"more": rng.choice(pool)} if rng.random() < 0.3 else {}
+    sent = [zmesh.put(one) if type(one) is list and rng.random() < 0.2 else one for one in args]
+    calls.append((rng.choice([task, actor.read]).remote(*sent, **kwargs), in_this_process(args, kwargs)))
+    if rng.random() < 0.2:
+        zmesh.get(calls[-1][0])
+from zmesh._runtime.session import session
+shared = len(session.current().values.repeated._held)
+print(json.dumps([[n for n, (ref, expected) in enumerate(calls) if zmesh.get(ref) != expected], shared]))
+"""
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_calls_that_repeat_and_change_their_arguments_see_what_a_copy_would(cluster, seed):
+    wrong, shared = cluster.ask(0, PROGRAM + CALLS.replace("SEED", str(seed)), seconds=120)
+    assert wrong == []
+    assert shared
+
+
+def test_the_overview_names_the_link_for_which_workers_wait(cluster):
+    code = """
+from zmesh.watch.watch import Watch
+watch = Watch()
+moving = zmesh.remote(len).options(**on(1)).remote(zmesh.put(noise(80)))
+while not any(part["kind"] == "copy" for part in (now := watch.now())["spent"]["parts"]):
+    assert not zmesh.wait([moving], timeout=0.2)[0]
+print(json.dumps(now["waits"]))
+"""
+    (wait,) = cluster.ask(0, PROGRAM + code, seconds=120)
+    assert (wait["count"], wait["what"]) == (1, "the network")
+    assert "80.0 MB from host-0 to host-1 (object " in wait["why"]
+
+
+SHARDS = """
+import zmesh.data
+def widen(batch):
+    time.sleep(0.3)
+    return {"id": batch["id"], "x": noise(len(batch["id"]) / 500).reshape(len(batch["id"]), -1)}
+dataset = zmesh.data.range(8001, override_num_blocks=8).map_batches(widen, batch_size=None).materialize()
+class Reader:
+    def read(self, shard):
+        before = through_driver()  # on this host
+        ids = [int(one) for batch in shard.iter_batches() for one in batch["id"]]
+        return ids, through_driver() - before
+readers = [zmesh.remote(Reader).options(**on(n)).remote() for n in (1, 2)]
+shards = dataset.METHOD
+print(json.dumps(zmesh.get([reader.read.remote(shard) for reader, shard in zip(readers, shards)])))
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "megabytes_max"),
+    [
+        ("split(2, equal=True, locality_hints=readers)", 7),
+        ("streaming_split(2, equal=True, locality_hints=readers)", 7),
+        ("streaming_split(2, equal=True)", 11),
+    ],
+)
+def test_a_reader_of_a_shard_fetches_no_rows_of_other_shards(cluster, method, megabytes_max):
+    """The dataset has 16 MB. Without the cut at the source, all of it would cross the link."""
+    (first, megabytes), (second, _) = cluster.ask(0, PROGRAM + SHARDS.replace("METHOD", method), seconds=200)
+    assert len(first) == len(second) == len({*first, *second}) / 2 == 4000
+    assert megabytes < megabytes_max

@@ -1,0 +1,54 @@
+"""A broadcast takes about as long as one transfer, even if a host in the middle of it is slow, silent or dead."""
+
+import random
+
+import pytest
+
+from tests.sim.links import Links
+from tests.sim.mesh import Mesh
+
+RATE, MB = 10e6, 1_000_000
+
+
+class Broadcast:
+    def __init__(self, receivers, nbytes, rates=()):
+        self.clock, self.hosts = Mesh(0), [b"host%04d" % n for n in range(receivers + 1)]
+        self.nbytes, self.finished = nbytes, {}
+        self.links = Links(self.clock, dict.fromkeys(self.hosts, RATE) | dict(rates), self.finish)
+        for host in self.hosts[1:]:
+            self.links.fetch(host, self.hosts[0] + bytes(20), nbytes, self.hosts[0])
+
+    def finish(self, host, effect):
+        assert not effect.error
+        self.finished[host] = self.clock.now
+
+    def transfers(self, *, without=None):
+        """Return the time until all receivers have the object, in units of one transfer."""
+        hosts = [host for host in self.hosts[1:] if host != without]
+        self.clock.until(lambda: all(host in self.finished for host in hosts), 1000)
+        return max(map(self.finished.get, hosts)) / (self.nbytes / RATE)
+
+
+@pytest.mark.parametrize(
+    ("receivers", "megabytes", "limit"), [(6, 1, 1.3), (6, 20, 1.1), (6, 1000, 1.1), (200, 1, 2.5)]
+)
+def test_a_broadcast_takes_about_as_long_as_one_transfer(receivers, megabytes, limit):
+    broadcast = Broadcast(receivers, megabytes * MB)
+    assert broadcast.transfers() < limit
+    assert broadcast.links.sent_bytes < 1.05 * receivers * megabytes * MB
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_slow_host_delays_only_itself(seed):
+    rng = random.Random(seed)
+    slow = b"host%04d" % rng.randrange(1, 8)
+    assert Broadcast(8, 40 * MB, {slow: RATE / rng.choice([5, 20, 100])}).transfers(without=slow) < 1.5
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_others_do_not_wait_until_a_silent_host_is_declared_dead(seed):
+    rng, broadcast = random.Random(seed), Broadcast(8, 40 * MB)
+    silent = rng.choice(broadcast.hosts[1:-1])
+    broadcast.clock.run(rng.uniform(0.1, 3))
+    broadcast.links.kill(silent, noticed_after_s=rng.choice([0.1, 30]))
+    assert broadcast.transfers(without=silent) < 1.5

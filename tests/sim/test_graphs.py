@@ -1,0 +1,132 @@
+"""Generated task graphs on slow links finish close to a lower bound, and waiting for a host never strands work."""
+
+import statistics
+
+import pytest
+
+from tests.sim import graphs
+from tests.sim.graphs import FAMILIES, MB, LinkedMesh
+from tests.sim.simulator import node_id
+from zmesh._core.records import Inputs
+from zmesh._core.tasks import placement
+from zmesh._wire import messages as m
+
+
+def ratios(hosts, seeds, rate=10 * MB):
+    return {(f.__name__, seed): graphs.run(f, seed, hosts, rate)[0] for f in FAMILIES for seed in seeds}
+
+
+def check(found, mean_max, each_max):
+    assert min(found.values()) >= 1, "the lower bound is wrong"
+    assert max(found.values()) <= each_max, found
+    assert statistics.geometric_mean(found.values()) <= mean_max, found
+
+
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 25), marks=pytest.mark.slow)])
+def test_graphs_on_six_hosts_are_close_to_the_lower_bound(seeds):
+    check(ratios(6, seeds), 1.5, 2.5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", FAMILIES)
+def test_graphs_on_two_hundred_hosts_are_close_to_the_lower_bound(family):
+    assert 1 <= graphs.run(family, 0, 200)[0] <= 2.5
+
+
+@pytest.mark.slow
+def test_on_fast_links_the_hosts_are_balanced():
+    check(ratios(6, range(5), 1000 * MB), 1.25, 1.7)
+
+
+@pytest.mark.slow
+def test_the_bound_is_missed_without_placement(monkeypatch):
+    monkeypatch.setattr(placement.Placement, "home", lambda *_: b"")
+    with pytest.raises(AssertionError):
+        check(ratios(6, range(2)), 1.5, 2.5)
+
+
+def with_shards(count, megabytes=10, host=3):
+    """Return a mesh that has measured its links, and objects on one host."""
+    sim = LinkedMesh(0, 6)
+    shards = [sim.call("load", 0.01, megabytes * MB, host=host) for _ in range(count)]
+    sim.finish([*shards, sim.call("measure", 0.01, inputs=[sim.put(2 * MB)], host=1)])
+    sim.wait(5)
+    return sim, shards
+
+
+@pytest.mark.parametrize("host", range(1, 7))
+def test_a_single_task_runs_where_its_input_is_although_no_worker_is_attached(host):
+    sim, shards = with_shards(1, host=host)
+    task = sim.call("use", 0.1, inputs=shards)
+    assert sim.finish([task]) < 0.2
+    assert sim.host_that_ran(task) == node_id(host)
+
+
+def test_a_ref_inside_an_argument_attracts_its_task():
+    sim, shards = with_shards(1)
+    task = sim.submit(sim.main, sim.spec(sim.main), graphs.program("work"), Inputs([], shards))
+    sim.finish([task])
+    assert sim.host_that_ran(task) == node_id(3)
+
+
+@pytest.mark.parametrize("is_measured", [False, True])
+def test_a_busy_host_delays_a_task_by_at_most_the_time_of_the_transfer(is_measured):
+    sim, shards = with_shards(1)
+    if is_measured:
+        sim.finish([sim.call("use", 0.001, inputs=shards)])
+    for _ in range(2):
+        sim.call("long", 500, host=3)
+    sim.wait(1)
+    assert sim.finish([sim.call("use", 0.1, inputs=shards)]) < 1 + 1 + 0.3
+
+
+def test_a_host_that_does_not_respond_to_the_request_for_workers_strands_nothing():
+    sim, shards = with_shards(1)
+    sim.apart[node_id(0), node_id(3)] = True
+    assert sim.finish([sim.call("use", 0.1, inputs=shards)]) < 1 + 1 + 0.3
+
+
+def test_a_busy_host_strands_nothing_while_the_other_hosts_always_have_work():
+    sim, shards = with_shards(1)
+    for _ in range(2):
+        sim.call("long", 500, host=3)
+    sim.wait(1)
+    task = sim.call("use", 0.1, inputs=shards)
+    for _ in range(600):
+        sim.call("other", 0.1)
+    assert sim.finish([task]) < 1 + 1 + 0.6
+
+
+def test_no_estimate_makes_a_task_wait_for_longer_than_the_limit(monkeypatch):
+    monkeypatch.setattr(placement, "WAIT_MAX_S", 2.0)
+    sim, shards = with_shards(1)
+    for _ in range(2):
+        sim.call("long", 500, host=3)
+    sim.wait(1)
+    for host in sim.hosts:
+        sim.main.core.victim.placement.transfers.measured(host, 1.0, sim.now)
+    assert 2 < sim.finish([sim.call("use", 0.1, inputs=shards)]) < 2 + 1 + 0.3
+
+
+def test_an_object_that_keeps_making_workers_idle_is_copied_in_the_end():
+    sim, model = with_shards(1, megabytes=20)
+    seconds = [sim.finish([sim.call("use", 0.1, inputs=model) for _ in range(12)]) for _ in range(30)]
+    assert seconds[0] > 0.55
+    assert seconds[-1] < 0.15
+
+
+def test_a_wrong_guess_of_the_bandwidth_moves_one_object_and_delays_nothing():
+    sim = LinkedMesh(0, 6)
+    shards = [sim.call("load", 0.01, 50 * MB, host=1) for _ in range(24)]
+    sim.finish(shards)
+    assert sim.finish([sim.call("use", 0.1, inputs=[shard]) for shard in shards]) < 1.4
+    sim.wait(60)
+    assert sim.links.sent_bytes == 50 * MB
+
+
+def test_a_task_that_was_prefetched_behind_a_long_one_is_recalled():
+    sim = LinkedMesh(0, 2)
+    sim.finish([sim.call("use", 0.2, inputs=[sim.put(MB // 10)]) for _ in range(8)])
+    long, *short = [sim.call("use", seconds, inputs=[sim.put(MB // 10)]) for seconds in [100] + [0.2] * 11]
+    assert sim.finish(short) < 2
+    assert long.status == m.PENDING

@@ -1,0 +1,90 @@
+"""Finds the queued tasks whose results will be combined with that of a given task."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from zmesh._core.object_values import node_of
+from zmesh._core.records import WAITING, Entry, Task
+from zmesh._core.tasks.queues import Site, Thief
+from zmesh._wire.ids import NodeID
+from zmesh._wire.messages import STORED
+
+LEVELS_MAX = 16  # how many consumers above a task are examined
+SHARED_INPUTS_MAX = 8  # a consumer with more inputs than this, beside its relatives, is too wide to be examined
+VISITS_PER_RELATIVE = 8  # bounds the search in a graph with long chains
+
+Dependents = Mapping[int, Mapping[Any, int]]  # see OwnedTasks.dependents
+
+
+def relatives_of(
+    task: Task, count_max: int, dependents: Dependents, producers: Mapping[int, Task]
+) -> tuple[list[Task], NodeID]:
+    """Find the largest subgraph around a queued task that has at most `count_max` further sources.
+
+    The search goes from the task to its first consumer, and from there down to the consumer's other inputs, then to
+    that consumer's consumer, and so on. Near relatives thus come first, and no subgraph is split.
+
+    Args:
+        producers: The unresolved tasks that have several results, by seq.
+
+    Returns:
+        The other sources that are in the same list as the task, and the host of the nearest source that has one.
+    """
+    queued: list[Task] = []
+    hosts: list[NodeID] = []
+    seen: dict[Entry, None] = {task: None}
+    visits_max = VISITS_PER_RELATIVE * (count_max + LEVELS_MAX)
+    current = task
+    for _ in range(LEVELS_MAX):
+        consumer = next(_consumers(current, dependents), None)
+        if consumer is None:
+            break
+        seen[consumer] = None
+        todo: list[Entry] = [consumer]
+        accepted = len(queued), len(hosts)
+        while todo and len(queued) + len(hosts) <= count_max:
+            other = todo.pop()
+            if isinstance(other, Task) and other.queued_in is task.queued_in:
+                queued.append(other)
+            elif host := _host_of(other, dependents):
+                hosts.append(host)
+            elif isinstance(other, Task) and other.state is WAITING and other.inputs is not None:
+                if len(other.inputs.deps) > count_max + SHARED_INPUTS_MAX or len(seen) > visits_max:
+                    todo.append(other)
+                    break
+                sources = (_producer(dep, producers) or dep for dep in reversed(other.inputs.deps))
+                unseen = {source: None for source in sources if source not in seen}
+                seen |= unseen
+                todo += unseen
+        if todo or len(queued) + len(hosts) > count_max:
+            del queued[accepted[0] :], hosts[accepted[1] :]
+            break
+        current = consumer
+    return queued, hosts[0] if hosts else b""
+
+
+def _host_of(entry: Entry, dependents: Dependents) -> NodeID:
+    """Return where a result is or will be stored, unless it has several readers, which may be anywhere."""
+    if entry.status == STORED:
+        return node_of(entry.value) if entry.refs <= 2 else b""  # the program's ref, and the one reader
+    if not isinstance(entry, Task) or len(dependents.get(id(entry), ())) != 1:
+        return b""
+    place = entry.queued_in or entry.thief
+    return place.host if isinstance(place, Site | Thief) else b""
+
+
+def has_consumer(task: Task, dependents: Dependents) -> bool:
+    """Return whether anything waits for a task's first result."""
+    return id(task.outputs[0] if task.outputs else task) in dependents
+
+
+def _consumers(task: Task, dependents: Dependents) -> Iterator[Task]:
+    result = task.outputs[0] if task.outputs else task
+    return (other for other in dependents.get(id(result), ()) if type(other) is Task)
+
+
+def _producer(entry: Entry, producers: Mapping[int, Task]) -> Task | None:
+    if isinstance(entry, Task):
+        return entry
+    task = producers.get(entry.seq)
+    return task if task is not None and (task.outputs or [])[entry.index : entry.index + 1] == [entry] else None
