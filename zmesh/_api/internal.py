@@ -11,6 +11,7 @@ from zmesh import _system
 from zmesh._api.connection import find_ray_node as find_ray_node
 from zmesh._api.connection import init_for_any_python as init_for_any_python
 from zmesh._api.functions import auto_init
+from zmesh._core.object_values import node_of
 from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import generators, preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -18,6 +19,8 @@ from zmesh._runtime.values import definitions, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
 from zmesh._runtime.values.state import THREAD
+from zmesh._wire.ids import NODE_ID_BYTES
+from zmesh._wire.messages import STORED
 
 if TYPE_CHECKING:
     import asyncio
@@ -51,6 +54,18 @@ def node_info() -> NodeInfo:
     info = auto_init().information
     is_private, is_in_process = bool(info.get("private")), bool(info.get("local"))
     return NodeInfo(info["node"], info.get("run_dir", ""), info.get("relay") or None, is_private, is_in_process)
+
+
+def node_of_object(ref: ObjectRef[Any]) -> str:
+    """Return the ID of the node that stores an object, or "" if it is small, or this process does not know yet."""
+    value = ref._entry.value
+    return node_of(value).hex() if ref._entry.status == STORED and type(value) is tuple else ""
+
+
+def node_of_actor(actor: Any) -> str:
+    """Return the ID of an actor's node, or "" if this process has not seen it run. Sends no message."""
+    record = actor._session.core.actors.known.get(actor._session.object_id(actor._entry))
+    return "" if record is None else str(record.peer[:NODE_ID_BYTES].hex())
 
 
 def may_use_other_hosts() -> bool:

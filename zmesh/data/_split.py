@@ -6,10 +6,12 @@ import threading
 import uuid
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh.data._engine import locality
+from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import parse_count
 from zmesh.data._engine.dependencies import PANDAS_MODULES
@@ -38,7 +40,7 @@ class Epoch:
         error: The exception that ended the execution, if any.
     """
 
-    def __init__(self, dataset: Dataset, readers: int, equal: bool) -> None:
+    def __init__(self, dataset: Dataset, readers: int, equal: bool, hosts: Sequence[str] = ()) -> None:
         dataset._report = RunStats(dataset.name or "")
         settings = RunSettings(dataset._report, readers=readers)
         self.budget_bytes = settings.budget_bytes
@@ -48,24 +50,42 @@ class Epoch:
         self._source = execute(dataset._node, settings)
         self._rows_assigned = [0] * readers  # rows
         self._equal = equal
-        self._rest: list[Block] = []  # fewer rows than readers
+        self._hosts = hosts
+        self._rest: list[Block] = []  # the rows that wait until all readers can get equally many
+        self._placed = settings.placed if count_live_hosts() > 1 else None
 
     def advance(self) -> bool:
         """Distribute the next block, and return whether there was one."""
         block = next(self._source, None)
-        if block is None:
+        if self._equal and self._hosts:
+            parts = self._equal_parts_by_host(block)
+            if block is None and not any(parts):
+                return False
+        elif block is None:
             return False
-        if self._equal:
+        elif self._equal:
             self._rest.append(block)
             each, left = divmod(sum(one.rows for one in self._rest), len(self.shares))
             *parts, self._rest = split_blocks(self._rest, [each] * len(self.shares) + [left])
-        else:  # whole, to the reader that had the fewest rows
-            first = self._rows_assigned.index(min(self._rows_assigned))
-            self._rows_assigned[first] += block.rows
-            parts = [[block] if reader == first else [] for reader in range(len(self.shares))]
+            parts = parts if self._placed is None else locality.cut_at_source(block, parts, self._placed)
+        else:
+            chosen = locality.next_reader(block, self._rows_assigned, self._hosts)
+            self._rows_assigned[chosen] += block.rows
+            parts = [[block] if reader == chosen else [] for reader in range(len(self.shares))]
         for reader in self.reading:
             self.shares[reader].extend(parts[reader])
         return True
+
+    def _equal_parts_by_host(self, block: Block | None) -> list[list[Block]]:
+        """Collect about two blocks for each reader, and then divide them. `block` is None after the last one."""
+        readers = len(self.shares)
+        if block is not None:
+            self._rest.append(block)
+            if len(self._rest) < 2 * readers and sum(one.bytes for one in self._rest) < self.budget_bytes / 2:
+                return [[] for _ in range(readers)]
+        each, left = divmod(sum(one.rows for one in self._rest), readers)
+        *parts, self._rest = locality.split_by_host(self._rest, [each] * readers + [left], [*self._hosts, ""])
+        return parts
 
     def leave(self, reader: int) -> None:
         """Remove a reader that needs no more blocks. The execution stops when the last one has left."""
@@ -81,14 +101,17 @@ class SplitCoordinator:
     Args:
         readers: The number of readers.
         equal: Give every reader the same number of rows, and drop the remainder.
+        hosts: The node of each reader, if they are known and differ.
     """
 
     __preload__ = PANDAS_MODULES
 
-    def __init__(self, dataset: Dataset, readers: int, equal: bool, context: DataContext) -> None:
+    def __init__(
+        self, dataset: Dataset, readers: int, equal: bool, context: DataContext, hosts: Sequence[str] = ()
+    ) -> None:
         DataContext._current = context
         self._dataset = dataset
-        self._epoch_args = dataset, readers, equal
+        self._epoch_args = dataset, readers, equal, hosts
         self._epochs: dict[int, Epoch] = {}  # {number: epoch}, those that not all readers have ended
         self._epochs_started = [0] * readers  # epochs of each reader
         self._leaving: set[str] = set()  # streams of readers that need no more of them
@@ -201,11 +224,13 @@ class SplitCoordinator:
         return ", ".join(str(reader) for reader in sorted({reader for reader, size in waiting if size}))
 
 
-def streaming_split(dataset: Dataset, count: int, equal: bool) -> list[DataIterator]:
+def streaming_split(dataset: Dataset, count: int, equal: bool, hints: Sequence[object] | None) -> list[DataIterator]:
     """Return an iterator for each reader."""
     count = parse_count("n", count)
     actor: Any = remote(SplitCoordinator)
-    coordinator = actor.options(num_cpus=0).remote(dataset, count, equal, DataContext.get_current())
+    hosts = locality.hosts_of_hints(hints, count)
+    arguments = (dataset, count, equal, DataContext.get_current(), *([hosts] if hosts else []))
+    coordinator = actor.options(num_cpus=0).remote(*arguments)
     return [DataIterator(_SplitSource(coordinator, number)) for number in range(count)]
 
 

@@ -16,7 +16,7 @@ from zmesh._base.validation import check_integer
 from zmesh.data import _write
 from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
-from zmesh.data._engine import blocks, columns, exchange, plan
+from zmesh.data._engine import blocks, columns, exchange, locality, plan
 from zmesh.data._engine.batch_formats import BLOCK_FORMAT, check_batch_format, to_arrays, to_batch, with_structs
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import check_number, parse_count, parse_optional_count
@@ -808,11 +808,12 @@ class Dataset:
         Args:
             n: The number of iterators.
             equal: Give each the same number of rows, and drop the remainder.
-            locality_hints: Ignored.
+            locality_hints: A node ID or an actor for each iterator, which then gets the blocks on that host first.
+                Which rows it gets may differ between runs.
         """
         from zmesh.data._split import streaming_split
 
-        return streaming_split(self, n, equal)
+        return streaming_split(self, n, equal, locality_hints)
 
     def split(
         self, n: int, *, equal: bool = False, locality_hints: Sequence[object] | None = None
@@ -822,12 +823,14 @@ class Dataset:
         Args:
             n: The number of parts.
             equal: Give each exactly the same number of rows, and drop the remainder.
-            locality_hints: Ignored.
+            locality_hints: A node ID or an actor for each part, which then gets the blocks on that host first. The
+                parts are no longer consecutive ranges of rows.
         """
         n = parse_count("n", n)
         found = self._materialized_blocks()
         rows = sum(block.rows for block in found)
-        return _split_at_sizes(found, [rows // n + (not equal and part < rows % n) for part in range(n)])
+        sizes = [rows // n + (not equal and part < rows % n) for part in range(n)]
+        return _split_at_sizes(found, sizes, locality.hosts_of_hints(locality_hints, n))
 
     def split_at_indices(self, indices: Sequence[int]) -> list["MaterializedDataset"]:
         """Execute the dataset and split it at these sorted row indices, into `len(indices) + 1` parts."""
@@ -1005,7 +1008,10 @@ def _as_int(value: Any) -> Any:
     return int(value) if isinstance(value, Integral) else value
 
 
-def _split_at_sizes(found: Sequence[Block], sizes: Sequence[int]) -> list[MaterializedDataset]:
+def _split_at_sizes(
+    found: Sequence[Block], sizes: Sequence[int], hosts: Sequence[str] = ()
+) -> list[MaterializedDataset]:
     """Split blocks into datasets with these numbers of rows. An empty one keeps the columns."""
     empty = [block.view(0, 0) for block in found[:1]]
-    return [MaterializedDataset(Materialized(tuple(part or empty))) for part in split_blocks(found, sizes)]
+    parts = locality.split_by_host(found, sizes, hosts) if hosts else split_blocks(found, sizes)
+    return [MaterializedDataset(Materialized(tuple(part or empty))) for part in parts]

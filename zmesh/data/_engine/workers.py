@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh.actor import kill
 from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
@@ -143,8 +144,14 @@ class ActorPool:
         return list(self._starting)
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
-        """Call the least busy actor, or among those the one that was called longest ago."""
-        actor = min(self._busy, key=lambda one: self._busy[one])
+        """Call the least busy actor, or among those the one that was called longest ago.
+
+        Those on the host of the input come first, unless they already have twice their share of calls.
+        """
+        host = internal.node_of_object(refs[0]) if refs else ""
+        free = (one for one, calls in self._busy.items() if calls < 2 * self._ahead)
+        local = [one for one in free if internal.node_of_actor(one) == host] if host else []
+        actor = min(local or self._busy, key=lambda one: self._busy[one])
         self._busy[actor] = self._busy.pop(actor) + 1
         block, result = actor.work.options(num_returns=2).remote(parts, task, *refs)
         self._calls[result] = actor

@@ -1,0 +1,91 @@
+"""Divides blocks between readers so that few bytes cross the network."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from zmesh._api import functions as api
+from zmesh._api import internal
+from zmesh.actor import ActorHandle
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.blocks import compact
+from zmesh.data._engine.pieces import Block, Span, split_blocks
+from zmesh.remote_function import remote
+
+BLOCKS_AHEAD_MAX = 3  # a reader gets the blocks of its host until it is this many ahead of another reader
+ACTOR_WAIT_S = 2.0  # how long to wait for an actor that is named as a hint to start
+CUT_BYTES_MIN = 1 << 20  # sending a smaller block to every reader costs less than a task that cuts it
+
+HostOf = Callable[[Block], str]
+
+
+def host_of_block(block: Block) -> str:
+    """Return the ID of the node that stores a block, or "" if it is unknown."""
+    return internal.node_of_object(block.ref)
+
+
+def hosts_of_hints(hints: Sequence[object] | None, count: int) -> list[str]:
+    """Return a node ID or "" for each reader, or nothing if the hints name no host.
+
+    Hints were once ignored, so none is an error. Only node IDs and actor handles count.
+    """
+    if not isinstance(hints, Sequence) or len(hints) != count:
+        return []
+    if actors := [one for one in hints if isinstance(one, ActorHandle) and not internal.node_of_actor(one)]:
+        started = [actor.__zmesh_ready__.remote() for actor in actors]
+        api.wait(started, num_returns=len(started), timeout=ACTOR_WAIT_S)
+    hosts = [internal.node_of_actor(one) if isinstance(one, ActorHandle) else one for one in hints]
+    known = [host if isinstance(host, str) else "" for host in hosts]
+    return known if len(set(known)) > 1 else []
+
+
+def split_by_host(
+    blocks: Sequence[Block], sizes: Sequence[int], hosts: Sequence[str], host_of: HostOf = host_of_block
+) -> list[list[Block]]:
+    """Split blocks into parts with these numbers of rows. Each part first takes the blocks on its own host."""
+    by_host: dict[str, list[Block]] = {}
+    for block in blocks:
+        by_host.setdefault(host_of(block), []).append(block)
+    parts = []
+    for size, host in zip(sizes, hosts, strict=True):
+        local = by_host.get(host, []) if host else []
+        part, local[:] = split_blocks(local, [size, sum(block.rows for block in local)])
+        parts.append(part)
+    rest = [block for remaining in by_host.values() for block in remaining]
+    lacking = [size - sum(block.rows for block in part) for size, part in zip(sizes, parts, strict=True)]
+    return [part + more for part, more in zip(parts, split_blocks(rest, lacking), strict=True)]
+
+
+def next_reader(block: Block, rows: Sequence[int], hosts: Sequence[str], host_of: HostOf = host_of_block) -> int:
+    """Return the reader for a whole block, given the rows that each has had."""
+    fewest, host = min(rows), host_of(block) if hosts else ""
+    local = [reader for reader, its_host in enumerate(hosts) if host and its_host == host]
+    reader = min(local, key=rows.__getitem__, default=None)
+    return rows.index(fewest) if reader is None or rows[reader] - fewest >= BLOCKS_AHEAD_MAX * block.rows else reader
+
+
+def cut_at_source(block: Block, parts: list[list[Block]], placed: Callable[[Any], Any]) -> list[list[Block]]:
+    """Store each reader's view of a block by itself. Otherwise every reader's host would fetch the whole block."""
+    views = [view for part in parts for view in part if view.ref is block.ref]
+    if len(views) < 2 or block.bytes < CUT_BYTES_MIN:
+        return parts
+    spans = [Span(view.start, view.rows) for view in views]
+    refs = iter(placed(_cut.options(num_returns=len(views))).remote(block.ref, spans))
+    kept = (*block.lineage_refs, block.ref) if block.is_replicated else block.lineage_refs
+    return [
+        [
+            replace(view, ref=next(refs), start=0, is_part=False, is_replicated=False, lineage_refs=kept)
+            if view.ref is block.ref
+            else view
+            for view in part
+        ]
+        for part in parts
+    ]
+
+
+def cut(table: Table, spans: list[Span]) -> list[Table]:
+    """Return a copy of each range of rows."""
+    return [compact(span.read(table)) for span in spans]
+
+
+_cut: Any = remote(num_cpus=0)(cut)  # the readers may hold all CPUs
