@@ -1,0 +1,134 @@
+"""Measures programs on hosts whose links are slower than their CPUs, against the time of a good schedule. Needs root.
+
+    python -m perf.benchmarks.network [--rounds N] [--peers PYTHON] [--rate MB_PER_S] [PROGRAM ...]
+
+Six hosts of two CPUs and the driver's host of none are network namespaces (tests/hosts/namespaces.py). Each link
+carries 10 MB/s each way, which per core is gigabit Ethernet for hosts of 24 cores. The programs and their ideal times
+are in perf/workloads/network_programs.py. `--peers` names an interpreter with ray and distributed.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+
+from perf.support.table import format_number, markdown, rotated
+from perf.workloads import network_programs
+from perf.workloads.network_programs import HOSTS, PROGRAMS
+from tests.hosts.namespaces import Hosts, why_not
+
+TITLES = {"zmesh": "zmesh", "ray": "Ray", "dask": "Dask"}
+TURN_S_MAX = 1500.0
+SUMMARY = "Programs on 10 MB/s links, geometric mean of time / ideal"
+QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+Figures = tuple[float, float, float]  # seconds, MB sent by all hosts, MB through the driver's link
+
+
+def _node_command(system: str, python: str, hosts: Hosts, host: int) -> list[str]:
+    address, head = hosts.address(host), hosts.address(0)
+    resources = ["--num-cpus", str(2 * bool(host)), "--resources", json.dumps({f"host{host}": 100})]
+    if system == "zmesh":
+        return [_beside(python, "zmesh"), "up", "--host", address, *resources, *["--join", head] * bool(host)]
+    if system == "ray":
+        role = ["--address", f"{head}:6379"] if host else ["--head", "--include-dashboard", "false"]
+        options = ["--node-ip-address", address, "--object-store-memory", str(700 << 20), "--disable-usage-stats"]
+        return [_beside(python, "ray"), "start", *role, *options, *resources]
+    role = ["dask_worker", f"{head}:8786", "--nthreads", "2", "--no-nanny", "--name", f"host{host}"]
+    module, *options = role if host else ["dask_scheduler"]
+    return [python, "-m", f"distributed.cli.{module}", *options, "--host", address, "--no-dashboard"]
+
+
+def _beside(python: str, command: str) -> str:
+    return os.path.join(os.path.dirname(python), command)
+
+
+def take_turn(system: str, python: str, rate: float, names: Sequence[str]) -> dict[str, Figures]:
+    """Start a system on new hosts, and run the programs. The hosts reach nothing but each other."""
+    figures: dict[str, Figures] = {}
+    variables = {"OMP_NUM_THREADS": "1", "RAY_USAGE_STATS_ENABLED": "0"}
+    variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": os.urandom(16).hex()}
+    installed = [os.path.dirname(os.path.dirname(python)), *filter(None, os.getenv("PYTHONPATH", "").split(":"))]
+    with Hosts(HOSTS + 1, rate=rate, installed=installed) as hosts:
+        if system == "zmesh":
+            hosts.run(0, [_beside(python, "zmesh"), "key", "create"]).check_returncode()
+        for host in range(HOSTS + 1):
+            command = _node_command(system, python, hosts, host)
+            process = hosts.popen(host, command, env=variables, cwd=hosts.home(host), **QUIET)
+            if system != "dask" and process.wait():
+                sys.exit(f"{' '.join(command)} failed")
+        os.mkdir(project := f"{hosts.home(0)}/project")
+        command = [python, shutil.copy(network_programs.__file__, project), system, hosts.address(0), *names]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+        driver = hosts.popen(0, command, env=variables, cwd=project, **pipes)
+        watchdog = threading.Timer(TURN_S_MAX, driver.kill)
+        watchdog.daemon = True
+        watchdog.start()
+        before = hosts.traffic()
+        for line in (line for line in driver.stdout if line.startswith("event ")):
+            event, after = json.loads(line.removeprefix("event ")), hosts.traffic()
+            if "seconds" in event:
+                moved = [
+                    (sent - was[0], received - was[1]) for (sent, received), was in zip(after, before, strict=True)
+                ]
+                figures[event["name"]] = event["seconds"], sum(sent for sent, _ in moved) / 1e6, sum(moved[0]) / 1e6
+                print(system, event["name"], *map(format_number, figures[event["name"]]), file=sys.stderr)
+            before = after
+            driver.stdin.write("\n")
+        watchdog.cancel()
+        if driver.wait():
+            sys.exit(f"the programs failed with {system}")
+    return figures
+
+
+def print_tables(rounds: list[dict[str, dict[str, Figures]]]) -> None:
+    """Print the medians. A peer's mean covers the programs that it can run."""
+    medians = {
+        system: {
+            name: [*map(statistics.median, zip(*(one[system][name] for one in rounds), strict=True))] for name in of
+        }
+        for system, of in rounds[0].items()
+    }
+    peers = [system for system in TITLES if system in medians and system != "zmesh"]
+    rows = [["", "Ideal", "zmesh", *(TITLES[peer] for peer in peers), "MB sent", "MB through the driver"]]
+    for name, (seconds, *megabytes) in medians["zmesh"].items():
+        others = [format_number(medians[peer][name][0]) if name in medians[peer] else "" for peer in peers]
+        _, ideal_s, _ = PROGRAMS[name]
+        title = f"{name.replace('_', ' ').capitalize()}, s"
+        rows.append([title, *map(format_number, (ideal_s, seconds)), *others, *(f"{one:.1f}" for one in megabytes)])
+    ratios = [[figures[0] / PROGRAMS[name][1] for name, figures in medians[one].items()] for one in ("zmesh", *peers)]
+    rows.append(
+        [SUMMARY, "", *(format_number(statistics.geometric_mean(one)) if one else "" for one in ratios), "", ""]
+    )
+    print(markdown(rows))
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("programs", nargs="*", metavar="PROGRAM", help=f"by default all: {', '.join(PROGRAMS)}")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--peers", metavar="PYTHON", help="an interpreter that can import ray and distributed")
+    parser.add_argument("--rate", type=float, default=10.0, help="MB/s of each link; the ideal times hold for 10")
+    given = parser.parse_args()
+    if unknown := [name for name in given.programs if name not in PROGRAMS]:
+        parser.error(f"unknown programs: {', '.join(unknown)}")
+    if why_not():
+        sys.exit(f"no namespaces here: {why_not()}")
+    peer = given.peers and shutil.which(given.peers)
+    pythons = {"zmesh": sys.executable} | ({"ray": peer, "dask": peer} if given.peers else {})
+    rate = given.rate * 1e6 * 1514 / 1448  # the limit counts the headers of Ethernet, IP and TCP
+    print_tables(
+        [
+            {system: take_turn(system, pythons[system], rate, given.programs) for system in rotated(pythons, number)}
+            for number in range(given.rounds)
+        ]
+    )
+
+
+if __name__ == "__main__":
+    main()
