@@ -558,7 +558,7 @@ def test_a_drain_reports_an_object_that_fits_nowhere_as_lost(nodes: Nodes) -> No
     zmesh.wait([fits, too_large], num_returns=2, timeout=60)
     report = lifecycle.stop(b.name)
     assert (report.moved, report.lost) == (1, 1)
-    assert f"could not be moved to node {a.id}" in report.notes[0]
+    assert f"could not be moved to {socket.gethostname()} (node {a.id})" in report.notes[0]
     assert "do not fit into the store of this host" in report.notes[0]
     assert len(zmesh.get(fits)) == 100_000
     with pytest.raises(zmesh.exceptions.ObjectLostError):
