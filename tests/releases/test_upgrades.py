@@ -159,6 +159,41 @@ def test_a_call_with_class_updates_has_the_same_arguments_on_a_released_node(hos
     assert done.stdout == "Model int list\n" * 2 + "2\n", done.stderr
 
 
+REPEATED_ARGUMENT = """
+import os, sys, time, numpy, zmesh
+
+@zmesh.remote(max_retries=0)
+def total(table, number):
+    while not os.path.exists("joined"):
+        time.sleep(0.05)
+    time.sleep(0.2)
+    return table.sum() + number
+
+zmesh.init("a")
+table = numpy.ones(50_000)
+refs = [total.remote(table, number) for number in range(60)]
+print("submitted", flush=True)
+print(zmesh.get(refs) == [50_000 + number for number in range(60)])
+"""
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_calls_with_repeated_arguments_survive_a_released_node_that_joins(host, commit, tmp_path):
+    released = extract_release(commit, tmp_path)
+    host.up(CURRENT, "a")
+    host.up(CURRENT, "b", "--join", "a")
+    options = {"cwd": host.home, "env": host.environment(CURRENT), "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", REPEATED_ARGUMENT], **options) as program:
+        try:
+            assert program.stdout.readline() == "submitted\n"
+            host.up(released, "old", "--join", "a")
+            until(lambda: host.status("old")["workers"])
+            Path(host.home, "joined").touch()
+            assert program.communicate(timeout=120)[0] == "True\n"
+        finally:
+            program.kill()
+
+
 STORED_INSTANCE = """
 import sys, numpy, zmesh
 

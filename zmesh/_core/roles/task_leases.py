@@ -5,6 +5,7 @@ from typing import ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Disconnect, Effect, Send, SendByNode
+from zmesh._core.object_values import LAYOUT
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.records import QUEUED, Creation, Entry, ExitStatus, Handles, Specs, Task
@@ -174,6 +175,9 @@ class TaskLeases:
         _, _, status, _, _ = unpack_result(result)
         is_retryable = status == RETRYABLE
         self._victim.returned(thief, task)
+        deps = () if thief.fetches_functions or task.inputs is None else task.inputs.deps
+        if any(dep.status == INLINE and dep.value[:1] == LAYOUT for dep in deps):
+            report = HostFailure(task.seq, False, "its release of zmesh cannot read calls made before it joined")
         if report is not None and not report.started:
             if self._host_failures.not_started(task, host, report.reason, now):
                 self._queue_again(task, now)

@@ -15,6 +15,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
+from zmesh._core.object_values import LAYOUT
 from zmesh._core.records import Entry, Inputs
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.store.slabs import class_bytes
@@ -26,7 +27,6 @@ from zmesh.exceptions import ObjectLostError, StoreFullError
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-LAYOUT = b"\x01"  # the first byte of a layout; no packed value begins with it
 PART_BYTES_MIN = 1024
 # The small arguments beside a repeated one are at the ends of the stream, so about this much of each end is not a part.
 STREAM_END_BYTES = 1024
@@ -109,9 +109,7 @@ class RepeatedArguments:
         if _size(known) <= self.bytes_min:
             return packed, None, []
         bases: list[ObjectRef[Any]] = []
-        sources: dict[
-            Place, tuple[int, Place]
-        ] = {}  # for each repeated part, the index of its base and its place there
+        sources: dict[Place, tuple[int, Place]] = {}  # the index of each repeated part's base, and its place there
         candidates: dict[Entry, list[tuple[Part, list[Place]]]] = {}
         for part in known:
             if (found := earlier[part.fingerprint]) is not None and (entry := found.entry()) is not None:

@@ -15,6 +15,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from zmesh._core.object_values import LAYOUT
 from zmesh._core.records import Copy
 from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.tasks.execution import Running
@@ -105,7 +106,7 @@ class TaskArguments:
         updates: dict[str, ClassUpdate] = {}
         repeated: Sequence[Dependency] = ()
         for index, (status, value, key) in enumerate(running.deps):
-            if status == INLINE and value[:1] == repeated_arguments.LAYOUT:
+            if status == INLINE and value[:1] == LAYOUT:
                 repeated = running.deps[index:]
                 break
             unpack: Callable[[Any], Any] = serialization.unpack_inline
