@@ -623,8 +623,9 @@ def test_a_second_signal_stops_a_drain_waiting_for_an_unresponsive_driver(nodes:
                 down.wait(timeout=2)
             os.kill(b.pid, signal.SIGTERM)
             assert down.wait(timeout=60) == 0
-            assert f"node {a.id} did not confirm that it has copied what it needs".encode() in down.stderr.read()
+            errors = down.stderr.read()
         driver.kill()
+    assert f"(node {a.id}) did not confirm that it has copied what it needs".encode() in errors
 
 
 @pytest.mark.slow
