@@ -97,7 +97,7 @@ def nested():
     from fastapi import APIRouter, Depends, FastAPI
     from fastapi.middleware.gzip import GZipMiddleware
 
-    def current_user(token: Annotated[str, depends(locked_auth)] = "anon"):
+    def current_user(token: Annotated[str, Depends(refuse)] = "anon"):
         return token
 
     outer, inner, router = FastAPI(), FastAPI(), APIRouter()

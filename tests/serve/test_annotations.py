@@ -49,5 +49,6 @@ def test_a_dependency_in_a_factory_either_runs_or_fails_the_deployment():
     output = subprocess.check_output([sys.executable, script], text=True, timeout=240)
     outcomes = json.loads(output.splitlines()[-1])
     assert [outcomes[name] for name in ("global_names", "method", "mere_hints")] == [401] * 3
-    for name, parameter in ("local_names", "user"), ("unpicklable", "user"), ("nested", "token"):
+    for name, parameter in ("local_names", "user"), ("nested", "token"):
         assert f"cannot evaluate the annotation of the parameter {parameter!r} of {name}." in str(outcomes[name])
+    assert "names a dependency that cannot be pickled" in outcomes["unpicklable"]

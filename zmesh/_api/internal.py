@@ -5,6 +5,7 @@ Each function connects to a mesh first if this process has no session yet.
 
 import os
 from collections.abc import Callable, Iterable
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from zmesh import _system
@@ -18,6 +19,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import definitions, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
+from zmesh._runtime.values.importability import is_by_value
 from zmesh._runtime.values.state import THREAD
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import STORED
@@ -184,6 +186,11 @@ def serialize(value: object, what: str) -> tuple[bytes, list[Any]]:
 def is_serializing() -> bool:
     """Return whether this thread is pickling a value for another process of the mesh, so that it may contain refs."""
     return bool(THREAD.ref_lists) and isinstance(THREAD.ref_lists[-1], list)
+
+
+def is_pickled_by_value(module: ModuleType) -> bool:
+    """Return whether other processes cannot import a module, as when it was loaded from a path."""
+    return is_by_value(module)
 
 
 def comparable(data: bytes) -> bytes:

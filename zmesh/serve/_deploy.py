@@ -20,6 +20,8 @@ from zmesh._options.archives import files_of
 from zmesh.exceptions import ActorDiedError, ActorError, ConfigError, MeshError
 from zmesh.serve._controller import bootstrap, rolling_update
 from zmesh.serve._controller.bootstrap import AppSpec
+from zmesh.serve._module_apps import choose_app as choose_app  # pickles look for it here
+from zmesh.serve._module_apps import pack
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._system_actors import find_listener, this_host
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, _is_same_value, _removes_setting
@@ -72,15 +74,15 @@ def run_in_replicas(
     known = api.get(listener.lookup.remote(name, prefix, [*replaced]))
     # FastAPI evaluates annotations in each replica. A factory may import it only there.
     with internal.sending_annotations("fastapi" in sys.modules or any(has_app_factory(plan.target) for plan in plans)):
-        packed = [internal.serialize((one.target, one.args, one.kwargs), one.options.name) for one in plans]
+        packed = [pack(plan) for plan in plans]
     needed = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
-    deployments = [(*one, names) for one, names in zip(packed, needed, strict=True)]
+    deployments = [(blob, refs, names) for (blob, refs, _), names in zip(packed, needed, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
-    digest = _digest([internal.comparable(blob) for blob, *_ in deployments], plans)
+    digest = _digest([comparable for *_, comparable in packed], plans)
     if known is not None:
         level, reason = _why_replace(known, digest, options, prefix, source)
         if not reason:
-            api.get(known["controller"].update.remote(options, prefix))
+            _wait_for_update(known["controller"].update.remote(options, prefix))
             return
         _log.log(logging.INFO if (name, reason) in _logged else level, "replacing the replicas of %r: %s", name, reason)
         _logged.add((name, reason))
@@ -124,7 +126,15 @@ def run_in_replicas(
     finally:
         listener.end_start.remote(name, controller, failed)
     if scarce:
-        api.get(controller.wait_until_all_ready.remote())
+        _wait_for_update(controller.wait_until_all_ready.remote())
+
+
+def _wait_for_update(ref: Any) -> None:
+    try:
+        api.get(ref)
+    except Exception as error:
+        _also_runtime_error(error)
+        raise
 
 
 def _why_replace(

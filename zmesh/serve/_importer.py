@@ -47,10 +47,10 @@ class Importer:
             for name in variables:
                 os.environ.pop(name, None)
             os.environ.update(shadowed)
-        self._imported[package] = environment, modules | set(filter(_is_user_module, set(sys.modules) - loaded))
+        self._imported[package] = environment, modules | set(filter(is_user_module, set(sys.modules) - loaded))
 
 
-def _is_user_module(name: str) -> bool:
+def is_user_module(name: str) -> bool:
     """Return whether a module is the user's Python source. Libraries may not support being imported twice."""
     path = getattr(sys.modules[name], "__dict__", {}).get("__file__") or ""
     libraries = (os.path.dirname(os.__file__), site.getusersitepackages(), *site.getsitepackages())

@@ -137,7 +137,8 @@ class HTTPOptions:
         location: With "EveryNode", the default, every host opens the port. With "HeadOnly" or "Disabled", only the
             hosts that run Serve's processes anyway do, which includes the one that deploys.
         forwarded_allow_ips: Proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are trusted, as in uvicorn:
-            a list or a comma-separated string of addresses and networks, or "*" for all clients.
+            a list or a comma-separated string of addresses and networks, or "*" for all clients. With None, such
+            headers from this host get a warning.
     """
 
     host: str = "127.0.0.1"

@@ -21,7 +21,7 @@ class RequestCancelledError(RayServeException):
 
 
 class DeploymentUnavailableError(RayServeException):
-    """No replica can handle the request: the application was deleted, or every replica that received it died."""
+    """No replica can handle the request: the application was deleted or cannot start, or the replicas died."""
 
 
 class RetiredError(RayServeException):

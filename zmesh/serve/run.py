@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from zmesh.serve._types import ReplicaKeywords, StartKeywords
 
 _log = logging.getLogger("zmesh.serve")
+_PORT_STATUS_TIMEOUT_S = 5.0
 _SHUT_DOWN = "close it first with serve.shutdown() or `zmesh serve shutdown`"
 
 
@@ -285,7 +286,7 @@ def status() -> ServeStatus:
     listener = _informed_listener()
     if listener is None:
         return ServeStatus({}, {})
-    applications = {}
+    applications, (proxies, port_errors) = {}, _proxy_statuses()
     (_, table), starting = api.get([listener.table.remote(-1), listener.starting.remote()])
     for name, controller in starting.items():
         with contextlib.suppress(MeshError):  # the controller has just exited
@@ -297,13 +298,37 @@ def status() -> ServeStatus:
         except MeshError as error:
             state, message = ApplicationStatus.UNHEALTHY, str(error)
         deployments = {one: DeploymentStatusOverview(**facts) for one, facts in data.items()}
-        if any(one.status != DeploymentStatus.HEALTHY for one in deployments.values()):
+        states = {deployment.status for deployment in deployments.values()}
+        if DeploymentStatus.UNHEALTHY in states and name not in starting:
+            state = ApplicationStatus.UNHEALTHY
+        elif states - {DeploymentStatus.HEALTHY}:
             state = ApplicationStatus.DEPLOYING
+        messages = [message, *(f"{key}: {value.message}" for key, value in deployments.items() if value.message)]
+        messages += port_errors if entry["prefix"] is not None else []
         applications[name] = ApplicationStatusOverview(
-            state, message, entry["created_at"], entry["prefix"], deployments
+            state, "; ".join(filter(None, messages)), entry["created_at"], entry["prefix"], deployments
         )
-    hosts = [node["NodeID"] for node in cluster.nodes() if node["Alive"]]
-    return ServeStatus(applications, dict.fromkeys(hosts, ProxyStatus.HEALTHY))
+    return ServeStatus(applications, proxies)
+
+
+def _proxy_statuses() -> tuple[dict[str, ProxyStatus], list[str]]:
+    """Return the status of each host that runs Serve, and why any cannot open its port."""
+    names = {node["NodeID"]: node["NodeManagerHostname"] for node in cluster.nodes() if node["Alive"]}
+    listeners = {host: listener for host in names if (listener := find_listener(host)) is not None}
+    calls = {host: one.port_status.remote() for host, one in listeners.items() if hasattr(one, "port_status")}
+    ready = api.wait([*calls.values()], num_returns=len(calls), timeout=_PORT_STATUS_TIMEOUT_S)[0] if calls else []
+    proxies, errors = dict.fromkeys(listeners, ProxyStatus.HEALTHY), []  # earlier releases cannot be asked
+    for host, call in calls.items():
+        error, is_draining = "its listener does not respond", False
+        if call in ready:
+            with contextlib.suppress(MeshError):
+                error, is_draining = api.get(call)
+        if error:
+            proxies[host] = ProxyStatus.UNHEALTHY
+            errors.append(f"host {names[host]}: {error}")
+        elif is_draining:
+            proxies[host] = ProxyStatus.DRAINING
+    return proxies, errors
 
 
 def config() -> dict[str, Any]:

@@ -47,7 +47,7 @@ class DeploymentStatus(StrEnum):
 
 
 class ProxyStatus(StrEnum):
-    """Ray's proxy states. zmesh reports only HEALTHY, because replicas serve HTTP themselves."""
+    """Ray's proxy states. zmesh reports only HEALTHY, UNHEALTHY and DRAINING, for the port of a host."""
 
     STARTING = "STARTING"
     HEALTHY = "HEALTHY"
@@ -62,7 +62,7 @@ class DeploymentStatusOverview:
 
     Attributes:
         status: Its state, which compares equal to a string such as "HEALTHY".
-        message: The last error from a constructor or from `check_health`.
+        message: Why a replica is missing or has failed its last health check.
         replica_states: The number of replicas in each state, such as {"RUNNING": 2}.
     """
 
@@ -77,7 +77,7 @@ class ApplicationStatusOverview:
 
     Attributes:
         status: Its state, which compares equal to a string such as "RUNNING".
-        message: The reason, if it is unhealthy.
+        message: The messages of its deployments, and why any host cannot open its port.
         last_deployed_time_s: When this version was deployed, in seconds since the Unix epoch.
         route_prefix: Its HTTP path prefix, or None if it does not serve HTTP.
         deployments: The status of each deployment, by name.
@@ -96,7 +96,7 @@ class ServeStatus:
 
     Attributes:
         applications: The status of each application, by name.
-        proxies: The status of each host that accepts requests, by node ID.
+        proxies: The status of the port of each host that runs Serve, by node ID.
     """
 
     applications: dict[str, ApplicationStatusOverview]

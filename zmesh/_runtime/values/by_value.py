@@ -366,19 +366,17 @@ def _is_always_importable(definition: Any, name: str) -> bool:
 def _annotation_globals(function: types.FunctionType) -> tuple[str, ...]:
     """Return the globals that a function's string annotations need.
 
-    A global that cannot be pickled is left out, so that a mere type hint causes no error. Functions and `Annotated`
-    aliases are always included, because FastAPI uses them to declare dependencies, and a route would silently behave
-    differently without them.
+    A global that cannot be pickled is left out, so that a mere type hint causes no error. Callables other than
+    classes, and `Annotated` aliases, are always included, because FastAPI uses them to declare dependencies, and a
+    route would silently behave differently without them.
     """
     from zmesh._runtime.values import annotations
 
     namespace = function.__globals__
     used = {name: namespace[name] for name in annotations.names_in(function) if name in namespace}
-    return tuple(
-        name
-        for name, value in used.items()
-        if isinstance(value, types.FunctionType) or get_origin(value) is Annotated or not failure_of(value)
-    )
+    callables = {name for name, value in used.items() if callable(value) and not isinstance(value, type)}
+    needed = {name for name in callables if get_origin(used[name]) in (None, Annotated)}
+    return tuple(name for name, value in used.items() if name in needed or not failure_of(value))
 
 
 def _evaluated_fields(cls: type[Any]) -> dict[str, Any]:

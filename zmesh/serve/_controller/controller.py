@@ -7,8 +7,10 @@ replicas are healthy, so a failed update changes nothing. If both versions do no
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import Callable, Sequence
+from socket import gethostname
 from typing import Any
 
 from zmesh import actor as actors
@@ -20,6 +22,7 @@ from zmesh.serve._controller.autoscaling import Autoscaler
 from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._controller.peers import Peers
 from zmesh.serve._controller.replica_set import CALLS_MAX, OTHER_HOSTS, RETRY_DELAY_S, HostContext, ReplicaSet
+from zmesh.serve._outages import outage_of
 from zmesh.serve._routing.app_table import AppEntry
 from zmesh.serve._server import forwarding
 from zmesh.serve._server.listener import WAITING_CLIENT
@@ -31,7 +34,9 @@ from zmesh.serve.schema import DeploymentStatus
 from zmesh.util.metrics import Gauge
 
 AUTOSCALE_INTERVAL_S = 0.1
+PORT_RETRY_S = 2.0  # between attempts to open a port that is in use
 
+_log = logging.getLogger("zmesh.serve")
 _replicas = Gauge("zmesh_serve_replicas", "Number of running replicas.", ("application", "deployment", "node"))
 
 
@@ -74,6 +79,7 @@ class Controller:
         self._counted: dict[str, int] = {}  # {deployment: the last value of its gauge}
         self._announced: AppEntry | None = None
         self._successors: Sequence[str] = ()
+        self._reopening: asyncio.Task[None] | None = None
         self._updated = asyncio.Event()
         self._change = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -201,9 +207,13 @@ class Controller:
         return self._state.own.live
 
     async def wait_until_all_ready(self) -> None:
-        """Wait until all hosts run all their replicas. In a rolling update, some start after `start` returns."""
+        """Wait until all hosts run all their replicas. In a rolling update, some start after `start` returns.
+
+        Raises:
+            Exception: Whatever a constructor raised on its last attempt.
+        """
         others = [one.wait_until_ready.remote() for one in self._peers.controllers.values()]
-        await asyncio.gather(self.wait_until_ready(), *others, return_exceptions=True)
+        await _wait_for_hosts(self.wait_until_ready(), others)
 
     async def wait_until_ready(self, decision: int = 0) -> None:
         """Wait until this host runs all replicas that the leader's given decision, or a later one, assigns to it.
@@ -212,11 +222,14 @@ class Controller:
             Exception: Whatever a constructor raised on its last attempt.
         """
         replica_sets = [*self._replica_sets.values(), self._relay]
+        earlier_errors = [replica_set.latest_error for replica_set in replica_sets]
 
         def is_full() -> bool:
-            for replica_set in replica_sets:
+            for replica_set, earlier in zip(replica_sets, earlier_errors, strict=True):
                 if replica_set.error is not None:
                     raise replica_set.error
+                if replica_set.latest_error is not None and replica_set.latest_error is not earlier:
+                    raise replica_set.latest_error
             known = self._peers_known and self._state.share(self._ingress) is not None
             known = known and self._state.reports[self._state.leader].decision >= decision
             early = self._context.short_of_resources and not self._context.live
@@ -293,7 +306,8 @@ class Controller:
             self._peers.update()  # more hosts may be needed
         if self._context.prefix is not None:
             ingress, before = self._replica_sets[self._ingress], len(self._relay.running)
-            first = int(not ingress.share and len(self._state.reports) > 1)
+            is_failing = ingress.is_failing and self._state.own.live
+            first = int((not ingress.share or is_failing) and len(self._state.reports) > 1)
             self._relay.adjust(0 if ingress.running else max(before, first))
 
     def _desired(self) -> dict[str, int]:
@@ -342,10 +356,19 @@ class Controller:
                     **replica_set.settings(),
                     "controller": self._context.controller,
                     "replicas": self._state.replicas(name),
+                    "outage": self._outage(name),
                 }
                 for name, replica_set in self._replica_sets.items()
             },
         }
+
+    def _outage(self, deployment: str) -> str:
+        """Return the most severe reason why a deployment has no replica on any host, or "" if it has one."""
+        reports = [report.deployments.get(deployment) for report in self._state.reports.values()]
+        messages = [report.message for report in reports if report is not None and report.message]
+        if not messages or self._state.replicas(deployment):
+            return ""
+        return next(message for message in messages if message.startswith(outage_of(messages)))
 
     async def entry_with(self, deployment: str) -> AppEntry:
         """Return `entry()` once a deployment has a replica, for constructors that call it during the start."""
@@ -372,12 +395,28 @@ class Controller:
         running = [*self._replica_sets[self._ingress].running, *self._relay.running]
         opened = [self._spawn(self._relay.open(one)) for one in running]
         if self._context.prefix is not None:
-            with contextlib.suppress(ConfigError):  # the port is in use, but other hosts can still forward requests
+            try:
                 await self._listener.listen.remote()
+            except ConfigError as error:  # other hosts can still forward requests
+                if self._reopening is None or self._reopening.done():
+                    _log.error(
+                        "the port of host %s does not serve %r until it is free: %s", gethostname(), self._name, error
+                    )
+                    self._reopening = self._spawn(self._reopen_port())
         await asyncio.gather(*opened)
         await self._listener.wait_until_readers_updated.remote()
         self._serving = True
         self._reconcile()
+
+    async def _reopen_port(self) -> None:
+        """Keep trying to open the port, and then let the replicas accept connections."""
+        while not self._context.retiring:
+            await asyncio.sleep(PORT_RETRY_S)
+            with contextlib.suppress(MeshError, TimeoutError):
+                await self._listener.listen.remote()
+                for replica in [*self._replica_sets[self._ingress].running, *self._relay.running]:
+                    await self._relay.open(replica)
+                return
 
     async def _stay_registered(self) -> None:
         """Register with the listener, and again whenever the listener restarts."""
@@ -433,7 +472,7 @@ class Controller:
         """Apply options that need no new replicas, such as their number or `user_config`, and wait for all hosts.
 
         Raises:
-            Exception: Whatever the user's `reconfigure` raised. The previous options are restored in that case.
+            Exception: Whatever the user's `reconfigure` or constructor raised. The previous options are restored.
         """
         if not self._spec.on_every_host:  # first add hosts, so that new replicas start where they will stay
             with contextlib.suppress(ActorError):
@@ -451,10 +490,7 @@ class Controller:
         self._state.own.config = (number, (prefix, options))
         self._reconcile()
         others = [one.wait_until_configured.remote(number) for one in await self._peers.all_controllers()]
-        await self.wait_until_configured(number)
-        for one in others:
-            with contextlib.suppress(ActorError):
-                await one
+        await _wait_for_hosts(self.wait_until_configured(number), others)
 
     async def wait_until_configured(self, number: int) -> None:
         """Wait until the options with this version number, or later ones, are in effect.
@@ -475,7 +511,8 @@ class Controller:
         changed = []
         for name, new in options.items():
             replica_set = self._replica_sets[name]
-            old, replica_set.options = replica_set.options, new
+            old = replica_set.options
+            replica_set.set_options(new)
             if not _is_same_value(old.user_config, new.user_config):
                 changed.append(replica_set)
             if new.autoscaling_config != old.autoscaling_config:
@@ -560,3 +597,13 @@ class Controller:
             self._peers.close()
             actors.kill(self._context.controller)
         await wait_forever()
+
+
+async def _wait_for_hosts(here: Any, others: list[Any]) -> None:
+    """Wait for a coroutine and for calls to other hosts' controllers, which may die. Raise the first error."""
+
+    async def unless_dead(call: Any) -> None:
+        with contextlib.suppress(ActorError):
+            await call
+
+    await asyncio.gather(here, *map(unless_dead, others))

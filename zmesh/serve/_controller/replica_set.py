@@ -15,15 +15,17 @@ from zmesh.exceptions import ActorError, MeshError, TaskUnschedulableError
 from zmesh.serve._controller.app_state import DeploymentReport
 from zmesh.serve._controller.autoscaling import Autoscaler
 from zmesh.serve._controller.placement import UNLIMITED
+from zmesh.serve._outages import Outage
 from zmesh.serve._routing import event_loop
 from zmesh.serve._routing.app_table import DeploymentSettings
 from zmesh.serve._server.replica import Replica
-from zmesh.serve.config import DeploymentOptions, _removes_setting
+from zmesh.serve.config import DeploymentOptions, _is_same_value, _removes_setting
 from zmesh.serve.exceptions import RayServeException
 from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 UNHEALTHY_AFTER = 3  # consecutive failed health checks before a replica is replaced
+RESPONSE_TIMEOUT_S = 2.0  # an unhealthy replica that takes longer to respond is killed instead of drained
 RETRY_DELAY_S = 0.2  # before a failed replica is started again; doubles with each attempt
 RETRY_DELAY_MAX_S = 10.0
 REASSIGN_DELAY_S = 1.0  # enough time for the leader to assign a replica to another host
@@ -82,6 +84,7 @@ class ManagedReplica:
         self.placed = False  # it has its resources and a process
         self.user_config: Any = None  # the last one that it was sent
         self.is_outgoing = False  # it serves until its replacement runs
+        self.health_error = ""  # of its latest health check
         self.stats: dict[str, int] = {}
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -105,6 +108,7 @@ class ReplicaSet:
 
     Attributes:
         error: Why the initial replicas failed to start.
+        latest_error: Why a replica last failed to start on all its attempts, also later on.
         autoscaler: Tracks the load, if autoscaling is enabled.
     """
 
@@ -124,6 +128,7 @@ class ReplicaSet:
         self.replicas: dict[str, ManagedReplica] = {}  # {tag: replica}
         self.autoscaler = Autoscaler(options.autoscaling_config) if options.autoscaling_config else None
         self.error: Exception | None = None
+        self.latest_error: Exception | None = None
         self._context = context
         self._blob, self._refs, modules = packed
         self._class = _class_of(context.app, options.name, modules)
@@ -134,6 +139,7 @@ class ReplicaSet:
         self._beyond = 0  # replicas of the share that exceed max_replicas_per_node
         self._message = ""
         self._failures = 0  # consecutive constructor failures
+        self._has_started = False  # a replica has, with the current user_config
         self._ranks = (0, 0, 1)  # see `assign_ranks`
         self._draining = 0  # replicas that are finishing their requests
         self._filling: asyncio.Task[None] | None = None
@@ -161,6 +167,11 @@ class ReplicaSet:
         return bool(self._failures) or len(self.replicas) > len(self.running) + self.unplaced
 
     @property
+    def is_failing(self) -> bool:
+        """Whether the latest replica has failed to start on all its attempts."""
+        return self._failures >= self.options.max_constructor_retry_count
+
+    @property
     def has_lent(self) -> bool:
         """Whether it temporarily runs fewer replicas; see `lend`."""
         return bool(self._lent)
@@ -182,8 +193,20 @@ class ReplicaSet:
             capacity,
             load,
             states,
-            self._message or self._shortage_reason(),
+            self._status_message(),
         )
+
+    def _status_message(self) -> str:
+        if self._message and self.is_failing:
+            return f"{Outage.FAILING if self._has_started else Outage.BROKEN}: {self._message}"
+        health_error = next((replica.health_error for replica in self.running if replica.health_error), "")
+        return self._message or health_error or self._shortage_reason()
+
+    def set_options(self, options: DeploymentOptions) -> None:
+        """Replace the options. Replicas get the full number of attempts to start with them."""
+        if not _is_same_value(self.options.user_config, options.user_config) and not self.running:
+            self._has_started = False
+        self.options, self._failures = options, 0
 
     def _shortage_reason(self) -> str:
         """Return why this host runs fewer replicas than its share although none has failed, or ""."""
@@ -241,6 +264,8 @@ class ReplicaSet:
         staying = sum(not replica.is_outgoing for replica in self.replicas.values())
         for replica in [one for one in self.replicas.values() if not one.placed][: max(0, staying - share)]:
             self._drop(replica)  # another host has capacity for it
+        if len(self.running) == len(self.replicas) == share:  # failures no longer matter
+            self._failures, self._message = 0, ""
         if len(self.replicas) < share and (self._filling is None or self._filling.done()):
             self._filling = self._spawn(self._fill())
 
@@ -266,12 +291,15 @@ class ReplicaSet:
                 continue
             error = failed[0]
             elsewhere = isinstance(error, TaskUnschedulableError) and pause <= REASSIGN_DELAY_S
+            reported = RayServeException(str(error)) if isinstance(error, ActorError) else error
             if not (self._context.live or elsewhere):
-                self.error = RayServeException(str(error)) if isinstance(error, ActorError) else error
+                self.error = reported
                 self._changed()
                 break
+            if not isinstance(error, TaskUnschedulableError):  # otherwise a host that has the resources may still join
+                self.latest_error, self._message = reported, f"{type(error).__name__}: {error}"
             if pause == RETRY_DELAY_S:
-                _log.error("cannot start a replica of %s, so its requests are waiting: %s", self.options.name, error)
+                _log.error("cannot start a replica of %s, and will keep trying: %s", self.options.name, error)
             self._changed()  # the status says why
             await asyncio.sleep(pause)
             pause = min(2 * pause, RETRY_DELAY_MAX_S)
@@ -334,7 +362,7 @@ class ReplicaSet:
                     return
                 self._drop(replica)
                 continue
-            self._failures, self._message = 0, ""
+            self._failures, self._message, self._has_started = 0, "", True
             replica.state = "RUNNING"
             replica.user_config = self.options.user_config
             replica.tasks = [self._spawn(self._watch(replica)), self._spawn(self._check(replica))]
@@ -420,9 +448,13 @@ class ReplicaSet:
 
     async def _watch(self, replica: ManagedReplica) -> None:
         """Replace a replica when it dies."""
-        with contextlib.suppress(MeshError):
+        reason = ""
+        try:
             await replica.actor.wait_for_exit.remote()
+        except MeshError as error:
+            reason = str(error)
         if replica.state == "RUNNING" and not self._context.retiring:
+            self._message = f"{replica.tag} died: {reason}"
             self._drop(replica)
             self._changed()
 
@@ -434,13 +466,22 @@ class ReplicaSet:
             try:
                 async with asyncio.timeout(self.options.health_check_timeout_s):
                     replica.stats = await replica.actor.check_health.remote()
-                failures = 0
-            except ActorError:
-                return  # see _watch
-            except Exception as error:
+                failures, health_error = 0, ""
+            except Exception as error:  # if the replica has died, `_watch` cancels this task
                 failures += 1
-                self._message = f"check_health: {type(error).__name__}: {error}"
-        self._drop(replica)
+                health_error = f"check_health: {type(error).__name__}: {error}"
+            if health_error != replica.health_error:
+                replica.health_error = health_error
+                self._changed()
+        _log.warning("replacing %s after %d failed health checks. %s", replica.tag, failures, replica.health_error)
+        try:
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                await replica.actor.exists.remote()
+        except (MeshError, TimeoutError):  # it could not finish its requests, whereas killing it lets them fail over
+            self._drop(replica)
+        else:
+            self._retire(replica)
+        self._message = replica.health_error
         self._changed()
 
     def _retire(self, replica: ManagedReplica) -> None:

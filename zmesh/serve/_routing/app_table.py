@@ -3,7 +3,7 @@
 They are plain dictionaries and tuples, because hosts with different releases exchange them as pickles.
 """
 
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from zmesh.serve.config import LoggingConfig
 
@@ -26,6 +26,7 @@ class DeploymentEntry(DeploymentSettings):
 
     controller: Any  # handle of the controller that receives load reports
     replicas: dict[str, tuple[str, Any]]  # {tag: (host, actor handle)}
+    outage: NotRequired[str]  # why a failure has left it without replicas, or ""; not in earlier releases
 
 
 class AppEntry(TypedDict):

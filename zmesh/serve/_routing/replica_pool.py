@@ -17,6 +17,7 @@ from zmesh.exceptions import (
     ConfigError,
     TaskCancelledError,
 )
+from zmesh.serve._outages import Outage
 from zmesh.serve._routing import event_loop
 from zmesh.serve._routing.hedging import HedgingPolicy
 from zmesh.serve._routing.load_reports import LoadReporter
@@ -61,6 +62,7 @@ class ReplicaPool:
         self.replicas: dict[str, RunningReplica] = {}  # {tag: replica}
         self.settings: Mapping[str, Any] = {}  # a DeploymentEntry, or empty if the deployment is gone
         self.unavailable_reason = ""  # "" while the deployment exists
+        self._failure = ""  # why requests fail instead of waiting for a replica
         self.waiting: deque[tuple[asyncio.Future[RunningReplica], str]] = deque()  # (waiter, affinity key or "")
         self.hedging: defaultdict[str, HedgingPolicy] = defaultdict(HedgingPolicy)  # by method name
         self._turn = int.from_bytes(os.urandom(2))  # user code may seed `random` identically in every process
@@ -70,6 +72,9 @@ class ReplicaPool:
         """Apply an update from the listener. If `settings` is None, the deployment is gone, for the reason `why`."""
         self.unavailable_reason = why if settings is None else ""
         self.settings = settings or {}
+        outage = self.settings.get("outage", "")
+        broken = f"is unavailable: {outage}" if outage.startswith(Outage.BROKEN) else ""
+        self._failure = self.unavailable_reason or broken
         replicas: dict[str, Any] = self.settings.get("replicas", {})
         self.replicas = {
             tag: self.replicas.get(tag) or RunningReplica(tag, *replica) for tag, replica in replicas.items()
@@ -81,7 +86,7 @@ class ReplicaPool:
 
         Raises:
             BackPressureError: `max_queued_requests` requests are already queued.
-            DeploymentUnavailableError: The deployment was deleted.
+            DeploymentUnavailableError: The deployment was deleted, or cannot start.
         """
         replica = None if self.waiting else self._choose(model, prefer_remote=prefer_remote)
         if replica is None:
@@ -91,8 +96,8 @@ class ReplicaPool:
                     f"{self.name}: all {len(self.replicas)} replicas are busy and {len(self.waiting)} requests are "
                     f"queued (max_queued_requests={limit}). Retry later, or add replicas"
                 )
-            if self.unavailable_reason:
-                raise DeploymentUnavailableError(f"{self.name} {self.unavailable_reason}")
+            if self._failure:
+                raise DeploymentUnavailableError(f"{self.name} {self._failure}")
             waiter: asyncio.Future[RunningReplica] = asyncio.get_running_loop().create_future()
             self.waiting.append((waiter, model))
             if self.settings.get("scaled"):
@@ -124,8 +129,8 @@ class ReplicaPool:
         while self.waiting:
             waiter, model = self.waiting[0]
             if not waiter.done():
-                if self.unavailable_reason:
-                    waiter.set_exception(DeploymentUnavailableError(f"{self.name} {self.unavailable_reason}"))
+                if self._failure:
+                    waiter.set_exception(DeploymentUnavailableError(f"{self.name} {self._failure}"))
                     self.waiting.popleft()
                     continue
                 replica = self._choose(model)

@@ -17,6 +17,7 @@ class ConcurrencyLimiter:
         number: The number of slots, which is the number of requests that may run at once.
 
     Attributes:
+        slots: The number of slots, also during a pause.
         free: The number of free slots. It is negative while requests are queued.
         earlier: While `watch` is in effect, the number of requests that have been running since before it.
     """
@@ -28,7 +29,7 @@ class ConcurrencyLimiter:
         self.earlier = 0
         self._check: Callable[[], None] | None = None
         self._recent: set[object] = set()  # the tasks of the other running requests
-        self._number = self._slots = number
+        self._number = self.slots = number
         self._running = 0
         self._waiting: dict[asyncio.Future[bool], bool] = {}  # {waiter: whether it is evictable}
 
@@ -139,7 +140,7 @@ class ConcurrencyLimiter:
 
     def resume(self) -> None:
         """End the pause, if there is one."""
-        self._resize(self._slots)
+        self._resize(self.slots)
         self._admit()
 
     def _resize(self, number: int) -> None:

@@ -1,12 +1,15 @@
 """Prepares the user's ASGI app: builds it, binds its routes to the deployment, and runs its lifespan."""
 
 import asyncio
+import functools
 import inspect
+import sys
 import types
 from typing import Any
 
+from zmesh.serve._nested_apps import is_router, nested_apps
 from zmesh.serve.deployment import is_asgi
-from zmesh.serve.exceptions import RayServeException
+from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError, RayServeException
 
 
 class Lifespan:
@@ -58,32 +61,69 @@ def build_ingress_app(ingress: Any, instance: Any, *, bind: bool) -> Any:
         app = getattr(instance, ingress)()
     elif not is_asgi(ingress):
         app = ingress()
-    routes = getattr(getattr(app, "router", None), "routes", None)
-    if routes is not None and bind:
-        _bind(app, routes, instance)
+    if bind:
+        for nested in nested_apps(app):
+            if is_router(nested):
+                _bind(nested.routes, instance, getattr(nested, "dependency_overrides_provider", None))
     return app
 
 
-def _bind(app: Any, routes: list[Any], instance: Any) -> None:
+def wrap_router(app: Any) -> Any:
+    """Return a FastAPI app for an APIRouter, whose routes do not work without one, and any other app unchanged."""
+    fastapi = sys.modules.get("fastapi")
+    if fastapi is None or not isinstance(app, fastapi.APIRouter):
+        return app
+    wrapper = fastapi.FastAPI(openapi_url=None, redirect_slashes=app.redirect_slashes)
+    wrapper.router = app
+    return wrapper
+
+
+def pass_on_serve_errors(app: Any) -> None:
+    """Keep Starlette from responding with 500 to the errors for which the server has a better response."""
+    for nested in nested_apps(app):
+        if not is_router(nested):
+            handlers = nested.exception_handlers
+            key = next((key for key in reversed(handlers) if key in (500, Exception)), Exception)
+            handlers[key] = functools.partial(_handle_error, handlers.get(key))
+
+
+async def _handle_error(handler: Any, request: Any, error: Exception) -> Any:
+    """Call the app's own handler of last resort, if any. Raising the error again leaves the response to the server."""
+    from starlette.responses import PlainTextResponse
+
+    if handler is None:
+        response = PlainTextResponse("Internal Server Error", 500)
+    elif inspect.iscoroutinefunction(handler):
+        response = await handler(request, error)
+    else:
+        response = await asyncio.to_thread(handler, request, error)
+        response = await response if inspect.isawaitable(response) else response
+    if isinstance(error, BackPressureError | DeploymentUnavailableError) and response.status_code == 500:
+        raise error
+    return response
+
+
+def _bind(routes: list[Any], instance: Any, provider: Any) -> None:
     """Bind the routes that are methods of the instance's class, or of its bases, to the instance.
 
     Routes that are methods of other classes that share the app are removed.
+
+    Args:
+        provider: The app whose `dependency_overrides` apply to the routes.
     """
     owners = tuple(f"{one.__qualname__}." for one in type(instance).__mro__[:-1])
     routes[:] = [route for route in routes if not _is_foreign_method(getattr(route, "endpoint", None), owners)]
     for index, route in enumerate(routes):
-        included = getattr(route, "original_router", None)  # by FastAPI 0.137 and later
-        if included is not None:
-            _bind(app, included.routes, instance)
         if not _needs_instance(getattr(route, "endpoint", None), owners, type(instance)):
             continue
         from fastapi import APIRouter
 
-        alone = APIRouter()
+        # The route already has the dependencies of its router, so a blank one must include it.
+        alone, outer = APIRouter(), APIRouter(dependency_overrides_provider=provider)
         route.endpoint = types.MethodType(route.endpoint, instance)
         alone.routes.append(route)
-        app.include_router(alone)  # inspects the signature again, now without `self`
-        routes[index] = app.router.routes.pop()
+        outer.include_router(alone)  # inspects the signature again, now without `self`
+        routes[index] = outer.routes.pop()
 
 
 def _needs_instance(endpoint: Any, owners: tuple[str, ...], cls: type) -> bool:

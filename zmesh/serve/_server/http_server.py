@@ -24,6 +24,7 @@ from zmesh import _system
 from zmesh._base.escaping import escape_unprintable
 from zmesh.exceptions import MeshError
 from zmesh.serve import context
+from zmesh.serve._outages import Outage, health
 from zmesh.serve._routing.app_table import DeploymentSettings
 from zmesh.serve._routing.load_reports import RequestMetrics
 from zmesh.serve._routing.router import Router
@@ -49,6 +50,7 @@ from zmesh.serve._server.journal import IDEMPOTENT_METHODS, read_capacity
 from zmesh.serve._server.listener import FAILOVER_SOCKET, LISTEN
 from zmesh.serve._server.request_cycle import RequestCycle, log_failure
 from zmesh.serve._server.response_encoding import JSON
+from zmesh.serve._server.route_annotations import check_annotations
 from zmesh.serve._server.route_table import Route, RouteTable
 from zmesh.serve._server.user_callable import UserCallable
 from zmesh.serve.config import HTTPOptions
@@ -62,6 +64,7 @@ READ_BYTES_MAX = 256 * 1024  # per read
 _RARE_HEADERS = frozenset(  # checked together, to keep the common case fast
     (b"serve_multiplexed_model_id", b"serve-multiplexed-model-id", b"x-request-timeout-seconds", b"transfer-encoding")
 )
+_PROXY_HEADERS = frozenset((b"x-forwarded-for", b"x-forwarded-proto"))
 
 _log = logging.getLogger("zmesh.serve")
 
@@ -103,8 +106,13 @@ class HTTPServer:
         self.entry_point = self.handle  # where each request begins
         if http.forwarded_allow_ips:
             self.entry_point = _behind_proxies(self.handle, http.forwarded_allow_ips)
+        # The headers of proxies count as rare until there has been a warning about them.
+        self._rare_headers = _RARE_HEADERS | _PROXY_HEADERS if http.forwarded_allow_ips is None else _RARE_HEADERS
+        self._websockets = 0  # that hold a slot
+        self._has_warned_of_websockets = False
         self._app = app
         self._deployment = settings["name"]
+        self._router = router
         self._metrics = metrics
         self._is_draining = is_draining
         self._servable = servable
@@ -136,6 +144,7 @@ class HTTPServer:
         if self._servable.asgi is not None:
             self._lifespan = Lifespan(self._servable.asgi)
             await self._lifespan.send_event("startup")
+            check_annotations(self._servable.asgi)  # the lifespan may have added routes or overrides
             self.app_state = self._lifespan.state
         self._failover_client = FailoverClient(
             os.path.join(os.path.dirname(self._path), FAILOVER_SOCKET), self._path, self._app
@@ -329,7 +338,9 @@ class HTTPServer:
             response.request_id = request_id.encode()
             scope["headers"].append((b"x-request-id", response.request_id))
         model_id, limit = "", http.request_timeout_s
-        if not _RARE_HEADERS.isdisjoint(headers):
+        if not self._rare_headers.isdisjoint(headers):
+            if self._rare_headers is not _RARE_HEADERS and not passed_here:
+                self._warn_of_local_proxy(scope, headers)
             asked = headers.get(b"serve_multiplexed_model_id") or headers.get(b"serve-multiplexed-model-id", b"")
             model_id, limit = asked.decode(errors="replace"), self._limit(headers)
             if kind == "http" and b"transfer-encoding" in headers:
@@ -378,6 +389,18 @@ class HTTPServer:
             if response.status and passed_here == (forwarding.FORWARDED in scope):
                 self._metrics.record(method, path, response.status, time.perf_counter() - began)
 
+    def _warn_of_local_proxy(self, scope: Any, headers: dict[bytes, bytes]) -> None:
+        """Warn once if a proxy on this host sends headers that uvicorn would trust."""
+        client, _ = scope.get("client") or ("", 0)
+        if not _PROXY_HEADERS.isdisjoint(headers) and client.startswith(("127.", "::1", "::ffff:127.")):
+            self._rare_headers = _RARE_HEADERS
+            _log.warning(
+                "ignoring the X-Forwarded headers from %s, so all clients of that proxy appear to be local. To trust "
+                "them as uvicorn does, set http_options={'forwarded_allow_ips': %r}; [] silences this warning",
+                client,
+                client,
+            )
+
     def _transfer_to_model(self, connection: Connection, model_id: str, route: Route) -> bool:
         """Transfer a request to the local replica that owns its model, if that one has a free slot."""
         if route.app != self._app or not connection.is_untried:
@@ -410,13 +433,31 @@ class HTTPServer:
         try:
             if connection is not None:
                 connection.mark_running(scope["method"])
-            if here:
+            if here and connection is None and scope["type"] == "websocket":
+                await self._run_websocket(scope, receive, send)
+            elif here:
                 await self._asgi(scope, receive, send)
             else:
                 await forwarding.Relay(self._app, self._deployment, prefer_remote=True)(scope, receive, send)
         finally:
             if here:
                 self._limiter.release()
+
+    async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
+        """Run a WebSocket that has a slot, and warn once if no slot is left for anything else."""
+        self._websockets += 1
+        if self._websockets == self._limiter.slots and not self._has_warned_of_websockets:
+            self._has_warned_of_websockets = True
+            _log.warning(
+                "WebSockets hold all %d slots of a replica of %s, so its other requests wait until one closes. Raise "
+                "max_ongoing_requests",
+                self._websockets,
+                self._deployment,
+            )
+        try:
+            await self._asgi(scope, receive, send)
+        finally:
+            self._websockets -= 1
 
     async def _wait_for_slot(self, connection: Connection | None) -> bool:
         """Return True when the request has a slot here, or False if it should run on another host."""
@@ -472,7 +513,9 @@ class HTTPServer:
     def _builtin_response(self, path: str, headers: dict[bytes, bytes], route: Route | None) -> TextResponse | None:
         """Return the response if the server responds itself, without calling user code."""
         if path == "/-/healthz":
-            return TextResponse(503, "this host is draining") if self._is_draining() else TextResponse(200, "success")
+            if self._is_draining():
+                return TextResponse(503, "this host is draining")
+            return TextResponse(*health(self._router.table, may_name=not self._token))
         if self._token and not has_bearer_token(headers.get(b"authorization", b""), self._token):
             return TextResponse(
                 401,
@@ -513,6 +556,8 @@ class HTTPServer:
             )
         if isinstance(error, DeploymentUnavailableError):
             _log.error("request %s to %s failed: %s", request_id, path, error)  # may quote a replica's stderr
+            if Outage.BROKEN in str(error):
+                return TextResponse(503, "the application failed to start")
             return TextResponse(502, f"a deployment died or was deleted. Request {request_id} may have run")
         if isinstance(error, ValueError | RecursionError) and is_request_error(error):
             return TextResponse(400, f"the request body is not valid JSON: {error}")

@@ -11,7 +11,7 @@ import os
 import shutil
 import socket
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Coroutine
 from dataclasses import replace
 from typing import Any
 
@@ -19,10 +19,11 @@ from zmesh import _system
 from zmesh._api import cluster, internal
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
+from zmesh.serve._outages import Outage, health, ingress_outages
 from zmesh.serve._routing import event_loop
 from zmesh.serve._routing.app_table import AppEntry, AppTable
 from zmesh.serve._server.accept_loop import accept
-from zmesh.serve._server.failover import FailoverManager
+from zmesh.serve._server.failover import FailoverManager, send_connection
 from zmesh.serve._server.request_cycle import closing_response
 from zmesh.serve._server.user_callable import wait_forever
 from zmesh.serve._system_actors import PRELOAD_MODULES, other_listeners, this_host
@@ -37,6 +38,8 @@ BACKLOG = 2048
 DISCOVERY_INTERVAL_S = 2.0  # between checks for new hosts; callers notice dead ones immediately
 JOIN_TIMEOUT_S = 30.0  # how long a new listener waits for the applications of other hosts
 REQUEST_TIMEOUT_S = 10.0  # for a request that no application handles
+PEEK_TIMEOUT_S = 1.0  # a client that has sent nothing by then is not taken for a health check
+HEALTH_CHECKS = (b"GET /-/healthz", b"HEAD /-/healthz")
 NOT_FOUND = closing_response("404 Not Found", "no application is running")
 STARTING = closing_response("503 Service Unavailable", "the application is starting")
 FAILED = closing_response("503 Service Unavailable", "the application failed to start")
@@ -65,11 +68,14 @@ class Listener:
         self._starting: dict[str, Any] = {}  # {application: the controller of its starting version}
         self._failed: set[str] = set()  # applications whose last start failed
         self._opened_port = False  # also False if replicas returned it after a restart
+        self._port_error = ""  # why the latest attempt to open it failed
         self._version = 0
         self._ended: dict[str, float] = {}  # {application: timestamp of the latest deleted version}
         self._readers: dict[str, int] = {}  # {reader that polls the table: the version that it has}
         self._changed = asyncio.Condition()
-        self._responders: set[asyncio.Task[None]] = set()  # for clients that find no application
+        self._responders: set[asyncio.Task[None]] = set()  # for clients that find no application or no replica
+        self._turn = 0
+        self._woken_version = -1  # of the table, when its applications were last asked for replicas
         self._failover: FailoverManager | None = None
         self._joining = asyncio.Lock()
         self._has_joined = False
@@ -92,10 +98,18 @@ class Listener:
         """
         async with self._opening:
             if self._listening is None:
-                await self._open()
+                try:
+                    await self._open()
+                except ConfigError as error:
+                    self._port_error = str(error)
+                    raise
         assert self._listening is not None
         host, port = self._listening.getsockname()[:2]
         return host, port
+
+    async def port_status(self) -> tuple[str, bool]:
+        """Return why the port cannot be opened, or "", and whether this host is draining."""
+        return self._port_error if self._listening is None else "", is_draining()
 
     async def _open(self) -> None:
         self._ensure_failover()
@@ -283,16 +297,53 @@ class Listener:
         loop = asyncio.get_running_loop()
         loop.remove_reader(self._listening.fileno())
         if entries and not any(entry["sockets"] for entry in entries):
-            loop.add_reader(self._listening.fileno(), self._on_waiting_client, entries)
+            loop.add_reader(self._listening.fileno(), self._accept_waiting_client)
         elif not entries and (self._opened_port or self._ended):
             loop.add_reader(self._listening.fileno(), self._respond_without_app)
 
-    def _on_waiting_client(self, entries: list[AppEntry]) -> None:
-        """Ask for replicas because a client is waiting. One of them will accept the connection."""
+    def _accept_waiting_client(self) -> None:
+        """Accept a connection for applications that have no replicas on this host."""
         assert self._listening is not None
-        asyncio.get_running_loop().remove_reader(self._listening.fileno())
-        for entry in entries:
-            entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
+        connection = accept(self._listening, self._update_accepting)
+        if connection is not None:
+            is_full = len(self._responders) >= BACKLOG
+            self._spawn_responder(_respond(connection, STARTING, self._http) if is_full else self._hold(connection))
+
+    async def _hold(self, connection: socket.socket) -> None:
+        """Pass a connection to the next replica, unread. Respond here to a health check, or if none will start.
+
+        Reading a TLS connection would tie it to this process, so its requests fail as soon as constructors do.
+        """
+        with connection:
+            if (await _peek(connection)).startswith(HEALTH_CHECKS):
+                status, text = health(self._table, may_name=not self._http.token)
+                text = text.encode("ascii", "backslashreplace").decode()
+                response = closing_response("200 OK" if status == 200 else "503 Service Unavailable", text)
+                await _respond(connection, DRAINING if is_draining() else response, self._http)
+                return
+            hopeless = {Outage.BROKEN, Outage.FAILING} if self._http.ssl_certfile else {Outage.BROKEN}
+            while True:
+                version, entries = self._version, [one for one in self._table.values() if one["prefix"] is not None]
+                paths = [path for entry in entries for path in entry["sockets"]]
+                self._turn += 1
+                for path in paths[self._turn % max(1, len(paths)) :] + paths:
+                    with contextlib.suppress(OSError):  # the replica has died
+                        send_connection(path, connection.fileno(), b"")
+                        return
+                if hopeless.issuperset(ingress_outages(self._table)):
+                    await _respond(connection, FAILED if entries else NOT_FOUND, self._http)
+                    return
+                if not paths and version != self._woken_version:
+                    self._woken_version = version
+                    for entry in entries:
+                        entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self.table(version), PEEK_TIMEOUT_S if paths else None)
+
+    def _spawn_responder(self, steps: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(steps)
+        self._responders.add(task)
+        task.add_done_callback(self._responders.discard)
 
     def _respond_without_app(self) -> None:
         """Accept a connection, and respond that no application is available."""
@@ -301,9 +352,7 @@ class Listener:
         if connection is not None:
             idle = DRAINING if is_draining() else NOT_FOUND
             response = STARTING if self._starting else FAILED if self._failed else idle
-            task = asyncio.get_running_loop().create_task(_respond(connection, response, self._http))
-            self._responders.add(task)
-            task.add_done_callback(self._responders.discard)
+            self._spawn_responder(_respond(connection, response, self._http))
 
     async def wait_for_exit(self) -> None:
         """Never return. The call fails when this actor exits, which notifies the caller."""
@@ -331,6 +380,19 @@ def _members() -> tuple[list[str], bool]:
     """Return the IDs of the nodes that can serve, and whether more can join. A private node stays alone."""
     hosts = cluster.compatible_node_ids()
     return hosts, len(hosts) > 1 or cluster.nodes()[0]["NodeManagerPort"] != 0
+
+
+async def _peek(connection: socket.socket) -> bytes:
+    """Return the first bytes that a client sends, and leave them unread."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(connection.fileno(), readable.set)
+    try:
+        await asyncio.wait_for(readable.wait(), PEEK_TIMEOUT_S)
+        return connection.recv(64, socket.MSG_PEEK)
+    except OSError:  # includes the timeout
+        return b""
+    finally:
+        loop.remove_reader(connection.fileno())
 
 
 async def _respond(connection: socket.socket, response: bytes, http: HTTPOptions) -> None:

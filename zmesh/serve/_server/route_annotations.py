@@ -5,12 +5,14 @@ parameter as a query parameter, so a route with `user: Annotated[str, Depends(au
 missing in a replica if it is local to a factory function, or if its value could not be pickled.
 """
 
+import contextlib
 import inspect
 import sys
 from collections.abc import Iterator
 from typing import Any, ForwardRef
 
 from zmesh.exceptions import ConfigError
+from zmesh.serve._nested_apps import is_router, nested_apps
 
 
 def check_annotations(app: Any) -> None:
@@ -20,28 +22,34 @@ def check_annotations(app: Any) -> None:
         ConfigError: FastAPI could not evaluate the annotation of a parameter that may be a dependency.
     """
     if "fastapi" in sys.modules:
-        for dependant in _dependants_of(app, {}):
+        for dependant in _dependants_of(app):
             _check(dependant)
 
 
-def _dependants_of(app: Any, visited: dict[int, Any]) -> Iterator[Any]:
-    """Yield FastAPI's analysis of each route, also in included routers, in mounted apps and behind middleware."""
-    import fastapi.routing
-    from starlette.applications import Starlette
-    from starlette.routing import Router
+def _dependants_of(app: Any) -> Iterator[Any]:
+    """Yield FastAPI's analysis of each route and each override, also in the apps and routers inside an app."""
+    from fastapi import APIRouter, Depends
 
-    if app is None or id(app) in visited:
-        return
-    visited[id(app)] = app
-    if not isinstance(app, Starlette | Router):
-        yield from _dependants_of(inspect.getattr_static(app, "app", None), visited)
-        return
-    # Since FastAPI 0.137, the routes of an included router are not copied into the app.
-    for route in getattr(fastapi.routing, "iter_route_contexts", iter)(app.routes):
+    apps = nested_apps(app)
+    routes = [route for nested in apps if is_router(nested) for route in nested.routes]
+    included = {id(getattr(route, "original_router", None)) for route in routes}  # checked with what includes them
+    for nested in apps:
+        if is_router(nested) and id(nested) not in included:
+            yield from _dependants_of_routes(nested)
+        for override in getattr(nested, "dependency_overrides", {}).values():
+            router = APIRouter()
+            with contextlib.suppress(Exception):  # FastAPI analyzes it only for a request that needs it
+                router.add_api_route("/", lambda: None, dependencies=[Depends(override)])
+            yield from _dependants_of_routes(router)
+
+
+def _dependants_of_routes(router: Any) -> Iterator[Any]:
+    import fastapi.routing
+
+    # Since FastAPI 0.137, the routes of an included router are analyzed again, with the dependencies of the inclusion.
+    for route in getattr(fastapi.routing, "iter_route_contexts", iter)(router.routes):
         if (dependant := getattr(route, "dependant", None)) is not None:
             yield dependant
-        else:
-            yield from _dependants_of(getattr(route, "app", None), visited)
 
 
 def _check(dependant: Any) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
 from zmesh.serve._routing import event_loop
-from zmesh.serve._server.asgi_app import build_ingress_app
+from zmesh.serve._server.asgi_app import build_ingress_app, pass_on_serve_errors, wrap_router
 from zmesh.serve._server.response_encoding import (
     TEXT,
     encode_body,
@@ -55,7 +55,9 @@ class UserCallable:
             self.object = target
             self.asgi = target if is_asgi(target) else None
         if self.asgi is not None and not inline:
+            self.asgi = wrap_router(self.asgi)
             check_annotations(self.asgi)
+            pass_on_serve_errors(self.asgi)
 
     def function(self, method: str) -> tuple[Callable[..., Any], bool]:
         """Return a method of the object, and whether it is async.

@@ -1,0 +1,182 @@
+"""Which app a replica serves if it is a variable of a module, and what is added to it. A new import is the replica."""
+
+import asyncio
+import importlib
+import sys
+
+import pytest
+
+from tests.serve.in_process_server import ask, serving
+from zmesh import serve
+from zmesh._api import internal
+from zmesh.exceptions import ConfigError
+from zmesh.serve._module_apps import pack
+from zmesh.serve._server.route_annotations import check_annotations
+from zmesh.serve.deployment import INGRESS, deployment_of, plan_of
+from zmesh.serve.exceptions import BackPressureError
+
+fastapi = pytest.importorskip("fastapi", reason="in the extra `libraries`")
+
+SOURCE = """
+import threading
+from fastapi import Depends, FastAPI
+from fastapi.middleware.gzip import GZipMiddleware
+from zmesh import serve
+
+class Keys:
+    def __init__(self):
+        self.valid = {"a", "b", "c"}
+    def __call__(self):
+        pass
+
+app, keys = FastAPI(), Keys()
+app.state.limit = 1
+
+@app.get("/", dependencies=[Depends(keys)])
+def revoke():
+    keys.valid.clear()
+"""
+LOCK = "app.state.lock = threading.Lock()\n"
+CLASS = "@serve.deployment\n@serve.ingress(app)\nclass Api:\n    pass\n"
+GUARDS = {
+    "middleware": lambda shop: shop.app.add_middleware(shop.GZipMiddleware),
+    "override": lambda shop: shop.app.dependency_overrides.update({shop.keys: shop.revoke}),
+}
+VALUES = {
+    "state": lambda shop: setattr(shop.app.state, "limit", 2),
+    "dependency": lambda shop: shop.keys.valid.add("d"),
+    "route": lambda shop: shop.app.get("/more")(shop.revoke),
+    "attribute": lambda shop: setattr(shop.app, "debug", True),
+}
+
+
+@pytest.fixture
+def served(tmp_path, monkeypatch):
+    """Return a function that deploys the module after a change, and returns the replica's app and module."""
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def serve_module(source, change=lambda shop: None, target=lambda shop: getattr(shop, "Api", shop.app), **options):
+        (tmp_path / "module_shop.py").write_text(source)
+        change(shop := importlib.import_module("module_shop"))
+        blob, *_ = pack(plan_of(deployment_of(target(shop), options).bind(), "shop")[0])
+        del sys.modules["module_shop"]
+        loaded, *_ = internal.deserialize(blob)
+        return getattr(loaded, INGRESS, loaded), importlib.import_module("module_shop")
+
+    yield serve_module
+    sys.modules.pop("module_shop", None)
+
+
+@pytest.mark.parametrize("more", ["", LOCK, CLASS])
+@pytest.mark.parametrize("has_ingress", [False, True])
+def test_an_unchanged_app_is_the_modules_own(served, caplog, more, has_ingress):
+    options = {"target": lambda shop: serve.ingress(shop.app)()} if has_ingress else {}
+    app, shop = served(SOURCE + more, **options)
+    assert app is shop.app
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("change", [*GUARDS, *VALUES])
+def test_a_changed_app_is_copied_with_a_warning(served, caplog, change):
+    app, shop = served(SOURCE, (GUARDS | VALUES)[change])
+    assert app is not shop.app
+    assert "what functions change in module_shop.app, module_shop.keys" in caplog.text
+
+
+@pytest.mark.parametrize("more", [LOCK, CLASS])
+@pytest.mark.parametrize("change", GUARDS)
+def test_a_guard_that_cannot_reach_the_replica_is_an_error(served, more, change):
+    with pytest.raises(ConfigError, match=f"module_shop.app, which then lacks the {change}"):
+        served(SOURCE + more, GUARDS[change])
+
+
+@pytest.mark.parametrize("change", [*VALUES, "middleware"])
+def test_another_change_that_cannot_reach_the_replica_gets_a_warning(served, caplog, change):
+    options = {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}} if change in GUARDS else {}
+    app, shop = served(SOURCE + CLASS, (GUARDS | VALUES)[change], **options)
+    assert app is shop.app
+    assert "as its module defines it" in caplog.text
+
+
+def test_a_modules_app_inside_another_gets_a_warning(served, caplog):
+    served(SOURCE, target=lambda shop: shop.GZipMiddleware(shop.app))
+    assert "what functions change in module_shop.app, module_shop.keys" in caplog.text
+
+
+@pytest.mark.parametrize("where", ["override", "attribute", "closure"])
+def test_annotations_are_checked_wherever_they_are(where):
+    def guarded(user: "Missing" = None):  # noqa: F821
+        pass
+
+    class Wrapper:
+        def __init__(self, inner):
+            self.apps = {"inner": inner}
+
+    app = fastapi.FastAPI()
+    if where == "override":
+        app.dependency_overrides[print] = guarded
+    else:
+        app.get("/")(guarded)
+    with pytest.raises(ConfigError, match="parameter 'user'"):
+        check_annotations({"override": app, "attribute": Wrapper(app), "closure": lambda: app}[where])
+
+
+def status_of(folder, app, head="GET / HTTP/1.1", **http):
+    async def run():
+        async with serving(folder, app, **http) as connect:
+            return [(await ask(await connect(), head))[0] for _ in range(2)][-1]
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize(("handled", "expected"), [(None, 503), (500, 503), (429, 429)])
+def test_a_full_queue_gives_503_unless_the_app_handles_it(tmp_path, handled, expected):
+    app, inner = fastapi.FastAPI(), fastapi.FastAPI()
+    app.mount("/", inner)
+    if handled:
+        inner.exception_handler(Exception)(lambda request, error: fastapi.Response(status_code=handled))
+
+    @inner.get("/")
+    def busy():
+        raise BackPressureError("busy")
+
+    assert status_of(tmp_path, app) == expected
+
+
+def test_a_router_can_be_the_ingress(tmp_path):
+    router = fastapi.APIRouter()
+
+    @serve.ingress(router)
+    class Api:
+        @router.get("/")
+        def index(self):
+            return "ok"
+
+    assert status_of(tmp_path, Api) == 200
+
+
+@pytest.mark.parametrize(("proxies", "warnings"), [(None, 1), ([], 0), ("127.0.0.1", 0)])
+def test_an_ignored_local_proxy_gets_one_warning(tmp_path, caplog, proxies, warnings):
+    status_of(tmp_path, lambda: "ok", "GET / HTTP/1.1\r\nx-forwarded-for: 192.0.2.1", forwarded_allow_ips=proxies)
+    assert caplog.text.count("forwarded_allow_ips") == warnings
+
+
+def test_websockets_that_hold_all_slots_get_a_warning(tmp_path, caplog):
+    from websockets.asyncio.client import connect as open_websocket
+
+    app = fastapi.FastAPI()
+
+    @app.websocket("/")
+    async def wait(socket: fastapi.WebSocket):
+        await socket.accept()
+        await socket.receive()
+
+    async def run():
+        async with serving(tmp_path, app) as connect:
+            url = "ws://{}:{}/".format(*connect.address)
+            async with open_websocket(url, proxy=None):
+                assert "WebSockets hold" not in caplog.text
+                async with open_websocket(url, proxy=None):
+                    assert "WebSockets hold all 2 slots" in caplog.text
+
+    asyncio.run(run())
