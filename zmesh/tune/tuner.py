@@ -33,6 +33,7 @@ from zmesh.tune.progress import Progress
 from zmesh.tune.result_grid import ResultGrid, load_results
 from zmesh.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler, create_scheduler
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher, create_searcher
+from zmesh.tune.search._objects import describe_objects, have_changed
 from zmesh.tune.search._variants import classes, merged, outline, parts
 from zmesh.tune.search.sample import Domain, Function
 from zmesh.tune.search.searcher import _without_limiter, parse_objectives, restore_state, stateful_searcher
@@ -372,6 +373,7 @@ class Tuner:
         facts = db.metadata()
         drawn = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
         values = {key: outline(value) for key, value in flat(self._space).items()}
+        objects = describe_objects(self._space)
         prefix = facts.get("prefix") or uuid.uuid4().hex[:8]
         study = Study(self._rules, prefix, name)
         searcher = self._rules.searcher
@@ -382,11 +384,22 @@ class Tuner:
                     "Pass the same trainable or choose a different name"
                 )
             before = facts.get("drawn", drawn)
-            changed = ", ".join(sorted(key for key in before | drawn if before.get(key) != drawn.get(key)))
+            earlier_objects = facts.get("objects", objects)  # earlier releases did not store them
+            verdicts = {key: have_changed(earlier_objects.get(key, []), objects[key]) for key in objects}
+            changed = ", ".join(
+                sorted(key for key in before | drawn if before.get(key) != drawn.get(key) or verdicts.get(key))
+            )
             if changed:
                 raise ConfigError(
                     f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
                     "space or choose a different name"
+                )
+            if uncertain := [key for key in objects if verdicts[key] is None or "objects" not in facts]:
+                _log.warning(
+                    "the objects in %s may differ from those of the experiment in %s. Unless they are the same, in the "
+                    "same order, the search will skip some; in that case, choose a different name",
+                    ", ".join(uncertain),
+                    db.folder,
                 )
             earlier = facts.get("values", values)
             if changed := ", ".join(sorted(key for key in earlier if earlier[key] != values.get(key))):
@@ -422,6 +435,7 @@ class Tuner:
         db.set_metadata(
             prefix=prefix,
             drawn=drawn,
+            objects=objects,
             values=values,
             trainable=name,
             seed=getattr(_without_limiter(searcher), "seed", None),

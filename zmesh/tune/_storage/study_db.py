@@ -37,7 +37,7 @@ from zmesh._runs.checkpoints import (
 )
 from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
-from zmesh.tune._storage import exact_metrics, optuna_views
+from zmesh.tune._storage import damage, exact_metrics, optuna_views
 from zmesh.tune._storage.backups import DRIVER, BackupManager, Statement, describe_driver, snapshot, was_written_here
 from zmesh.tune._storage.optuna_views import config_text
 from zmesh.tune._storage.reader import load_goals, load_settings, load_trials
@@ -56,12 +56,12 @@ from zmesh.tune._storage.schema import (
     report_row,
 )
 from zmesh.tune._storage.uploads import Uploader
-from zmesh.tune.experiment import RUNNING, Trial
+from zmesh.tune.experiment import RUNNING, TERMINATED, Trial
 from zmesh.tune.search.searcher import _without_limiter
 
 LOCK = ".lock"
 ORIGIN = ".url"  # records the URL of the remote storage, without credentials
-SUPERSEDED_DIR = ".superseded"  # local checkpoints of a history that another host has replaced
+SUPERSEDED_DIR = ".superseded"  # local checkpoints of a history that another host has replaced, and damaged ones
 CHECKPOINT_INTERVAL_S = 10.0  # how often a running trial's latest checkpoint is written; the rest follow at its end
 TABLES_S = 0.5  # delay from writing a checkpoint to the next upload, which covers all trials
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
@@ -69,6 +69,7 @@ LARGE_CONFIG_BYTES = 1 << 20  # warn if the first trial's config is larger
 WARN_S = 60.0  # minimum interval between warnings about write errors
 _SHADOWED = "shadowed:"  # followed by a trial ID; see `restore_searcher_space`
 _SET_METADATA = "insert or replace into study values (?, ?)"
+_ADD_LISTING = "insert or ignore into study values (?, ?)"
 
 
 _log = logging.getLogger("zmesh.tune")
@@ -335,7 +336,8 @@ class StudyDB:
 
     def metadata(self) -> dict[str, Any]:
         """Return the values stored by `set_metadata`, except the settings."""
-        rows = self._connection.execute("select key, value from study where key != 'settings'")
+        query = "select key, value from study where key != 'settings' and key not like ?"
+        rows = self._connection.execute(query, (f"{damage.KEY_PREFIX}%",))
         return {key: stored.loads(value) for key, value in rows}
 
     def settings(self) -> Any:
@@ -392,7 +394,7 @@ class StudyDB:
             trials: The trials to save.
             goals: The (metric, mode) of each objective.
         """
-        rows, reports, repeated, exact = [], [], [], []
+        rows, reports, repeated, exact, listings = [], [], [], [], []
         checkpoints: dict[int, dict[int, Checkpoint]] = {}
         for trial in trials:
             first = 0 if trial.repeats else self._saved.get(trial.number, 0)
@@ -402,6 +404,9 @@ class StudyDB:
                 repeated.append((trial.number,))
                 new = self._with_written_checkpoints(trial, new)
             reports += new
+            for iteration, timestamp, _, _, checkpoint in trial.rows[first:]:
+                if checkpoint is not None and checkpoint.is_lent:
+                    listings += _listing_rows(checkpoint, trial.number, iteration, timestamp)
             exact += [
                 (trial.number, iteration, timestamp, exact_metrics.encode(metrics))
                 for iteration, timestamp, _, metrics, _ in trial.rows[first:]
@@ -420,6 +425,8 @@ class StudyDB:
         ]
         if exact:
             statements.append((exact_metrics.INSERT, exact))
+        if listings:
+            statements.append((_ADD_LISTING, listings))
         if goals != self._goals:
             statements.append(("insert or replace into goal values (?, ?, ?, ?)", optuna_views.goal_rows(goals)))
             self._goals = goals
@@ -502,6 +509,7 @@ class StudyDB:
         os.makedirs(folder, exist_ok=True)
         named = self._named.setdefault(trial.number, {})
         changes: list[tuple[str | None, int, int, float]] = []
+        listings: list[tuple[str, bytes]] = []
         failure: Exception | None = None
         for checkpoint, index in kept if last or self._writes_best else kept[-1:]:
             report = trial.rows[index][:2]
@@ -518,6 +526,7 @@ class StudyDB:
                 continue
             self._holders[path], named[report] = checkpoint, path
             changes.append((path, trial.number, *report))
+            listings += _listing_rows(checkpoint, trial.number, *report)
         retained = {trial.rows[index][:2] for _, index in kept}
         # Otherwise the controller saves a finished trial together with the reports of others that decided its end.
         if not last or named.keys() - retained:
@@ -528,7 +537,7 @@ class StudyDB:
             del named[report]
             changes.append((None, trial.number, *report))
         update = "update report set checkpoint = ? where trial = ? and iteration = ? and timestamp = ?"
-        is_recorded = self._write([(update, changes)])
+        is_recorded = self._write([(update, changes), (_ADD_LISTING, listings)])
         self._uploaded_at = min(self._uploaded_at, time.monotonic() - CHECKPOINT_INTERVAL_S + TABLES_S)
         for checkpoint, _ in kept if last else ():
             checkpoint.release()
@@ -550,6 +559,7 @@ class StudyDB:
 
     def load(self) -> list[Trial]:
         """Return all trials as they were last saved."""
+        self._set_aside_damaged_checkpoints()
         is_uploaded = None if self._uploader is None else self._uploader.has
         trials = load_trials(
             self._connection, self.folder, self._remote_checkpoints, self._storage, lent=True, is_uploaded=is_uploaded
@@ -574,6 +584,29 @@ class StudyDB:
             if was_shared:
                 self._share_again(trial)
         return trials
+
+    def _set_aside_damaged_checkpoints(self) -> None:
+        """Move away the latest checkpoints of each unfinished trial until one is intact. Backups may replace them."""
+        reports = "select iteration, timestamp, checkpoint from report where trial = ? order by iteration desc"
+        unfinished = self._connection.execute("select number, state from trial where status != ?", (TERMINATED,))
+        for number, state in unfinished.fetchall():
+            for iteration, timestamp, recorded in self._connection.execute(reports, (number,)).fetchall():
+                if recorded is None:
+                    continue
+                if is_lent_path(recorded):
+                    place = os.path.join(LENT_DIR, os.path.basename(recorded))
+                else:
+                    place = os.path.join(stored.loads(state)["folder"], folder_name(iteration))
+                path, key = os.path.join(self.folder, place), damage.key_of(number, iteration, timestamp)
+                if not exists(path):
+                    continue
+                row = self._connection.execute("select value from study where key = ?", (key,)).fetchone()
+                if row is None or not (reason := damage.find_damage(path, stored.loads(row[0]))):
+                    break
+                target = os.path.join(self.folder, SUPERSEDED_DIR, uuid.uuid4().hex[:8], place)
+                os.makedirs(os.path.dirname(target))
+                os.rename(path, target)
+                _log.warning("skipping a damaged checkpoint, in which %s. It is now in %s", reason, target)
 
     def _share_again(self, trial: Trial) -> None:
         """Replicate an earlier driver's checkpoints to two hosts again, since one of their holders may have failed."""
@@ -601,6 +634,14 @@ def archive_finished_run(folder: str, storage: Storage | None) -> bool:
             rename(folder, folder + ending)
             return True
     return False
+
+
+def _listing_rows(checkpoint: Checkpoint, trial: int, iteration: int, timestamp: float) -> list[tuple[str, bytes]]:
+    """Return the row that describes a local checkpoint's files, or none if they cannot be read."""
+    try:
+        return [(damage.key_of(trial, iteration, timestamp), stored.dumps(damage.list_files(checkpoint.path)))]
+    except OSError:
+        return []
 
 
 def _replace_file(path: str, content: bytes) -> None:

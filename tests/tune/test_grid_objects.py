@@ -1,0 +1,60 @@
+"""A search resumes only if the objects in its grids are those of the earlier run, as far as that can be known."""
+
+import functools
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import zmesh
+from zmesh import tune
+from zmesh.exceptions import ConfigError
+from zmesh.tune.search._objects import describe_objects, have_changed
+
+
+def model(**parameters):
+    return SimpleNamespace(**parameters)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "expected"),
+    [
+        ([Path("a"), Path("b")], [Path("a"), Path("b")], False),
+        ([Path("x/a"), Path("y/a")], [Path("y/a"), Path("x/a")], True),
+        ([Path("a"), Path("b")], [Path("c"), Path("b")], True),
+        ([Path("x/a"), Path("x/b")], [Path("y/a"), Path("y/b")], None),
+        ([int, float], [float, int], True),
+        ([np.ones(2), np.zeros(2)], [np.ones(2), np.zeros(2)], False),
+        ([np.ones(2), np.zeros(2)], [np.ones(2), np.zeros(3)], True),
+        ([{"m": model(a=1)}, {"m": model(a=2)}], [{"m": model(a=2)}, {"m": model(a=1)}], True),
+        ([model(tags={"a", "b"}, size=1)], [model(size=1, tags={"b", "a"})], False),
+        ([model(weights=1), model(weights=2)], [model(weights=3), model(weights=4)], None),
+        ([model(lock=threading.Lock())], [model(lock=threading.Lock())], None),
+        ([lambda: 1, lambda: 2], [lambda: 2, lambda: 1], True),
+        ([functools.partial(max, 1), functools.partial(max, 2)], [functools.partial(max, 2)] * 2, True),
+    ],
+)
+@pytest.mark.parametrize("domain", [tune.grid_search, tune.choice])
+def test_objects_are_compared(before, now, expected, domain):
+    assert have_changed(*(describe_objects({"x": domain(values)})["x"] for values in (before, now))) is expected
+
+
+def test_a_reordered_grid_does_not_resume(tmp_path, caplog):
+    class Interrupt(tune.Callback):
+        def on_trial_complete(self, *args, **kwargs):
+            raise KeyboardInterrupt
+
+    def search(names, *callbacks):
+        space = {"file": tune.grid_search([Path(name) for name in names])}
+        config = tune.RunConfig(name="files", storage_path=tmp_path, callbacks=list(callbacks), verbose=0)
+        return tune.Tuner(lambda config: {"name": config["file"].name}, param_space=space, run_config=config).fit()
+
+    with zmesh.testing.mesh():
+        with pytest.raises(KeyboardInterrupt):
+            search("abc", Interrupt())
+        with pytest.raises(ConfigError, match="differs in file"):
+            search("cba")
+        assert sorted(result.metrics["name"] for result in search("abc")) == list("abc")
+    assert "may differ" not in caplog.text
