@@ -172,6 +172,41 @@ def test_a_sampler_that_is_replaced_is_mentioned() -> None:
     assert "SubsetRandomSampler" in said
 
 
+def test_the_indices_of_a_random_sampler_are_split() -> None:
+    def loop() -> Any:
+        data, tools = list(range(1000)), torch.utils.data
+        torch.manual_seed(train.get_context().get_world_rank())
+        samplers = [
+            tools.RandomSampler(data, num_samples=100),
+            tools.WeightedRandomSampler([1] * 50 + [0] * 950, 50, replacement=False),
+            tools.SubsetRandomSampler(range(7)),
+        ]
+        loaders = [prepare_data_loader(tools.DataLoader(data, sampler=sampler)) for sampler in samplers]
+        epochs = [[int(batch) for batch in loader] for loader in (*loaders, loaders[0])]
+        ranks = [None, None]
+        torch.distributed.all_gather_object(ranks, epochs)
+        return [sorted(first + second) for first, second in zip(*ranks, strict=True)]
+
+    limited, weighted, subset, next_epoch = fit(loop)
+    assert len(limited) == len(set(limited)) == 100
+    assert next_epoch != limited
+    assert weighted == list(range(50))
+    assert (len(subset), set(subset)) == (8, set(range(7)))
+
+
+def test_a_loader_accepts_the_shard_of_an_iterable_dataset() -> None:
+    class Numbers(torch.utils.data.IterableDataset):
+        def __iter__(self) -> Iterator[int]:
+            return iter(range(8))
+
+    def loop() -> Any:
+        loaders = [torch.utils.data.DataLoader(train.get_dataset_shard(name), 2) for name in ("numbers", "tensors")]
+        return [len(batch) for batch in prepare_data_loader(loaders[0])], len(loaders[1])
+
+    datasets = {"numbers": Numbers(), "tensors": torch.utils.data.TensorDataset(torch.arange(8))}
+    assert TorchTrainer(loop, scaling_config=TWO, datasets=datasets).fit().return_value == ([2, 2], 2)
+
+
 def test_a_reported_tensor_of_several_numbers_is_a_copy_without_gradients() -> None:
     counts = torch.zeros(2, requires_grad=True)
     reported = plain({"counts": counts})["counts"]

@@ -44,13 +44,17 @@ def write(path: str, facts: dict[str, Any], arrays: Arrays) -> None:
         state = {"format": FORMAT, "zmesh": __version__, "files": list(arrays), **facts}
         Path(folder, STATE).write_text(json.dumps(state, indent=1))
         for name, content in arrays.items():
-            with open(Path(folder, f"{name}.npz"), "wb") as file:
+            with open(Path(folder, _file_name(name)), "wb") as file:
                 np.savez(file, **content)  # type: ignore[arg-type]  # its stub takes one for a flag
         os.rename(folder, os.path.join(path, COMMITTED))
     finally:
         for partial in Path(path).glob(f"{COMMITTED}.*.partial"):
             shutil.rmtree(partial, ignore_errors=True)
     _move_into_place(path)
+
+
+def _file_name(name: str) -> str:
+    return f"{name.replace('/', '%2F')}.npz"  # it may include the name of a policy
 
 
 def _move_into_place(path: str) -> None:
@@ -88,7 +92,7 @@ def read(path: Any) -> tuple[dict[str, Any], Arrays]:
     arrays = {}
     for name in facts.get("files") or [file.stem for file in folder.glob("*.npz")]:
         try:
-            with np.load(_current(folder, f"{name}.npz"), allow_pickle=False) as content:
+            with np.load(_current(folder, _file_name(name)), allow_pickle=False) as content:
                 arrays[name] = dict(content)
         except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
             raise ConfigError(f"the checkpoint in {path} is corrupt: {name}.npz: {error}") from None

@@ -49,9 +49,9 @@ def _one_of(*values: Any) -> Check:
 
 
 def _is_schedule(value: Any) -> bool:
-    """Return whether a value is a positive number, or [[0, number], [step, number], ...]."""
+    """Return whether a value is a non-negative number, or [[0, number], [step, number], ...]."""
     if not isinstance(value, list | tuple):
-        return _positive(value)
+        return _number(0)(value)
     steps = [step for step, _ in value]
     return steps[:1] == [0] and steps == sorted(set(steps)) and all(_number(0)(number) for _, number in value)
 
@@ -131,7 +131,7 @@ COMMON = {
         _or_none(_number(0)),
         "a non-negative number, or None to use a GPU of this process if it has one",
     ),
-    "lr": Option("training", 1e-3, _is_schedule, "a positive number, or [[0, number], [step, number], ...]"),
+    "lr": Option("training", 1e-3, _is_schedule, "a non-negative number, or [[0, number], [step, number], ...]"),
     "gamma": Option("training", 0.99, _number(0, 1), "a number between 0 and 1"),
     "grad_clip": Option("training", 0.5, _or_none(_positive), "a positive number, or None"),
     "train_batch_size_per_learner": Option("training", 1024, _count(1), "a positive integer number of steps"),
@@ -245,9 +245,7 @@ REPLAYED = {name: one for name, one in COMMON.items() if name != "observation_fi
 SAC = REPLAYED | {
     "grad_clip": replace(COMMON["grad_clip"], default=None),
     **{
-        name: Option(
-            "training", None, _or_none(_is_schedule), "a positive number or a schedule as for lr, or None to use lr"
-        )
+        name: Option("training", None, _or_none(_is_schedule), "a number or a schedule as for lr, or None to use lr")
         for name in ("actor_lr", "critic_lr", "alpha_lr")
     },
     "initial_alpha": Option("training", 1.0, _positive, "a positive number"),

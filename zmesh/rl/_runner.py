@@ -92,6 +92,7 @@ class EnvRunner:
         self._envs: list[Any] = []  # created by the first call, which can raise their errors to the caller
         self._steps = 0  # of each environment
         self._is_checked = False
+        self._was_interrupted = False  # by an exception in `sample`
         self._totals, self._lengths = [0.0] * width, [0] * width
         self._has_ended = [False] * width
 
@@ -193,8 +194,13 @@ class EnvRunner:
         with self._generators, one_thread():
             if not self._envs:
                 self._make()
+                self._was_interrupted = True
                 self._begin(self._seeds)
+            elif self._was_interrupted:  # the episodes are in an unknown state
+                self._begin([seed.spawn(1)[0] for seed in self._seeds])
+            self._was_interrupted = True
             fragment = self._sample(policy, steps)
+            self._was_interrupted = False
         if self._callbacks is None:
             return fragment
         return fragment, [entry for logger in self._loggers for entry in logger.take()]

@@ -10,7 +10,7 @@ import numpy as np
 from zmesh._api import functions as api
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
-from zmesh.exceptions import ActorError
+from zmesh.exceptions import ActorError, GetTimeoutError
 from zmesh.remote_function import remote
 from zmesh.rl._multi_agent.runner import MultiAgentEnvRunner
 from zmesh.rl._placement import release_options
@@ -156,6 +156,8 @@ class EnvRunnerGroup:
                 tries += 1
                 has_died = isinstance(error, ActorError) and not getattr(error, "actor_init_failed", False)
                 if tries == TRIES_MAX or not (has_died or self._replaces_failed):
+                    if type(error) is not GetTimeoutError:  # the call has failed for good, so the next one starts anew
+                        self._calls, self._refs = [], []
                     raise
                 self._replace(number, error)
 

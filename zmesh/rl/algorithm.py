@@ -161,13 +161,15 @@ class Algorithm:
             self._options["policy_mapping_fn"] = StoredMapping(self._policy_agents)
         if self._policy_agents is None and self._options["policies_to_train"] is not None:
             warn_unused("policies_to_train", "the environment has a single agent")
-        for spaces in self._spaces.values():
+        found = {name: masks.mask_columns(spaces.observation, spaces.action) for name, spaces in self._spaces.items()}
+        self._masks = {name: columns for name, columns in found.items() if columns is not None}
+        for name, spaces in self._spaces.items():
             if self.config.name == "SAC" and is_image_space(spaces.observation):
                 raise ConfigError("SAC does not support image observations. Use PPO, or use vector observations")
             has_mask = masks.KEY in getattr(spaces.observation, "spaces", ()) and not self._options.get(
                 "rl_module_spec"
             )
-            if has_mask and masks.mask_columns(spaces.observation, spaces.action) is None:
+            if has_mask and name not in self._masks:
                 warn_unused(masks.KEY, "masking requires Discrete(n) actions and a Box or MultiBinary mask of size n")
 
     def _build_learner(self) -> None:
@@ -359,6 +361,7 @@ class Algorithm:
             parts = [getattr(fragment, "parts", {DEFAULT: fragment}) for fragment in fragments]
             size = max(sum(part[name].size for part in parts) for name in self._spaces)
             check_single_step(self._options, self.config.known, size)
+        self._check_masks(fragments)
         if self._learner_group is None:
             learned = self._learner.learn(fragments, self._steps)
         else:
@@ -370,6 +373,14 @@ class Algorithm:
         timers["sample_s"] += sampled - begun
         timers["learn_s"] += time.perf_counter() - sampled
         return learned
+
+    def _check_masks(self, fragments: list[Any]) -> None:
+        """Warn if an action was chosen although the mask allowed none."""
+        for name, columns in self._masks.items():
+            for fragment in fragments:
+                part = fragment.parts[name] if self._policy_agents else fragment
+                if (part.real & ~part.observations[:-1, :, columns].any(-1)).any():
+                    warn_once(f"an action_mask of {self._factory.name} forbids every action, so it is ignored")
 
     def _sample(self) -> list[Fragment]:
         """Return one fragment per runner.

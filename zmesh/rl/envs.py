@@ -198,6 +198,19 @@ def _takes(function: Callable[..., Any], name: str) -> bool:
         return False
 
 
+def _contains(space: Any, value: Any) -> bool:
+    """Like `space.contains`, except that a Box of floats also accepts floats of a higher precision."""
+    from gymnasium import spaces
+
+    if type(space) is spaces.Dict and isinstance(value, dict) and value.keys() == space.spaces.keys():
+        return all(_contains(part, value[key]) for key, part in space.spaces.items())
+    if type(space) is spaces.Tuple and isinstance(value, tuple | list) and len(value) == len(space):
+        return all(map(_contains, space, value))
+    if isinstance(space, spaces.Box) and isinstance(value, np.ndarray) and value.dtype.kind == space.dtype.kind == "f":
+        value = value.astype(space.dtype, copy=False)
+    return bool(space.contains(value))
+
+
 class Spaces:
     """Converts between an environment's spaces and the flat arrays that policies use.
 
@@ -252,7 +265,7 @@ class Spaces:
                 f"{self.action}"
             )
         self.outputs = int(self.action.n) if self._choices is None else math.prod(self._choices)
-        if self.outputs > COMBINATIONS_MAX:
+        if self._choices is not None and self.outputs > COMBINATIONS_MAX:
             raise ConfigError(
                 f"{factory.name}: the action space {self.action} has {self.outputs:,} combinations, but the limit is "
                 f"{COMBINATIONS_MAX:,}. Use a Box and round the actions in the environment instead"
@@ -282,7 +295,7 @@ class Spaces:
             return found.reshape(-1)
         from gymnasium.spaces import flatten
 
-        if not self.observation.contains(observation):
+        if not _contains(self.observation, observation):
             raise EnvError(f"observation {observation!r} is not in the space {self.observation}")
         return np.asarray(flatten(self.observation, observation))
 

@@ -6,6 +6,7 @@ every n-th item.
 
 import logging
 import os
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -144,6 +145,16 @@ class _EveryNth:
 
     def __init__(self, dataset: Any, rank: int, size: int, name: str | None = None) -> None:
         self._dataset, self._rank, self._size, self._name = dataset, rank, size, name
+        self._register_with_torch()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._register_with_torch()
+
+    def _register_with_torch(self) -> None:
+        """Make a DataLoader iterate over the shard of an IterableDataset, instead of indexing it."""
+        if (data := sys.modules.get("torch.utils.data")) is not None:
+            data.IterableDataset.register(_EveryNth)
 
     def __iter__(self) -> Iterator[Any]:
         items, session = iter(self._dataset), current()
@@ -164,8 +175,11 @@ class _EveryNth:
             )
 
 
-class _EveryNthOfSequence(_EveryNth):
+class _EveryNthOfSequence:
     """Every n-th item of a sequence, with random access so that a DataLoader can shuffle it."""
+
+    def __init__(self, dataset: Any, rank: int, size: int) -> None:
+        self._dataset, self._rank, self._size = dataset, rank, size
 
     def __len__(self) -> int:
         return len(self._dataset) // self._size

@@ -291,7 +291,20 @@ def _with_distributed_sampler(loader: "DataLoader[Any]", rank_info: RankInfo) ->
             f"cannot split a loader with a {type(batches).__name__} as batch_sampler across ranks. Make it yield the "
             "same number of distinct batches on each rank, and pass add_dist_sampler=False"
         )
-    if rank_info.rank == 0 and not isinstance(sampler, data.SequentialSampler | data.RandomSampler):
+    is_permutation = type(sampler) is data.RandomSampler and not sampler.replacement
+    if type(sampler) in (data.RandomSampler, data.WeightedRandomSampler, data.SubsetRandomSampler) and not (
+        is_permutation and len(sampler) == len(loader.dataset)
+    ):
+        from zmesh.train._samplers import ShardedSampler
+
+        if rank_info.rank == 0 and type(sampler) is data.SubsetRandomSampler:
+            _log.warning(
+                "splitting the indices of the loader's SubsetRandomSampler, which must be the same on every rank. If "
+                "each rank has its own, pass add_dist_sampler=False"
+            )
+        sharded = ShardedSampler(sampler, rank_info.world_size, rank_info.rank)
+        return data.DataLoader(loader.dataset, sampler=sharded, **settings)
+    if rank_info.rank == 0 and not (is_permutation or isinstance(sampler, data.SequentialSampler)):
         _log.warning(
             "replacing the loader's %s with a DistributedSampler over the whole dataset. Pass add_dist_sampler=False "
             "to keep it",

@@ -1,5 +1,6 @@
 """Assigns policies to agents, and combines the policies' learners into one."""
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -22,6 +23,8 @@ from zmesh.rl.module import RLModule
 DEFAULT = "default_policy"
 PROBED_EPISODES = 64  # trial calls of policy_mapping_fn per agent, to learn which policies the agent can have
 PROBED_EPISODES_MAX = 10_000  # if a policy's spaces are still unknown
+
+_log = logging.getLogger("zmesh.rl")
 
 PolicyAgents = dict[str, tuple[Any, ...]]  # {policy: the agents for which it is known to act}
 
@@ -284,10 +287,15 @@ class MultiAgentLearner:
         return facts, arrays
 
     def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
-        """Restore the state returned by `state`."""
-        if missing := [name for name in self._learners if name not in facts]:
-            raise ConfigError(f"the checkpoint does not contain the policies {missing}")
+        """Restore the state returned by `state`. Policies that it lacks keep their weights."""
+        missing = [name for name in self._learners if name not in facts]
+        if len(missing) == len(self._learners):
+            raise ConfigError(f"the checkpoint does not contain the policies {missing}; it has {list(facts)}")
+        if missing:
+            _log.warning("the checkpoint does not contain the policies %s, so they keep their weights", missing)
         for name, one in self._learners.items():
+            if name in missing:
+                continue
             mine = {
                 kind.removesuffix(f"-{name}"): content for kind, content in arrays.items() if kind.endswith(f"-{name}")
             }

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.actor_critic import is_image_space
+from zmesh.rl._unused_options import warn_once
 
 FILTERS = ((16, 8, 4), (32, 4, 2))  # the default for images. Source: Mnih et al. 2013, arXiv:1312.5602
 ACTIVATIONS = {"tanh": nn.Tanh, "relu": nn.ReLU}
@@ -130,6 +131,11 @@ class Own(nn.Module):  # type: ignore[misc]
         self.module, self.memory = make(*spaces), 0
         if not isinstance(self.module, nn.Module):
             raise ConfigError(f"rl_module_spec must return a torch.nn.Module; got {self.module!r}")
+        if layers := sorted({type(layer).__name__ for layer in self.module.modules() if _needs_training_mode(layer)}):
+            warn_once(
+                f"{type(self.module).__name__} runs in eval mode, so its {' and '.join(layers)} layers drop nothing "
+                "and update no statistics. Remove them, use LayerNorm, or call eval() on them to confirm that"
+            )
         self.eval()  # the probability of an action must be the same when it is learned from
         found = self._probe(spaces[0], torch.zeros(2, *shape))
         shapes = [tuple(getattr(one, "shape", ())) for one in found] if isinstance(found, tuple | list) else found
@@ -157,6 +163,11 @@ class Own(nn.Module):  # type: ignore[misc]
 
     def rescale(self, factor: float) -> None:
         """Do nothing, because the value head is unknown. The module adapts to the new scale in a few updates."""
+
+
+def _needs_training_mode(layer: nn.Module) -> bool:
+    drops = "Dropout" in type(layer).__name__ and getattr(layer, "p", 0) > 0
+    return bool(layer.training and (drops or getattr(layer, "track_running_stats", False)))
 
 
 def _unflattened(space: Any, rows: Tensor) -> Any:

@@ -1,0 +1,25 @@
+"""Splits the indices that one of torch's random samplers draws across the ranks. Importing this imports torch."""
+
+import copy
+import itertools
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+
+class ShardedSampler(torch.utils.data.DistributedSampler):  # type: ignore[misc]  # torch may be absent, and is Any
+    """Draws the same indices on every rank, and yields this rank's share. It draws others in each epoch.
+
+    As in the base class, the first indices are repeated so that all shares have the same length.
+    """
+
+    def __init__(self, sampler: Any, ranks: int, rank: int) -> None:
+        super().__init__(range(len(sampler)), ranks, rank, shuffle=False)
+        self._sampler = copy.copy(sampler)
+
+    def __iter__(self) -> Iterator[int]:
+        self._sampler.generator = torch.Generator().manual_seed(self.epoch)
+        self.epoch += 1  # a program that never calls `set_epoch` must not see only one sample of its data
+        indices = itertools.cycle(list(self._sampler))
+        yield from itertools.islice(indices, self.rank, self.total_size, self.num_replicas)
