@@ -1,8 +1,11 @@
 """Tables, workbooks and media that their own libraries wrote, and the export to Arrow streams."""
 
+import contextlib
 import datetime as dt
 import functools
+import io
 import json
+import re
 import zipfile
 
 import pytest
@@ -315,3 +318,192 @@ def test_escapes_in_a_workbook_are_decoded_once(is_shared, tmp_path):
             archive.writestr(name, text)
     text = "a\rb _x000D_ x005F_ \U0001f600"
     assert data.read_excel(tmp_path).take_all() == [{text: text}]
+
+
+def workbooks(folder, *sheets):
+    for number, rows in enumerate(sheets):
+        (workbook(folder, rows) / "a.xlsx").rename(folder / f"{number}.xlsx")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("rows", "names", "warning"),
+    [
+        ([["Report:", "Sales"], [], ["Region", 2024, 2025], ["North", 1, 2]], ["Region", "2024", "2025"], "a title"),
+        ([["Staff"], ["name", "town"], ["a", "b"]], ["name", "town"], "a title"),
+        ([["Staff", "all"], ["w", "x", "y", "z"], ["a", "b", "c", "d"]], ["w", "x", "y", "z"], "a title"),
+        ([["Staff"], [], ["name"], ["a"]], ["name"], "a title"),
+        ([["a", "b"], [1, 2], ["Total", 2]], ["a", "b"], "totals"),
+        ([[1.5, 2], [3, 4]], ["1.5", "2"], "only numbers"),
+        ([["a", "b"], [1, 2], ["a", "b"], [3, 4]], ["a", "b"], "repeats its header"),
+    ],
+)
+def test_the_header_of_a_workbook_is_checked_as_in_csv(rows, names, warning, tmp_path, caplog):
+    assert [*data.read_excel(workbook(tmp_path, rows)).take_all()[0]] == names
+    assert warning in caplog.text
+
+
+def test_a_table_above_a_wider_one_is_no_title(tmp_path):
+    rows = [["id", "n"], [1, 2], [2, 4], [3, 6], [], ["w", "x", "y", "z"], [1, 2, 3, 4]]
+    with pytest.raises(ValueError, match="skip_rows=5"):
+        data.read_excel(workbook(tmp_path, rows)).count()
+
+
+def test_workbooks_get_one_schema(tmp_path, caplog):
+    first = [["article", "sold", "code"], [1001, 1, "12"], [1002, "NA", "NA"]]
+    source = data.read_excel(workbooks(tmp_path, first, [["Article", "sold", "note"], ["A-7", 2.5, True]]))
+    assert [tuple(row.values()) for row in source.take_all()] == [
+        ("1001", 1.0, "12", None),
+        ("1002", None, "NA", None),
+        ("A-7", 2.5, None, True),
+    ]
+    assert all(text in caplog.text for text in ("differ only in case", "read as text", "has cells of text"))
+    typed = data.read_excel(tmp_path, column_types={"sold": str, "code": int}).take_all()
+    assert [(row["sold"], row["code"]) for row in typed] == [("1", 12), ("NA", None), ("2.5", None)]
+    with pytest.raises(ValueError, match=r"1\.xlsx: column 'sold'"):
+        data.read_excel(tmp_path, column_types={"sold": int}).take_all()
+    with pytest.raises(ValueError, match="column_types has 'price'"):
+        data.read_excel(tmp_path, column_types={"price": int}).take_all()
+
+
+def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path):
+    book = library("openpyxl").load_workbook(workbook(tmp_path, [["price", "pieces"], [3, 3]]) / "a.xlsx")
+    book.active["A2"].number_format, book.active["B2"].number_format = "#,##0.00", '0" pcs.0"'
+    book.save(tmp_path / "a.xlsx")
+    assert data.read_excel(tmp_path).take_batch(batch_format="pyarrow").schema.types == [pa.float64(), pa.int64()]
+
+
+@pytest.mark.parametrize("is_calculated", [False, True])
+def test_the_placeholder_of_a_formula_gets_a_warning(is_calculated, tmp_path, caplog):
+    with zipfile.ZipFile(workbook(tmp_path, [["a"], ["=1+1"]]) / "a.xlsx") as archive:
+        parts = {name: archive.read(name).decode() for name in archive.namelist()}
+    with zipfile.ZipFile(tmp_path / "a.xlsx", "w") as archive:
+        for name, text in parts.items():
+            text = re.sub("<v ?/>|<v></v>", "<v>0</v>", text)
+            archive.writestr(name, text.replace('fullCalcOnLoad="1"', "") if is_calculated else text)
+    assert data.read_excel(tmp_path).take_all() == [{"a": 0}]
+    assert ("formula in A2" in caplog.text) != is_calculated
+
+
+class Pipe(io.RawIOBase):
+    """Keeps an encoder from going back to fill in lengths."""
+
+    content = b""
+
+    def writable(self):
+        return True
+
+    def write(self, part):
+        self.content += bytes(part)
+        return len(part)
+
+
+@pytest.mark.parametrize("form", ["streamed", "joined"])
+@pytest.mark.parametrize(
+    ("extension", "codec"), [("mp3", "libmp3lame"), ("ogg", "libopus"), ("flac", "flac"), ("wav", "pcm_s16le")]
+)
+def test_a_recording_is_read_whole(extension, codec, form, tmp_path):
+    av, path, pipe, rate = library("av"), tmp_path / f"a.{extension}", Pipe(), 48_000
+    sound = np.sin(np.arange(3 * rate, dtype="float32") / 20) / 10
+    sound[: rate // 2] = np.random.default_rng(0).uniform(-0.5, 0.5, rate // 2)  # the beginning takes the most bits
+    is_joined = form == "joined" and extension in ("mp3", "ogg")
+    options = {"flags": "+qscale", "global_quality": "472"} if extension == "mp3" else {}
+    content = b""
+    for _ in range(1 + is_joined):
+        with av.open(pipe if form == "streamed" else path, "w", extension) as container:
+            stream = container.add_stream(codec, rate=rate, layout="mono", options=options)
+            frame = av.AudioFrame.from_ndarray(sound[None], "flt", "mono")
+            frame.sample_rate, frame.pts = rate, 0
+            container.mux(stream.encode(frame) + stream.encode())
+        content += pipe.content or path.read_bytes()
+    path.write_bytes(re.sub(rb"data\xff{4}", b"data\0\0\0\0", content, count=1))
+    (row,) = data.read_audio(path).take_all()
+    assert row["amplitude"].shape[1] / row["sample_rate"] == pytest.approx(3 + 3 * is_joined, abs=0.15)
+    assert np.abs(row["amplitude"][0, rate : 2 * rate]).max() == pytest.approx(0.1, abs=0.02)
+
+
+def test_videos_with_foreign_tags_are_sampled_and_resized(tmp_path):
+    av = library("av")
+    write_noise(av, tmp_path / "a.mts", "mpeg2video", {})
+    with av.open(tmp_path / "b.avi", "w") as container:
+        container.metadata["title"] = "Caf#"
+        stream = container.add_stream("mpeg4", rate=5, width=32, height=16)
+        container.mux(stream.encode(av.VideoFrame.from_ndarray(np.zeros((16, 32, 3), np.uint8))) + stream.encode())
+    (tmp_path / "b.avi").write_bytes((tmp_path / "b.avi").read_bytes().replace(b"Caf#", b"Caf\xe9"))
+    batch = data.read_videos(tmp_path, fps=5, resize=(8, 12)).take_batch()
+    assert (batch["frame"].shape, batch["frame_index"].tolist()) == ((7, 8, 12, 3), [0, 5, 10, 15, 20, 25, 0])
+
+
+def test_delta_keeps_constraints_and_the_rows_of_other_writers(tmp_path, monkeypatch):
+    delta = library("deltalake")
+    schema = pa.schema([pa.field("id", pa.int64(), nullable=False, metadata={"comment": "the key"})])
+    write = delta.write_deltalake
+    write(tmp_path, pa.table({"id": [1, 2]}, schema))
+    data.range(1).write_delta(tmp_path)
+    with pytest.raises(SchemaError, match="NOT NULL"):
+        data.from_items([{"id": 1}, {"id": None}]).write_delta(tmp_path, mode="overwrite")
+
+    def write_late(*args, **kwargs):
+        write(tmp_path, pa.table({"id": [100]}, schema), mode="append")
+        write(*args, **kwargs)
+
+    monkeypatch.setattr(delta, "write_deltalake", write_late)
+    with contextlib.suppress(delta.exceptions.CommitFailedError):
+        data.read_delta(tmp_path).limit(1).write_delta(tmp_path, mode="overwrite")
+    assert data.read_delta(tmp_path).max("id") == 100
+    (field,) = delta.DeltaTable(tmp_path).schema().fields
+    assert (field.nullable, field.metadata) == (False, {"comment": "the key"})
+
+
+def test_delta_merges_what_changes_no_value(tmp_path):
+    library("deltalake")
+    data.from_items([{"id": 1, "coupon": None, "tags": [], "at": {"x": 1}}]).write_delta(tmp_path)
+    second = {"id": 2.0, "coupon": "SPRING", "tags": ["a"], "at": {"x": 2, "y": "b"}}
+    data.from_items([second]).write_delta(tmp_path)
+    first = {"id": 1, "coupon": None, "tags": [], "at": {"x": 1, "y": None}}
+    assert data.read_delta(tmp_path).sort("id").take_all() == [first, second]
+    with pytest.raises(SchemaError, match="no type for the column 'took'"):
+        data.from_items([{"took": dt.timedelta(1)}]).write_delta(tmp_path)
+
+
+def test_delta_opens_only_the_files_that_it_needs_and_refuses_others(tmp_path):
+    library("deltalake").write_deltalake(tmp_path, pa.table({"day": ["a b", "c%20"], "n": [1, 2]}), partition_by="day")
+    for path, mode in (tmp_path, "append"), (tmp_path, "overwrite"), (tmp_path / "day=new", "append"):
+        with pytest.raises(ValueError, match="holds a Delta Lake table"):
+            data.range(1).write_parquet(path, mode=mode)
+    next(tmp_path.glob("day=c*/*")).unlink()
+    assert data.read_delta(tmp_path).filter(expr=col("day") == "a b").take_all() == [{"day": "a b", "n": 1}]
+    assert data.read_delta(tmp_path).count() == 2
+
+
+def test_delta_reads_int96_timestamps_of_any_year(tmp_path):
+    delta, rows = library("deltalake"), pa.table({"until": [dt.datetime(9999, 12, 31, tzinfo=dt.UTC)]})
+    delta.write_deltalake(tmp_path, rows)
+    (path,) = tmp_path.glob("*.parquet")
+    library("pyarrow.parquet").write_table(rows, path, use_deprecated_int96_timestamps=True, store_schema=False)
+    (log,) = tmp_path.glob("_delta_log/*0.json")
+    log.write_text(re.sub(r'"size":\d+', f'"size":{path.stat().st_size}', log.read_text()))
+    assert data.read_delta(tmp_path).take_all() == rows.to_pylist()
+
+
+@pytest.mark.parametrize(
+    ("read", "option", "advice"),
+    [
+        (data.read_delta, "partition_filters", "use filter"),
+        (data.read_delta, "on_error", "see help"),
+        (data.read_excel, "columns", "use select_columns"),
+        (lambda path, **options: data.read_iceberg(table_identifier="a.b", **options), "catalog", "pass its name"),
+    ],
+)
+def test_an_option_of_another_reader_is_refused_with_advice(read, option, advice, tmp_path):
+    for name in ("deltalake", "pyiceberg"):
+        library(name)
+    with pytest.raises(TypeError, match=f"has no option '{option}': {advice}"):
+        read(workbook(tmp_path, [["a"]]), **{option: "x"})
+
+
+def test_a_column_named_path_and_late_versions_get_warnings(save, caplog):
+    path = save("path,version\n" + "a,1.5\n" * 1000 + "a,3.1\na,3.10\n", "a.csv")
+    assert data.read_csv(path, include_paths=True).take_all()[0]["path"] == "a"
+    assert "include_paths has no effect" in caplog.text
+    assert "may be versions" in caplog.text

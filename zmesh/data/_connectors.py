@@ -4,17 +4,26 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Unpack
 
+import pyarrow as pa
+
 from zmesh._base.extras import require
 from zmesh._base.urls import redacted_errors
-from zmesh.data._engine.counts import parse_optional_count
-from zmesh.data._engine.formats import excel, files, media, table_formats
+from zmesh.data._engine.counts import parse_count, parse_optional_count
+from zmesh.data._engine.formats import csv_inference, excel_inference, files, media, table_formats
 from zmesh.data._engine.plan import Read, parse_columns
 from zmesh.data._identity import recipes
 from zmesh.data._types import FileOptions, Path, Paths, ReadOptions
 from zmesh.data._write import _absolute_path
 from zmesh.data.dataset import Dataset
 from zmesh.data.expressions import Expr
-from zmesh.data.sources import _accepts_parallelism, _read_files, _with_read_options
+from zmesh.data.sources import (
+    _accepts_parallelism,
+    _check_read_options,
+    _inferred_node,
+    _pop_listing,
+    _read_files,
+    _with_read_options,
+)
 
 
 @_accepts_parallelism
@@ -38,6 +47,7 @@ def read_delta(
         options: Options of the read tasks; see `read_parquet`.
     """
     require("read_delta", "deltalake")
+    _check_read_options("read_delta", options, reads_files=False)
     version = parse_optional_count("version", version, 0)
     source = table_formats.delta_source(_absolute_path(path, None), version, storage_options, override_num_blocks)
     dataset = _read_snapshot(recipes.DELTA, *source, override_num_blocks, options)
@@ -66,6 +76,9 @@ def read_iceberg(
         options: Options of the read tasks; see `read_parquet`.
     """
     require("read_iceberg", "pyiceberg")
+    if "catalog" in options:
+        raise TypeError("read_iceberg has no option 'catalog': pass its name and properties as catalog_kwargs")
+    _check_read_options("read_iceberg", options, reads_files=False)
     if isinstance(row_filter, Expr):
         raise TypeError(f"row_filter must be a string or a PyIceberg expression; pass {row_filter} to filter(expr=...)")
     scan: dict[str, Any] = {"selected_fields": tuple(parse_columns(selected_fields)), "snapshot_id": snapshot_id}
@@ -85,7 +98,12 @@ def _read_snapshot(
 @_accepts_parallelism
 @recipes.recorded
 def read_excel(
-    paths: Paths, *, sheet_name: str | int | None = None, skip_rows: int | None = None, **options: Unpack[FileOptions]
+    paths: Paths,
+    *,
+    sheet_name: str | int | None = None,
+    skip_rows: int | None = None,
+    column_types: Mapping[str, pa.DataType | type | str] | pa.Schema | None = None,
+    **options: Unpack[FileOptions],
 ) -> Dataset:
     """Read a sheet with a header from each `.xlsx` or `.xlsm` workbook. Empty rows and columns are dropped.
 
@@ -93,13 +111,20 @@ def read_excel(
         paths: Files or directories.
         sheet_name: The name or index of the sheet. By default, the first visible one.
         skip_rows: The number of rows above the header. By default, a title is skipped with a warning.
+        column_types: See `read_csv`. By default, each column has the type that holds its cells in all workbooks.
         options: See `read_parquet`.
     """
     require("read_excel", "openpyxl")
-    read = partial(excel.read, sheet_name, parse_optional_count("skip_rows", skip_rows, 0))
-    return _read_files(
-        "read_excel", paths, (".xlsx", ".xlsm"), partial(files.whole_file_pieces, read, "excel"), options
-    )
+    types = {name.strip().casefold(): kind for name, kind in csv_inference.parse_column_types(column_types).items()}
+    own = excel_inference.Options(sheet_name, parse_optional_count("skip_rows", skip_rows, 0), types)
+    remaining: dict[str, Any] = dict(options)
+    found, ordered, wanted = _pop_listing(paths, (".xlsx", ".xlsm"), remaining)
+    if len(found) > 1:
+        node = _inferred_node("read_excel", excel_inference.ExcelInference(own, found, ordered, wanted))
+    else:  # it need not be read twice
+        pieces = partial(files.whole_file_pieces, partial(excel_inference.read, own, None), "excel", ordered, wanted)
+        node = Read("read_excel", pieces, files=lambda: [file.path for file in found])
+    return recipes.with_listing(_with_read_options(node, remaining), found, ordered)
 
 
 @_accepts_parallelism
@@ -118,14 +143,30 @@ def read_audio(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
 
 @_accepts_parallelism
 @recipes.recorded
-def read_videos(paths: Paths, *, include_timestamps: bool = False, **options: Unpack[FileOptions]) -> Dataset:
+def read_videos(
+    paths: Paths,
+    *,
+    include_timestamps: bool = False,
+    fps: float | None = None,
+    resize: tuple[int, int] | None = None,
+    **options: Unpack[FileOptions],
+) -> Dataset:
     """Read each frame of videos as a row with `frame`, RGB of shape (height, width, 3), and `frame_index`.
 
     Args:
         paths: Files or directories.
         include_timestamps: Add `frame_timestamp`, with the start and the end of the frame in seconds.
+        fps: Keep every n-th frame, so that about this many remain of each second. `frame_index` counts all frames.
+        resize: The (height, width) to which frames are scaled.
         options: See `read_parquet`.
     """
     require("read_videos", "av")
-    endings = (".mp4", ".m4v", ".mov", ".mkv", ".webm", ".avi", ".mpg", ".mpeg", ".flv", ".wmv")
-    return _read_files("read_videos", paths, endings, partial(media.video_pieces, include_timestamps), options)
+    endings = (".mp4", ".m4v", ".mov", ".mkv", ".webm", ".avi", ".mpg", ".mpeg", ".flv", ".wmv", ".mts", ".m2ts")
+    if fps is not None and not (isinstance(fps, int | float) and fps > 0):
+        raise ValueError(f"fps must be a positive number; got {fps!r}")
+    if resize is not None:
+        if not isinstance(resize, tuple | list) or len(resize) != 2:
+            raise ValueError(f"resize must be a pair (height, width); got {resize!r}")
+        resize = parse_count("the height of resize", resize[0]), parse_count("the width of resize", resize[1])
+    own = media.VideoOptions(include_timestamps, fps, resize)
+    return _read_files("read_videos", paths, endings, partial(media.video_pieces, own), options)

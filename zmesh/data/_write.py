@@ -8,6 +8,7 @@ import contextlib
 import difflib
 import inspect
 import io
+import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -19,7 +20,7 @@ import pyarrow as pa
 from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.extras import require
-from zmesh._base.urls import redacted_errors
+from zmesh._base.urls import redact, redacted_errors
 from zmesh.data._engine import categories, exchange
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
@@ -28,7 +29,7 @@ from zmesh.data._engine.columns import reorder
 from zmesh.data._engine.counts import check_number, parse_optional_count
 from zmesh.data._engine.formats import table_formats
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
-from zmesh.data._engine.formats.paths import check_url, resolve_path
+from zmesh.data._engine.formats.paths import check_url, refuse_write_into_table, resolve_path
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
 from zmesh.data._engine.lazy_modules import fs, pq
 from zmesh.data._engine.pieces import Block, Piece
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
 
 LISTED_MAX = 20  # files in an error
 MODES = ("append", "overwrite", "error", "ignore")
+
+_log = logging.getLogger("zmesh.data")
 
 
 def _encode_with_options(
@@ -179,6 +182,8 @@ def write_files(
         return
     space, root = resolve_path(sink.path, filesystem)
     folder = OutputDirectory(space, root.rstrip("/"))
+    if ending == "parquet" or mode == "overwrite":
+        refuse_write_into_table(space, root, redact(sink.path))
     if may_make:
         space.create_dir(root, recursive=True)
     recover_writes(space, folder.files())
@@ -214,6 +219,12 @@ def write_files(
                 f"zmesh.data: all files are complete; the next read or write of {root} moves them into place"
             )
             raise
+    if mode == "overwrite":
+        own = {folder.path + path.removeprefix(waiting) for path in made}
+        if others := [
+            path for path in folder.files() if path not in own and "/." not in path.removeprefix(folder.path)
+        ]:
+            _log.warning("another write has added files while %s was overwritten, such as %s", root, others[0])
 
 
 def _write_block(sink: FileSink, table: Table | Frame, task: TaskContext) -> Any:

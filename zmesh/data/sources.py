@@ -487,6 +487,18 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
     return replace(read, narrow=narrow, prune=prune) if may_narrow else read
 
 
+def _check_read_options(reader: str, options: Mapping[str, Any], *, reads_files: bool) -> None:
+    """Raise TypeError unless the options are those of tasks. Those that a reader has have been taken out."""
+    given = [name for name, value in options.items() if value is not None and name != "ray_remote_args"]
+    for name in given:
+        if name.startswith("partition_filter") and not reads_files:
+            raise TypeError(f"{reader} has no option {name!r}: use filter(expr=...), which skips partitions")
+        if name in READ_OPTIONS and name != "concurrency":
+            hint = "use select_columns" if name == "columns" else f"see help(zmesh.data.{reader})"
+            raise TypeError(f"{reader} has no option {name!r}: {hint}")
+    check_options(reader, given, READ_OPTIONS if reads_files else ("concurrency", "override_num_blocks"))
+
+
 def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
     """Return the dataset of a source whose tasks have options."""
     given = {name: value for name, value in options.items() if value is not None}
@@ -496,7 +508,7 @@ def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
         except TypeError as error:  # None usually asks for the default, but not always
             _log.warning("%s=None was ignored, as %s", name, error)
     given |= given.pop("ray_remote_args", {})
-    check_options(node.name, given, READ_OPTIONS)
+    _check_read_options(node.name, given, reads_files=node.files is not None)
     step = Step("read", columns.identity, takes_frames=True)
     return Dataset(Apply(node, step, parse_resources(len, given), operation=Inspect(())) if given else node)
 
@@ -537,7 +549,7 @@ def _read_files(
         None,
         lambda: [one.path for one in found],
         converts_objects=converts_objects,
-        is_uneven=name in ("read_json", "read_excel") or len({frozenset(one.extra) for one in found}) > 1,
+        is_uneven=name == "read_json" or len({frozenset(one.extra) for one in found}) > 1,
     )
     return recipes.with_listing(_with_read_options(node, options), found, ordered)
 

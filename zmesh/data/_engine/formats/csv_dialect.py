@@ -22,6 +22,7 @@ BLANKS = " \t\x1a\0"  # DOS ends a file with 0x1A
 AMBIGUOUS_NUMBER = r"-?[1-9]\d{0,2}[.,]\d{3}"  # the mark may be a decimal mark or a thousands separator
 _VALUE = re.compile(r"[-+$€£]?\s?\d[\d.,:/\-+ TZeE]*[%€]?|-?\.\d+|true|false", re.IGNORECASE)
 _BARE_VALUE = re.compile(rf"{_VALUE.pattern}|-?inf|na|nan|null|\\n|", re.IGNORECASE)  # needs no quotes
+_WITHOUT_HEADER = "pass read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)"
 _MISSING = ("", "na", "n/a", "nan", "null", "none", "-", "\\n")
 
 
@@ -342,7 +343,7 @@ def _find_table(
                 warn("delimiter", f"{file.path} was split at {found!r}, but {other!r} fits too; pass delimiter=")
         return found, tables[found]
 
-    titles = {one: _title_rows(rows) if options.skip_rows is None else 0 for one, rows in tables.items()}
+    titles = {one: title_rows(rows) if options.skip_rows is None else 0 for one, rows in tables.items()}
     bodies = {one: rows[titles[one] :] for one, rows in tables.items()}
     regular = [one for one, rows in bodies.items() if _fit(rows) >= REGULAR]
     if regular:
@@ -363,8 +364,8 @@ def _find_table(
             f"pass skip_rows={count} to confirm that, or skip_rows=0 to keep it",
         )
     elif options.skip_rows is None:
-        _check_title(bodies[found], file)
-    _check_names(bodies[found], file)
+        check_title(bodies[found], file)
+    check_names(bodies[found], file)
     return found, bodies[found]
 
 
@@ -417,8 +418,8 @@ def _one_column(
             )
             return default, rows
     if options.skip_rows is None:
-        _check_title(rows, file)
-    _check_names(rows, file)
+        check_title(rows, file)
+    check_names(rows, file)
     if " " in rows[0].fields[0].strip() and len(rows) > 1:
         widths = {len(row.fields[0].split()) for row in rows}
         has_quoted_names = re.fullmatch(r'"[^"]*"( +"[^"]*")+', rows[0].fields[0].strip())
@@ -433,7 +434,7 @@ def _table_below(rows: Sequence[Record], least: int) -> Record | None:
     return rows[index] if len(rows) - index >= max(least, index) and _fit(rows[index:]) >= REGULAR else None
 
 
-def _title_rows(rows: Sequence[Record]) -> int:
+def title_rows(rows: Sequence[Record]) -> int:
     """Return how many rows stand above the header. Without evidence for a later header, it is the first row."""
     widths = Counter(len(row.fields) for row in rows)
     width = max(widths, key=lambda one: (one > 1, one * widths[one]))
@@ -456,14 +457,14 @@ def _title_rows(rows: Sequence[Record]) -> int:
     header, above = rows[index], rows[index - 1]
     is_spaced = all(row.start > header.end for row in rows[index + 1 : index + 2]) and index + 1 < len(rows)
     is_set_apart = (above.end < header.start and not is_spaced) or above.cells[0].startswith(("#", "//"))
-    if _is_table(rows[:index], header, is_set_apart):
+    if is_table(rows[:index], header, is_set_apart):
         return 0
     is_named = not _VALUE.fullmatch(header.cells[0]) and len(header.fields) == width and header.cells[-1]
     is_narrow = all(len(row.fields) < width or not row.cells[-1] or row.cells[0][:1] == "#" for row in rows[:index])
     return index if _heads_values(header, rows[index + 1 :]) or (is_set_apart and is_named and is_narrow) else 0
 
 
-def _is_table(rows: Sequence[Record], header: Record, is_set_apart: bool) -> bool:
+def is_table(rows: Sequence[Record], header: Record, is_set_apart: bool) -> bool:
     """Return whether the rows above a header hold data, as in a log that has gained a column, and so are no title."""
     rows = [row for row in rows if not row.cells[0].startswith(("#", "//"))]
     for _, run in itertools.groupby(rows, lambda row: len(row.fields)):
@@ -498,14 +499,14 @@ def _heads_values(header: Record, rows: Sequence[Record]) -> bool:
     return False
 
 
-def _check_title(rows: Sequence[Record], file: File) -> None:
+def check_title(rows: Sequence[Record], file: File) -> None:
     """Warn if the first row may be a title."""
     if len(rows) < 2:
         return
     names = rows[0].cells
     if len(names) > 2 and names[0] and not any(names[1:]):
         warn("title", f"{file.path}: only the first column has a name; if that line is a title, pass skip_rows=")
-    elif not _is_written_header(rows[0]) and (later := _later_header(rows)):
+    elif not _is_written_header(rows[0]) and (later := later_header(rows)):
         warn(
             "title",
             f"{file.path}: line {rows[0].start + 1} was read as the header; if that is line "
@@ -513,18 +514,19 @@ def _check_title(rows: Sequence[Record], file: File) -> None:
         )
 
 
-def _check_names(rows: Sequence[Record], file: File) -> None:
+def has_only_words(row: Record) -> bool:
+    """Return whether a row has no numbers, dates or booleans."""
+    return not any(map(_VALUE.fullmatch, row.cells))
+
+
+def check_names(rows: Sequence[Record], file: File, advice: str = _WITHOUT_HEADER) -> None:
     """Warn if the header has only numbers, other than years or the column indexes that pandas writes."""
     names = rows[0].cells
     if len(rows) < 2 or _is_written_header(rows[0]) or not all(map(_VALUE.fullmatch, names)):
         return
     are_labels = names == [*map(str, range(len(names)))] or all(re.fullmatch(r"(19|20)\d\d", one) for one in names)
     if not are_labels and any(re.fullmatch(r"[-+]?(\d+[.,]?\d*|\.\d+)([eE][-+]?\d+)?", name) for name in names):
-        warn(
-            "header",
-            f"{file.path}: the header has only numbers; if the file has no header, pass "
-            "read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)",
-        )
+        warn("header", f"{file.path}: the header has only numbers; if the file has no header, {advice}")
 
 
 def _after_gaps(rows: Sequence[Record]) -> list[int]:
@@ -532,7 +534,7 @@ def _after_gaps(rows: Sequence[Record]) -> list[int]:
     return [index for index in range(1, len(rows)) if rows[index - 1].end < rows[index].start]
 
 
-def _later_header(rows: Sequence[Record]) -> Record | None:
+def later_header(rows: Sequence[Record]) -> Record | None:
     """Return a row of names that follows a comment, a preamble or a row with few names, or that heads numbers."""
     names, gaps = rows[0].cells, _after_gaps(rows)
     candidates = [index for index in gaps if index > 1] if len(gaps) <= 3 and len(names) > 1 else []

@@ -58,7 +58,7 @@ class _Rows:
         delimiter = self._dialect.delimiter
         lines = self._text[-4096:].decode(errors="replace").splitlines()
         lines = [line for line in lines[len(self._text) > 4096 :] if line.strip(BLANKS + delimiter)]
-        if lines and _ends_in_totals([[cell.strip(' "') for cell in line.split(delimiter)] for line in lines]):
+        if lines and ends_in_totals([[cell.strip(' "') for cell in line.split(delimiter)] for line in lines]):
             warn(
                 "totals",
                 f"{self._file.path}: the last row seems to hold totals, and was read like the others; "
@@ -270,7 +270,7 @@ class _Rows:
             self.reject(line, problem, advice)
 
 
-def _ends_in_totals(rows: Sequence[Sequence[str]]) -> bool:
+def ends_in_totals(rows: Sequence[Sequence[str]]) -> bool:
     """Return whether the last row is labeled as totals, or alone lacks a label and has at least the sums of these."""
     *above, last = rows
     if _TOTAL.fullmatch(next(filter(None, last), "")):
@@ -385,6 +385,11 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
             arrays = _converted(table, options, types, converter)
         if any(one is None for one in arrays):
             raise changed_error(file)
+        for name, kind in zip(names, types, strict=True):
+            is_inferred_float = kind == pa.float64() and options.declared_type(name) is None
+            if is_inferred_float and (version := csv_types.find_version(_cells(table[name]))):
+                doubt = f"{version!r} and {version[:-1]!r} become equal, but may be versions"
+                warn("versions", f"{file.path}: column {name!r} is read as numbers: {doubt}; pass column_types=")
         is_empty = False
         yield pa.table(arrays, [columns[name] for name in names]) if names else table
     if rows.is_cut_in_quotes:

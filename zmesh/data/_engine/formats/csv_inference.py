@@ -69,8 +69,6 @@ def build_options(
     encoding = encoding or (None if reading.encoding == "utf8" else reading.encoding)
     if encoding is not None:
         codecs.lookup(encoding)
-    if isinstance(column_types, pa.Schema):
-        column_types = dict(zip(column_types.names, column_types.types, strict=True))
     return Options(
         reading,
         parsing,
@@ -80,9 +78,16 @@ def build_options(
         decimal or (None if converting.decimal_point == "." else converting.decimal_point),
         (reading.skip_rows or None) if skip_rows is None else skip_rows,
         False if skip_empty_rows is None and not parsing.ignore_empty_lines else skip_empty_rows,
-        {name: _arrow_type(name, kind) for name, kind in (column_types or {}).items()},
+        parse_column_types(column_types),
         ragged_rows,
     )
+
+
+def parse_column_types(column_types: Any) -> dict[str, pa.DataType]:
+    """Return the argument of that name as {column: Arrow type}."""
+    if isinstance(column_types, pa.Schema):
+        return dict(zip(column_types.names, column_types.types, strict=True))
+    return {name: _arrow_type(name, kind) for name, kind in (column_types or {}).items()}
 
 
 def _arrow_type(name: str, kind: Any) -> Any:
@@ -192,7 +197,7 @@ class CsvInference(SchemaInference):
 
     def _merge(self, scans: Mapping[str, Sequence[Scan]]) -> Plan:
         headers = [scans[file.path][0].dialect.names for file in self.found if file.path in scans]
-        spellings = _spellings(list(dict.fromkeys(headers)))
+        spellings = find_spellings(list(dict.fromkeys(headers)))
         profiles = self._profiles(scans, spellings)
         types = {name: self._options.declared_type(name, profile.type) for name, profile in profiles.items()}
         converting = self._options.converting
@@ -301,7 +306,7 @@ class CsvInference(SchemaInference):
         return [*lines, f"columns{'' if self._plan else ' (from the first rows)'}: {columns}"]
 
 
-def _spellings(headers: Sequence[Sequence[str]]) -> dict[str, str]:
+def find_spellings(headers: Sequence[Sequence[str]]) -> dict[str, str]:
     """Return {name: its first spelling} for names that differ only in case, unless one file has both."""
     first: dict[str, str] = {}
     distinct = set()

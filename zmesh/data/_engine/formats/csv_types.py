@@ -302,11 +302,22 @@ def _doubt(numbers: list[str]) -> str | None:
         return f"{numbers[0]!r} may be an IP address"
     if numbers and all(re.fullmatch(r"\+\d{1,3}\.\d{6,}", one) for one in numbers):
         return f"{numbers[0]!r} may be a phone number"
-    written = {*numbers}
-    for one in numbers:
-        if one.endswith("0") and one[:-1] in written and re.fullmatch(r"\d+\.[1-9]0", one):
-            return f"{one!r} and {one[:-1]!r} become equal, but may be versions"
     return None
+
+
+def find_version(cells: Any) -> str | None:
+    """Return a number such as 3.10 if 3.1 is among the cells too."""
+    data, starts, ends = _spans(cells)
+    if not len(data):
+        return None
+    rows = np.flatnonzero(data.take(ends - 1, mode="clip") == ord("0"))
+    rows = rows[(ends[rows] - starts[rows] > 3) & (data.take(ends[rows] - 3, mode="clip") == ord("."))]
+    rows = rows[data[ends[rows] - 2] != ord("0")]
+    if not len(rows) or not (is_short := data.take(ends - 2, mode="clip") == ord(".")).any():
+        return None
+    longer, shorter = cells.take(arrow_numpy.array(rows)), cells.filter(arrow_numpy.array(is_short))
+    both = longer.filter(pc.is_in(pc.utf8_slice_codeunits(longer, 0, -1), shorter.unique()))
+    return next((text for text in both.unique().to_pylist() if re.fullmatch(r"\d+\.\d0", text)), None)
 
 
 def _spans(cells: Any) -> tuple[Any, Any, Any]:

@@ -1,65 +1,93 @@
-"""Reads one sheet of an Excel workbook with openpyxl."""
+"""Reads the cells of one sheet of an Excel workbook with openpyxl, and finds their header as in a CSV file."""
 
+import functools
 import io
 import itertools
 import re
 import zipfile
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
-from typing import Any
-
-import pyarrow as pa
+from contextlib import closing
+from typing import Any, NamedTuple
 
 from zmesh.data._engine import blocks
-from zmesh.data._engine.aliases import Column, Table
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.formats import csv_dialect, csv_files
+from zmesh.data._engine.formats.csv_dialect import Record
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.task_context import warn
-from zmesh.exceptions import SchemaError
-
-SAMPLE_ROWS = 200  # that show how wide the table is
 
 Rows = dict[int, dict[int, Any]]  # {row: {column: value}} without the empty cells, counted from 1
 
 
-def read(sheet_name: str | int | None, skip_rows: int | None, file: File) -> Iterator[Table]:
-    """Yield the table of a sheet."""
-    rows = _values(file, sheet_name, skip_rows or 0)
+class SheetColumn(NamedTuple):
+    """The values below a name, and whether the number format of an integer among them has decimal places."""
+
+    values: list[Any]
+    shows_fractions: bool
+
+
+def read_columns(file: File, sheet_name: str | int | None, skip_rows: int | None) -> dict[str, SheetColumn]:
+    """Return the columns of a sheet by name."""
+    rows, last_fractions = _values(file, sheet_name, skip_rows or 0)
     if not rows:
-        return
-    first = min(rows) if skip_rows is not None else _find_header(rows)
-    if first > min(rows):
-        advice = f"pass skip_rows={first - 1} to confirm that, or skip_rows=0 to keep it"
-        warn("title", f"{file.path}: skipped a title above the header in row {first}; {advice}")
-    header, *body = (row for number, row in rows.items() if number >= first)
-    columns = sorted({*header, *itertools.chain.from_iterable(body)})
+        return {}
+    first = min(rows) if skip_rows is not None else _find_header(_records(rows, csv_dialect.SAMPLE_LINES), file)
+    rows = {number: row for number, row in rows.items() if number >= first}
+    csv_dialect.check_names(_records(rows, 2), file, "insert one")
+    if csv_files.ends_in_totals([row.cells for row in _records(dict([*rows.items()][1:][-100:] or rows), 100)]):
+        warn("totals", f"{file.path}: row {max(rows)} seems to hold totals, and was read like the others")
+    header, *body = rows.values()
+    if len(header) > 1 and header in body:
+        warn("header", f"{file.path} repeats its header among the rows, which makes all columns text")
+    columns = sorted({*itertools.chain.from_iterable(rows.values())})
     names = blocks.deduplicate_names(str(header.get(column, "")).strip() for column in columns)
-    yield pa.table(
-        {
-            name: _column([row.get(column) for row in body], name, file)
-            for name, column in zip(names, columns, strict=True)
-        }
-    )
+    return {
+        name: SheetColumn([row.get(column) for row in body], last_fractions.get(column, 0) > first)
+        for name, column in zip(names, columns, strict=True)
+    }
 
 
-def _values(file: File, sheet_name: str | int | None, skip_rows: int) -> Rows:
+def _values(file: File, sheet_name: str | int | None, skip_rows: int) -> tuple[Rows, dict[int, int]]:
+    """Return the rows, and {column: the last row in which an integer is formatted with decimal places}."""
     with file.open() as stream:
         content = stream.read()
     rows: Rows = {}
-    empty = set()
+    last_fractions = {}
+    doubtful = {}  # {cell: its value}, which a formula has if it was never calculated
     for cell in _cells(file, content, sheet_name, skip_rows, data_only=True):
         if cell.data_type == "e":
             warn("cell error", f"{file.path}: cells with the error {cell.value} were read as null")
-        elif cell.value is None and cell.data_type == "n":
-            empty.add(cell.coordinate)
         elif cell.value is not None and str(value := _unescaped(cell.value)).strip():
             rows.setdefault(cell.row, {})[cell.column] = value
-    for cell in _cells(file, content, sheet_name, skip_rows, data_only=False) if empty else ():
-        if cell.data_type == "f" and cell.coordinate in empty:
-            raise ValueError(
-                f"{file.path}: the formula in {cell.coordinate} has no stored result; save the file with Excel first"
-            )
-    return rows
+            if type(value) is int and _shows_fractions(cell.number_format):
+                last_fractions[cell.column] = cell.row
+        if cell.data_type == "n" and not cell.value:
+            doubtful[cell.row, cell.column] = cell.value
+    if not _contains(content, "workbook", rb"fullCalcOnLoad=.(1|true)"):  # writers that set it store 0 as any result
+        doubtful = {place: value for place, value in doubtful.items() if value is None}
+    if doubtful and _contains(content, "sheet", rb"<(\w+:)?f[\s>]"):
+        _check_formulas(_cells(file, content, sheet_name, skip_rows, data_only=False), doubtful, file)
+    return rows, last_fractions
+
+
+@functools.lru_cache(maxsize=256)
+def _shows_fractions(number_format: str) -> bool:
+    return bool(re.search(r"\.[0#?]|%", re.sub(r'"[^"]*"|\[[^]]*]|\\.', "", number_format)))
+
+
+def _contains(content: bytes, part: str, pattern: bytes) -> bool:
+    """Return whether any file of a workbook with `part` in its name has a pattern."""
+    with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        return any(re.search(pattern, archive.read(name)) for name in archive.namelist() if part in name.lower())
+
+
+def _check_formulas(cells: Iterator[Any], doubtful: dict[tuple[int, int], Any], file: File) -> None:
+    formulas = [cell for cell in cells if cell.data_type == "f" and (cell.row, cell.column) in doubtful]
+    advice = "save the file with Excel first"
+    for cell in formulas:
+        if doubtful[cell.row, cell.column] is None:
+            raise ValueError(f"{file.path}: the formula in {cell.coordinate} has no stored result; {advice}")
+    for cell in formulas[:1]:
+        warn("formula", f"{file.path}: the formula in {cell.coordinate} gives 0, but may be uncalculated; {advice}")
 
 
 def _unescaped(value: Any) -> Any:
@@ -119,33 +147,50 @@ def _choose_sheet(sheets: Sequence[Any], name: str | int | None, file: File) -> 
     raise ValueError(f"{file.path} has no sheet {name!r}; available sheets: {titles}")
 
 
-def _find_header(rows: Rows) -> int:
-    """Return the first row that fills most of the table's width. A narrower row above an empty one is a title too."""
-    sample = dict(itertools.islice(rows.items(), SAMPLE_ROWS))
-    width, start = max(map(len, sample.values())), min(rows)
-    if width == 1:
-        second = next((number for number in sample if number > start), start)
-        return second if second > start + 1 and _has_names(rows[second]) else start
-    for number, row in sample.items():
-        run = itertools.takewhile(sample.__contains__, itertools.count(number))
-        if 2 * len(row) > width and any(len(rows[below]) == width for below in run):
-            if not _has_names(row) and set(rows.get(number - 1, ())) == set(row) - {min(row)} and width == 2:
-                return number - 1  # the first column has no name, like the index of a pandas Series
-            # Without names, it is a row of data with notes beside it.
-            named = (above for above in sample if above < number and len(rows[above]) > 1 and _has_names(rows[above]))
-            return number if _has_names(row) else next(named, number)
-    return start
+def _records(rows: Rows, count: int) -> list[Record]:
+    """Return the first rows as they would be saved as CSV, without the columns that are empty in all of them."""
+    sample = dict(itertools.islice(rows.items(), count))
+    columns = sorted({*itertools.chain.from_iterable(sample.values())})
+    return [
+        Record([str(row.get(column, "")).strip('"') for column in columns], number - 1, number)
+        for number, row in sample.items()
+    ]
 
 
-def _has_names(row: dict[int, Any]) -> bool:
-    return all(isinstance(value, str) for value in row.values())
+def _find_header(rows: Sequence[Record], file: File) -> int:
+    """Return the number of the row of names."""
+    header = rows[csv_dialect.title_rows(rows)]
+    if header is rows[0]:
+        header = _below_short_title(rows, file)
+    if header is rows[0]:
+        csv_dialect.check_title(rows, file)
+    else:
+        advice = f"pass skip_rows={header.start} to confirm that, or skip_rows=0 to keep it"
+        warn("title", f"{file.path}: skipped a title above the header in row {header.end}; {advice}")
+    return header.end
 
 
-def _column(values: list[Any], name: str, file: File) -> Column:
-    with suppress(SchemaError):
-        column = build_column(values, name, "read_excel")
-        kinds = {float if type(value) is int else type(value) for value in values if value is not None}
-        if len(kinds) < 2 and not isinstance(column.type, blocks.Objects):
-            return column
-    warn("text column", f"{file.path}: column {name!r} is read as text, as no other type holds all its values")
-    return pa.array([None if value is None else str(value) for value in values], pa.string())
+def _below_short_title(rows: Sequence[Record], file: File) -> Record:
+    """Return a row of names below rows with fewer cells, or else the first row. In CSV, these would be ragged.
+
+    Raises:
+        ValueError: The rows above it form a table themselves.
+    """
+
+    def width(row: Record) -> int:
+        return sum(map(bool, row.cells))
+
+    first, later = rows[0], csv_dialect.later_header(rows)
+    if len(first.cells) == 1:
+        return later if later is not None and later is rows[1] else first
+    if width(first) == 1 and first.cells[0]:  # with an empty first cell, it is the header of a pandas Series
+        later = next((row for row in rows if width(row) > 1), first)
+        return later if csv_dialect.has_only_words(later) else first
+    if later is None or width(later) <= width(first):
+        return first
+    if csv_dialect.is_table(rows[: rows.index(later)], later, later.start > rows[rows.index(later) - 1].end):
+        raise ValueError(
+            f"{file.path} has one table from row {first.end} and another from row {later.end}; pass "
+            f"skip_rows={later.start} for the second, or skip_rows=0 to read all as one"
+        )
+    return later

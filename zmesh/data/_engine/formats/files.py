@@ -20,7 +20,7 @@ from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import COMPRESSED, File, is_connection_lost, refresh_files
 from zmesh.data._engine.formats.sent_files import for_other_hosts
 from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import record_skipped, track_file
+from zmesh.data._engine.task_context import is_collecting, record_skipped, track_file, warn
 from zmesh.exceptions import ConfigError
 
 PIECE_BYTES_MIN = 1 << 20  # smaller files are read together
@@ -28,7 +28,7 @@ STREAM_BYTES = 64 << 20  # a larger file that is not split makes several blocks
 PIECES_PER_CPU = 4  # pieces at least: with 2, a CPU that is done early waits for the others; with 8, it is no faster
 PIECES_MAX = 4096  # rather than more of them there are larger ones, as one process starts all tasks
 # {kind: bytes in memory for each on disk, about}
-EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2, "audio": 8, "video": 100}
+EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2, "excel": 1, "audio": 8, "video": 100}
 
 
 Reader = Callable[[File], Iterable[Any]]  # yields the tables of a file
@@ -135,6 +135,8 @@ def with_extra(table: Table, file: File) -> Any:
     for name, value in file.extra.items():
         if name not in table.column_names:
             table = table.append_column(name, pa.repeat(arrow_numpy.scalar(value), len(table)))
+        elif name == "path" and is_collecting():
+            warn("path", "the files have a column 'path' of their own, so include_paths has no effect")
     return table
 
 

@@ -282,6 +282,8 @@ class ParquetSource:
         footer = _footer(file) if file.is_local else None
         if footer is None or (scan := self._scan(file, footer, numbers)) is None:
             return None
+        if "path" in file.extra and "path" in footer.columns.schema.names:  # `with_extra` warns of that
+            return None
         target = self.target_schema
         from_path = [one for one in target if one.name not in footer.columns.schema.names]
         if from_path:

@@ -102,9 +102,13 @@ class Footer:
 
 def _min_max(statistics: Any) -> tuple[Any, Any] | None:
     try:
-        return (statistics.min, statistics.max) if statistics is not None and statistics.has_min_max else None
+        if statistics is None or not statistics.has_min_max:
+            return None
+        low, high = statistics.min, statistics.max
     except (OverflowError, ValueError):  # Python has no such value, as for the date "infinity"
         return None
+    # A bound of NaN means nothing, and early writers ordered unsigned values as signed.
+    return (low, high) if low is not None and high is not None and low <= high else None
 
 
 def read_footer(stream: Any) -> Footer:

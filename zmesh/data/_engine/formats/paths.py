@@ -446,6 +446,23 @@ def _refuse_table_formats(space: Any, root: str, inside: Sequence[str], shown: s
             )
 
 
+def refuse_write_into_table(space: Any, root: str, shown: str) -> None:
+    """Raise a ValueError if a directory belongs to a table, whose readers see only the files that its log lists."""
+    top = root.rstrip("/")
+    while "=" in os.path.basename(top):
+        top = os.path.dirname(top)
+    delta, hudi, iceberg = space.get_file_info([f"{top}/{name}" for name in ("_delta_log", ".hoodie", "metadata")])
+    paths = [f"{info.path}/" for info in (delta, hudi) if info.type == fs.FileType.Directory]
+    if iceberg.type == fs.FileType.Directory:
+        paths += [info.path for info in space.get_file_info(fs.FileSelector(iceberg.path))]
+    for pattern, name in _TABLE_FORMATS.items():
+        if any(map(re.compile(pattern).search, paths)):
+            raise ValueError(
+                f"{shown} holds a {name} table, whose readers would not see these files. Use write_delta or the "
+                "library of its format, or delete the table first"
+            )
+
+
 def resolve_path(path: str, filesystem: Any = None) -> tuple[Any, str]:
     """Return the pyarrow filesystem of a path or URL that may be written to, and the path within it."""
     return resolve_arrow(path, filesystem)

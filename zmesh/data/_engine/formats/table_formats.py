@@ -1,9 +1,12 @@
 """Reads Delta Lake and Iceberg tables, and writes Delta Lake tables, through their own libraries."""
 
+import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 import pyarrow as pa
 
@@ -17,12 +20,30 @@ from zmesh.data._engine.schemas import common_type, conform
 from zmesh.exceptions import SchemaError
 
 FILES_PER_PIECE_MAX = 16
+_EPOCH = datetime(1970, 1, 1)
+_ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {type: converts a stored value}
+    "int": int,
+    "long": int,
+    "string": str,
+    "boolean": bool,
+    "date": lambda days: _EPOCH.date() + timedelta(days),
+    "timestamp": lambda micros: _EPOCH + timedelta(microseconds=micros),
+    "timestamptz": lambda micros: _EPOCH.replace(tzinfo=UTC) + timedelta(microseconds=micros),
+}
 
 Scan = Callable[[Sequence[Any], pa.Schema], Iterable[Any]]  # yields record batches of some files, with these columns
 
 
+class _DataFile(NamedTuple):
+    """A file of a snapshot, as its `Scan` takes it, with what the table's metadata says about its rows."""
+
+    task: Any
+    rows: int | None = None
+    bounds: Mapping[str, tuple[Any, Any]] = {}  # see `Expr.may_hold`
+
+
 def _source(
-    name: str, scan: Scan, files: Sequence[Any], schema: pa.Schema, wanted: int | None, *, is_ordered: bool = True
+    name: str, scan: Scan, files: Sequence[_DataFile], schema: pa.Schema, wanted: int | None, *, is_ordered: bool = True
 ) -> Read:
     """Return the source of a snapshot. `is_ordered`: `scan` returns the rows in the same order each time."""
     schema = blocks.canonical_schema(schema)
@@ -30,14 +51,20 @@ def _source(
     def pieces(sizes: SizeHints) -> Iterator[Piece]:
         count = max(1, min(len(files), wanted or max(PIECES_PER_CPU * sizes.cpus, len(files) // FILES_PER_PIECE_MAX)))
         for number in range(count):
-            some = files[len(files) * number // count : len(files) * (number + 1) // count]
+            some = [file.task for file in files[len(files) * number // count : len(files) * (number + 1) // count]]
             yield Piece(partial(_load, scan, some, schema), is_single_task=not is_ordered)
 
     def narrow(names: Sequence[str]) -> Read:
         blocks.check_names(schema.names, names)
         return _source(name, scan, files, pa.schema(map(schema.field, names)), wanted, is_ordered=is_ordered)
 
-    return Read(name, pieces, schema=lambda: schema, narrow=narrow, names=schema.names)
+    def prune(keep: Any) -> Read:
+        kept = [file for file in files if keep.may_hold(file.bounds)]
+        return _source(name, scan, kept, schema, wanted, is_ordered=is_ordered)
+
+    lengths = [file.rows for file in files if file.rows is not None]
+    count = partial(sum, lengths) if len(lengths) == len(files) else None
+    return Read(name, pieces, count, schema=lambda: schema, narrow=narrow, names=schema.names, prune=prune)
 
 
 def _load(scan: Scan, files: Sequence[Any], schema: pa.Schema) -> Iterator[Table]:
@@ -51,18 +78,32 @@ def delta_source(
 ) -> tuple[Read, list[Any]]:
     """Return the source of one version of a Delta Lake table, and the values that identify it in cache keys."""
     import deltalake
+    from pyarrow.dataset import ParquetReadOptions, get_partition_keys
 
     table = deltalake.DeltaTable(path, version, storage_options)
     schema = pa.schema(table.schema().to_arrow())
     # Copies of a table have the same ID, and a table that is rolled back repeats its version numbers.
     identity = [table.metadata().id, table.version(), sorted(table.file_uris())]
     try:
-        fragments = list(table.to_pyarrow_dataset().get_fragments())
+        reading = ParquetReadOptions(coerce_int96_timestamp_unit="us")  # the unit of Delta Lake, which has all years
+        fragments = list(table.to_pyarrow_dataset(parquet_read_options=reading).get_fragments())
     except deltalake.exceptions.DeltaProtocolError:  # deletion vectors or renamed columns need deltalake's own engine
         table.scan()  # raises an error that names any feature which that lacks too
         arguments = path, table.version(), storage_options
-        return _source("read_delta", _scan_delta, [arguments], schema, 1, is_ordered=False), identity
-    return _source("read_delta", partial(_scan_fragments, schema), fragments, schema, wanted), identity
+        return _source("read_delta", _scan_delta, [_DataFile(arguments)], schema, 1, is_ordered=False), identity
+    added = table.get_add_actions()
+    lengths = dict(zip(added["path"].to_pylist(), added["num_records"].to_pylist(), strict=True)) if fragments else {}
+    lengths |= {unquote(path): rows for path, rows in lengths.items() if unquote(path) not in lengths}
+    partitions, files = table.metadata().partition_columns, []
+    for fragment in fragments:
+        keys = get_partition_keys(fragment.partition_expression) if partitions else {}
+        bounds = {name: (keys[name], keys[name]) for name in partitions if _is_bound(keys.get(name))}
+        files.append(_DataFile(fragment, lengths.get(fragment.path), bounds))
+    return _source("read_delta", partial(_scan_fragments, schema), files, schema, wanted), identity
+
+
+def _is_bound(value: Any) -> bool:
+    return value is not None and value == value  # NaN is not equal to itself
 
 
 def _scan_fragments(whole: pa.Schema, fragments: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
@@ -98,7 +139,7 @@ def iceberg_source(
             with suppress(ValueError):  # the filter uses later names
                 bind(metadata.schema(), scan.row_filter, scan.case_sensitive)
                 scan.table_metadata = metadata
-        tasks = list(scan.plan_files())
+        tasks = [_iceberg_file(scan, task, is_filtered="row_filter" in options) for task in scan.plan_files()]
     read = partial(_scan_iceberg, scan.table_metadata, scan.io, scan.projection(), scan.row_filter, scan.case_sensitive)
     identity = [
         str(scan.table_metadata.table_uuid),
@@ -109,6 +150,26 @@ def iceberg_source(
         options.get("row_filter"),
     ]
     return _source("read_iceberg", read, tasks, scan.projection().as_arrow(), wanted), identity
+
+
+def _iceberg_file(scan: Any, task: Any, *, is_filtered: bool) -> _DataFile:
+    """Describe a file by its partition values and statistics, for the columns of the types in `_ICEBERG_VALUES`."""
+    from pyiceberg.conversions import from_bytes
+
+    file, bounds = task.file, {}
+    spec = scan.table_metadata.specs()[file.spec_id]
+    keys = {one.source_id: file.partition[at] for at, one in enumerate(spec.fields) if str(one.transform) == "identity"}
+    for field in scan.projection().fields:
+        if (convert := _ICEBERG_VALUES.get(str(field.field_type))) is None:
+            continue
+        with suppress(KeyError, TypeError, ValueError, OverflowError, struct.error):  # there are no usable bounds
+            if keys.get(field.field_id) is not None:
+                low = high = keys[field.field_id]
+            else:
+                stored = file.lower_bounds[field.field_id], file.upper_bounds[field.field_id]
+                low, high = (from_bytes(field.field_type, bound) for bound in stored)
+            bounds[field.name] = convert(low), convert(high)
+    return _DataFile(task, None if is_filtered or task.delete_files else file.record_count, bounds)
 
 
 def _scan_iceberg(
@@ -150,17 +211,20 @@ def write_delta(
     replaces_schema = mode == "overwrite" and schema_mode == "merge"
     fields = []
     for field in rows.schema if len(rows.schema) else stored:
-        kind = _delta_type(field.type)
-        if field.name in stored.names and (not replaces_schema or kind == pa.null()):
-            kind = _appended_type(field.name, kind, stored.field(field.name).type)
-        fields.append(pa.field(field.name, kind))
+        kind = _delta_type(field.name, field.type)
+        old = stored.field(field.name) if field.name in stored.names else None
+        if old is not None and (not replaces_schema or kind == pa.null()):
+            kind = _appended_type(field.name, kind, old.type, merges=schema_mode == "merge")
+        # The stored field has the constraints and comments.
+        is_same = old is not None and _delta_type(field.name, kind) == _delta_type(field.name, old.type)
+        fields.append(old if is_same else pa.field(field.name, kind))
     schema = pa.schema(fields)
     errors: list[SchemaError] = []
 
     def batches() -> Iterator[Any]:
         try:
             for batch in rows:
-                table = conform(pa.table(batch), schema)
+                table = _conformed(pa.table(batch), schema)
                 _check_partitions(table, partitions)
                 yield from table.to_batches()
         except SchemaError as error:
@@ -170,11 +234,22 @@ def write_delta(
     options: dict[str, Any] = {"mode": mode, "partition_by": partition_by, "storage_options": storage_options}
     options["schema_mode"] = "overwrite" if replaces_schema else "merge" if schema_mode == "merge" else None
     try:
-        deltalake.write_deltalake(path, pa.RecordBatchReader.from_batches(schema, batches()), **options)
+        # With the version that was opened above, rows that others commit meanwhile are kept, or are a conflict.
+        deltalake.write_deltalake(target or path, pa.RecordBatchReader.from_batches(schema, batches()), **options)
     except Exception:
         if errors:  # deltalake keeps only the text
             raise errors[0] from None
         raise
+
+
+def _conformed(table: Table, schema: pa.Schema) -> Table:
+    for field in schema:
+        if field.name in table.column_names and not field.nullable and table[field.name].null_count:
+            raise SchemaError(f"the column {field.name!r} has nulls, but is NOT NULL in the Delta table")
+    try:
+        return conform(table, schema)
+    except SchemaError as error:
+        raise SchemaError(f"{error}. The Delta table cannot hold the column as it is; cast it first") from None
 
 
 def _check_partitions(table: Table, names: Sequence[str]) -> None:
@@ -189,29 +264,52 @@ def _check_partitions(table: Table, names: Sequence[str]) -> None:
             )
 
 
-def _appended_type(name: str, own: pa.DataType, stored: pa.DataType) -> pa.DataType:
-    """Return the type of the table, if a cast to it either keeps the values or fails."""
-    is_checked = (pa.types.is_integer(own) or pa.types.is_decimal(own)) and is_number(stored)
+def _appended_type(name: str, own: pa.DataType, stored: pa.DataType, *, merges: bool) -> pa.DataType:
+    """Return the type of the table, if a cast to it either keeps the values or fails.
+
+    With `merges`, it may gain fields, and types for parts that have had no values.
+    """
+    if pa.types.is_null(own):
+        return stored
+    if merges and pa.types.is_null(stored):
+        return own
+    if merges and pa.types.is_struct(own) and pa.types.is_struct(stored):
+        fields = {field.name: field for field in stored}
+        for field in own:
+            old = fields.get(field.name, field.with_nullable(True))
+            fields[field.name] = old.with_type(_appended_type(name, field.type, old.type, merges=True))
+        return pa.struct([*fields.values()])
+    if merges and pa.types.is_list(own) and pa.types.is_list(stored):
+        return pa.list_(
+            stored.value_field.with_type(_appended_type(name, own.value_type, stored.value_type, merges=True))
+        )
+    is_exact = pa.types.is_integer(own) or pa.types.is_decimal(own)
+    is_checked = (is_exact and is_number(stored)) or (pa.types.is_floating(own) and pa.types.is_integer(stored))
     merged = common_type(name, stored, own, ("the Delta table", "the dataset"))
     if not is_checked and blocks.canonical_type(merged) != blocks.canonical_type(stored):
         raise SchemaError(f"the column {name!r} is {own}, but {stored} in the Delta table; cast it first")
     return stored
 
 
-def _delta_type(kind: pa.DataType) -> pa.DataType:
-    """Return the nearest type that Delta Lake has."""
+def _delta_type(name: str, kind: pa.DataType) -> pa.DataType:
+    """Return the nearest type that Delta Lake has for a column."""
+    nearest = partial(_delta_type, name)
     if pa.types.is_timestamp(kind):
         return pa.timestamp("us", kind.tz and "UTC")
     if pa.types.is_unsigned_integer(kind):
         return pa.int64()
+    if pa.types.is_float16(kind):
+        return pa.float32()
     if pa.types.is_struct(kind):
-        return pa.struct([field.with_type(_delta_type(field.type)) for field in kind])
+        return pa.struct([pa.field(field.name, nearest(field.type)) for field in kind])
     if pa.types.is_map(kind):
-        return pa.map_(_delta_type(kind.key_type), _delta_type(kind.item_type))
+        return pa.map_(nearest(kind.key_type), nearest(kind.item_type))
     if isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
-        return pa.list_(_delta_type(kind.value_type))
+        return pa.list_(nearest(kind.value_type))
     if isinstance(kind, pa.FixedShapeTensorType) and len(kind.shape) == 1:
-        return _delta_type(kind.storage_type)
+        return nearest(kind.storage_type)
     if blocks.is_tensor_or_object(kind):
-        raise SchemaError("Delta Lake cannot store the shapes of arrays; convert them to lists first")
-    return _delta_type(kind.value_type) if pa.types.is_dictionary(kind) else blocks.canonical_type(kind)
+        raise SchemaError(f"Delta Lake cannot store the shapes of the arrays in {name!r}; convert them to lists first")
+    if pa.types.is_time(kind) or pa.types.is_duration(kind):
+        raise SchemaError(f"Delta Lake has no type for the column {name!r}, which is {kind}; cast it first")
+    return nearest(kind.value_type) if pa.types.is_dictionary(kind) else blocks.canonical_type(kind)

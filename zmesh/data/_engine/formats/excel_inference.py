@@ -1,0 +1,188 @@
+"""Turns the cells of workbooks into tables with one schema, by the rules of CSV where cells do not decide.
+
+Cells have types, so a column of text stays text, as quoted values in CSV do. Only text among numbers or dates, such as
+"NA" or "12", is converted as in CSV.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine import blocks
+from zmesh.data._engine.aliases import Column, Table
+from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.formats import bundles, csv_inference, excel, files
+from zmesh.data._engine.formats.csv_dialect import Dialect
+from zmesh.data._engine.formats.csv_types import Converter, Profile
+from zmesh.data._engine.formats.inference import SchemaInference
+from zmesh.data._engine.formats.paths import File, changed_error
+from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.pieces import Piece, SizeHints
+from zmesh.data._engine.task_context import warn
+from zmesh.exceptions import ConfigError, SchemaError
+
+_NUMBERS = frozenset((pa.int64(), pa.uint64(), pa.float64()))
+
+
+@dataclass(frozen=True)
+class Options:
+    """The arguments of `read_excel`. `column_types` is keyed by case-folded names."""
+
+    sheet_name: str | int | None
+    skip_rows: int | None
+    column_types: Mapping[str, pa.DataType]
+
+
+@dataclass(frozen=True)
+class _Cells:
+    """What is known of a column: the types of its cells other than text, and what its text converts to."""
+
+    types: frozenset[pa.DataType] = frozenset()
+    text: Profile | None = None
+
+    def __and__(self, other: "_Cells") -> "_Cells":
+        text = self.text & other.text if self.text and other.text else self.text or other.text
+        return _Cells(self.types | other.types, text)
+
+    @property
+    def type(self) -> pa.DataType:
+        """The type that holds all values."""
+        if not self.types:
+            return pa.null() if self.text is None else pa.string()
+        types = (self.types | {(self.text or Profile()).type}) - {pa.null()}
+        if len(types) > 1:
+            return pa.float64() if types <= _NUMBERS else pa.string()
+        return next(iter(types))
+
+
+@dataclass(frozen=True)
+class _Plan:
+    """The columns of all workbooks, and {name in one of them: name of the column} where they differ in case."""
+
+    types: Mapping[str, pa.DataType]
+    spellings: Mapping[str, str] = field(default_factory=dict)
+
+
+@cache
+def _converter() -> Converter:
+    unset = dict.fromkeys(("delimiter", "encoding", "decimal", "skip_rows", "skip_empty_rows", "column_types"))
+    no_storage: Any = None
+    return Converter(csv_inference.build_options(**unset), Dialect(no_storage, ","))  # type: ignore[arg-type]
+
+
+def _as_text(values: Sequence[Any]) -> pa.Array:
+    return pa.array([None if value is None else str(value) for value in values], pa.string())
+
+
+def _describe(name: str, column: excel.SheetColumn) -> _Cells:
+    by_class: dict[type, list[Any]] = {}
+    for value in column.values:
+        by_class.setdefault(type(value), []).append(value)
+    by_class.pop(type(None), None)
+    text = _converter().profile(_as_text(by_class.pop(str))) if str in by_class else None
+    kinds = [build_column(values, name, "read_excel").type for values in by_class.values()]
+    types = {pa.string() if isinstance(kind, blocks.Objects) else kind for kind in kinds}
+    return _Cells(frozenset(types | ({pa.float64()} if column.shows_fractions else set())), text)
+
+
+def _scan(options: Options, file: File, span: files.Span = files.WHOLE) -> dict[str, _Cells]:
+    columns = excel.read_columns(file, options.sheet_name, options.skip_rows)
+    return {name: _describe(name, column) for name, column in columns.items()}
+
+
+def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str, log: Any) -> _Plan:
+    """Return the plan for the scans of all workbooks, and pass its warnings to `log`."""
+    spellings = csv_inference.find_spellings([tuple(scan) for scan in scans])
+    merged: dict[str, _Cells] = {}
+    for scan in scans:
+        for written, cells in scan.items():
+            name = spellings.get(written, written)
+            merged[name] = merged.get(name, _Cells()) & cells
+    if merged and (unknown := options.column_types.keys() - {name.casefold() for name in merged}):
+        raise ConfigError(f"column_types has {min(unknown)!r}, but the columns of {source} are {[*merged]}")
+    for written, name in spellings.items():
+        log("case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
+    for name, cells in merged.items():
+        if name.casefold() in options.column_types or not cells.types:
+            continue
+        if cells.type == pa.string():
+            reason = "is read as text, as no other type holds all its values; pass column_types= to choose one"
+            log("text column", f"{source}: column {name!r} {reason}")
+        elif cells.text is not None:
+            reason = f"has cells of text, which became {cells.type} or null; pass column_types= to keep them"
+            log("number column", f"{source}: column {name!r} {reason}")
+    return _Plan({name: options.column_types.get(name.casefold(), one.type) for name, one in merged.items()}, spellings)
+
+
+def _convert(values: list[Any], name: str, kind: pa.DataType, file: File) -> Column:
+    if kind == pa.string():
+        return _as_text(values)
+    texts = _as_text([value if type(value) is str else None for value in values])
+    typed = [None if type(value) is str else value for value in values]
+    try:
+        column = build_column(typed, name, "read_excel").cast(kind)
+        if texts.null_count == len(texts):
+            return column
+        return pc.coalesce(column, _converter().declared(texts, kind))
+    except (pa.ArrowException, SchemaError) as error:
+        raise ValueError(f"{file.path}: column {name!r} cannot be read as {kind}: {error}") from None
+
+
+def read(options: Options, plan: _Plan | None, file: File, span: files.Span = files.WHOLE) -> Iterator[Table]:
+    """Yield the table of a workbook. Without a plan, it is the only one."""
+    columns = excel.read_columns(file, options.sheet_name, options.skip_rows)
+    if plan is None:
+        plan = _merge(options, [{name: _describe(name, one) for name, one in columns.items()}], file.path, warn)
+    values = {plan.spellings.get(name, name): column.values for name, column in columns.items()}
+    if not values.keys() <= plan.types.keys():
+        raise changed_error(file)
+    if values:
+        yield pa.table({name: _convert(cells, name, plan.types[name], file) for name, cells in values.items()})
+
+
+class ExcelInference(SchemaInference):
+    """One schema for several workbooks."""
+
+    kind = "excel"
+    bundling = bundles.SEPARATE
+
+    def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
+        super().__init__(found, ordered, wanted)
+        self._options = options
+        self.reset()
+
+    def reset(self) -> None:
+        """See `SchemaInference`."""
+        self._plan: _Plan | None = None
+
+    def pending_scans(self, sizes: SizeHints) -> list[Piece]:
+        """See `SchemaInference`."""
+        return [] if self._plan else self.scans(partial(_scan, self._options), self.found, sizes, _never_cut)
+
+    def add_results(self, results: Sequence[tuple[str, Any]]) -> None:
+        """See `SchemaInference`."""
+        by_path = dict(results)
+        scans = {file.path: by_path[file.path] for file in self.found if by_path.get(file.path)}
+        self._plan = _merge(self._options, [*scans.values()], files.describe_files(self.found), self.warnings.log)
+        first = {name.casefold() for name in next(iter(scans.values()), ())}
+        for path, scan in scans.items():
+            if first.isdisjoint(name.casefold() for name in scan):
+                self.warnings.log("columns", f"{path} shares no column with the first file; does it have a header?")
+
+    def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
+        """See `SchemaInference`."""
+        assert self._plan is not None
+        pieces = self.reads(partial(read, self._options, self._plan), self._plan.types, sizes, _never_cut, keep=keep)
+        return [replace(piece, is_single_task=True) for piece in pieces]  # another would parse a workbook again
+
+    def schema(self) -> Any:
+        """See `SchemaInference`."""
+        assert self._plan is not None
+        return pa.schema(self._plan.types)
+
+
+def _never_cut(file: File, count: int) -> None:
+    return None
