@@ -170,3 +170,25 @@ def test_texts_are_split_and_counted():
     assert [sorted(filter(None, vector)) for vector in hashed] == [[1, 2], [1, 1], [1]]
     counts = data.from_items([{"a": 1, "b": 2}])
     assert column(preprocessors.FeatureHasher(["a", "b"], 64, "hashed").transform(counts), "hashed") == hashed[:1]
+
+
+def test_vectors_are_arrays_in_datasets_batches_and_subclasses():
+    class Checked(preprocessors.Concatenator):
+        def _transform_pandas(self, df):
+            assert isinstance(df["kind"].iloc[0], np.ndarray)
+            result = super()._transform_pandas(df)
+            assert isinstance(result["concat_out"].iloc[0], np.ndarray)
+            return result
+
+    rows = [{"x": 0.5, "kind": "b", "other": "a"}, {"x": 1.5, "kind": "a", "other": "a"}]
+    for cls in (preprocessors.Concatenator, Checked):
+        steps = (
+            preprocessors.OneHotEncoder(["kind", "other"]),
+            preprocessors.MinMaxScaler(["x"]),
+            cls(["x", "kind"], flatten=True),
+        )
+        chain = preprocessors.Chain(*steps)
+        batch = chain.fit_transform(data.from_items(rows)).take_batch()
+        frame = chain.transform_batch(pd.DataFrame(rows))
+        for name, expected in ("concat_out", [[0, 0, 1], [1, 1, 0]]), ("other", [[1], [1]]):
+            assert batch[name].tolist() == [cell.tolist() for cell in frame[name]] == expected

@@ -31,10 +31,14 @@ COLUMNS = {
     "huge": pa.array([Decimal(1 - 10**38), 7, Decimal(2**64)], pa.decimal128(38, 0)),
     "text": pa.array(["", "a.c", "é", "abc", "a\nc", "abc\n"]),
     "date": pa.array([dt.date(1, 1, 1), dt.date(1969, 12, 31), dt.date(2026, 1, 1)]),
+    "float32": pa.array([NAN, -INF, -0.0, 0.0, 0.1, 7, 3e38], pa.float32()),
+    "time": pa.array([dt.datetime(1, 1, 1), dt.datetime(1969, 12, 31, 5, 6, 7, 8), dt.datetime(2026, 1, 1, 5)]),
+    "utc": pa.array([-1, 0, 1_767_243_600 * 10**9, 1_767_243_600 * 10**9 + 1], pa.timestamp("ns", "UTC")),
     "bool": pa.array([True, False]),
 }
 LITERALS = [0, 1, 7, 100, -(2**31), 2**53 + 1, 10**30, 0.1, NAN, None, True, "", ".", "é", "^a.*c$", r"\w"]
 LITERALS += [*map(Decimal, ("-0.05", "-0.051", "1E+2")), dt.date(2026, 1, 1), dt.datetime(2026, 1, 1, 5)]
+LITERALS += [dt.datetime(2026, 1, 1, 6, tzinfo=dt.timezone(dt.timedelta(hours=1))), dt.datetime.max, 1e-50, 1e300]
 OPERATORS = [getattr(operator, name) for name in "lt le eq ne gt ge add sub mul and_ or_".split()]  # noqa: SIM905
 
 
@@ -56,6 +60,8 @@ def count_translated(table, expressions):
 def test_polars_agrees_with_arrow_on_a_column_and_a_literal(name):
     table = pa.table({"a": pa.concat_arrays([COLUMNS[name], pa.nulls(1, COLUMNS[name].type)])})
     expressions = [~a, a.is_null(), a.is_not_null(), a.is_in([]), a.dt.year(), a.dt.month(), a.dt.day()]
+    expressions += [a.dt.quarter(), a.dt.hour(), a.dt.minute(), a.dt.second(), a.str.len(), a.str.byte_len()]
+    expressions += [a.cast("float64"), *map(a.dt.floor, ("second", "minute", "hour", "day", "week", "month"))]
     methods = (a.str.contains, a.str.starts_with, a.str.ends_with, a.str.match_regex, a.fill_null)
     for value in LITERALS:
         expressions += [sign(a, value) for sign in OPERATORS] + [method(value) for method in methods]
@@ -82,7 +88,7 @@ def test_aggregates_of_a_query_are_those_of_a_table(name):
     values = pa.concat_arrays([values, values[-1:], pa.nulls(2, values.type)])
     table = pa.table({"a": values, "key": [*(row % 2 for row in range(len(values) - 1)), None]})
     kinds = [aggregate.Count, aggregate.Min, aggregate.Max]
-    kinds += {"text": [], "date": [aggregate.Mean], "int64": [aggregate.Sum]}.get(
+    kinds += {"text": [], "date": [aggregate.Mean], "int64": [aggregate.Sum], "time": [], "utc": []}.get(
         name, [aggregate.Sum, aggregate.Mean, aggregate.AbsMax]
     )
     wanted = [kind("a", ignore_nulls=skips, alias_name=f"{kind} {skips}") for kind in kinds for skips in (False, True)]
@@ -157,3 +163,39 @@ def test_a_task_resumes_at_the_same_row_if_its_scan_fails(scan, monkeypatch):
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 500)
     assert [row["a"] for row in scan(a=range(200)).filter(expr=a >= 50).map(dict).take_all()] == [*range(50, 200)]
     assert next(runs) > 1
+
+
+def test_timestamps_and_categories_are_scanned_by_polars_and_keep_their_types(scan):
+    times = pa.array([dt.datetime(2026, 1, 1, hour) for hour in range(3)], pa.timestamp("ms", "UTC"))
+    source = scan(at=times, kind=pa.array(["x", None, "x"]).dictionary_encode())
+    counts = source.filter(expr=col("at").dt.hour() > 0).groupby("kind").count()
+    assert counts.take_all() == [{"kind": "x", "count()": 1}, {"kind": None, "count()": 1}]
+    assert "not in polars" not in counts.stats()
+    for rows in (source, source.filter(expr=col("at") >= times[0].as_py())):
+        assert rows.take_batch(batch_format="pyarrow").schema.types[:2] == [
+            times.type,
+            pa.dictionary("int32", "string"),
+        ]
+
+
+def test_stats_say_what_did_not_run_in_polars(scan):
+    rows = scan(a=["x"], b=[1]).with_column("c", a.str.upper()).materialize()
+    assert "not in polars: with_column(c), because col('a').str.upper() has no exact translation" in rows.stats()
+    assert "not in polars: map(dict), because it calls a Python function" in rows.map(dict).materialize().stats()
+    assert "read_parquet, because the column 'a' is list" in scan(a=[[1]]).materialize().stats()
+
+
+def test_groups_of_several_partitions_have_a_reproducible_order(scan, monkeypatch):
+    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", 1000)
+    groups = scan(a=[f"key{row % 300}" for row in range(900)]).groupby("a").count()
+    first = groups.take_all()
+    assert sorted(row["a"] for row in first if row["count()"] == 3) == sorted(f"key{row}" for row in range(300))
+    assert groups.take_all() == first
+
+
+@pytest.mark.parametrize(("piece_rows", "is_streamed"), [(100, True), (1, False)])
+def test_a_join_is_not_streamed_if_each_task_would_index_too_many_rows(scan, monkeypatch, piece_rows, is_streamed):
+    monkeypatch.setattr(streamed_joins, "PIECE_ROWS", piece_rows)
+    joined = scan(id=range(100)).filter(expr="id >= 10").join(data.range(20), "inner").materialize()
+    assert joined.count() == 10
+    assert ("filter(" in joined.stats()) != is_streamed

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 import pyarrow as pa
 
 from zmesh import stored
-from zmesh.data._engine.batch_formats import to_batch
+from zmesh.data._engine.batch_formats import column_to_numpy, to_batch
 from zmesh.data._engine.block_builder import from_batch
 
 if TYPE_CHECKING:
@@ -100,7 +100,12 @@ class Preprocessor:
         wanted: Any = given if self._implements(given) else self._batch_format()
         if wanted != given:
             data = to_batch(from_batch(data, "transform_batch"), wanted, writable=True)
-        return getattr(self, _METHODS[wanted])(data if wanted == "pyarrow" else copy.deepcopy(data))
+        result = getattr(self, _METHODS[wanted])(data if wanted == "pyarrow" else copy.deepcopy(data))
+        is_built_in = type(self).__module__.startswith("zmesh.")
+        for name, dtype in result.dtypes.items() if is_built_in and wanted == "pandas" else ():
+            if isinstance(getattr(dtype, "pyarrow_dtype", None), pa.FixedShapeTensorType):  # see `vector_column`
+                result[name] = list(column_to_numpy(result[name].array.__arrow_array__()).copy())
+        return result
 
     def serialize(self) -> str:
         """Return the preprocessor, with its parameters, as a string."""

@@ -469,6 +469,9 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
     def prune(keep: Any) -> Read:
         return _parquet_node(replace(source, keep=keep), may_narrow=True, is_for_one_run=True)
 
+    def decoded() -> Read:
+        return _parquet_node(replace(source, decodes=True), may_narrow=may_narrow, is_for_one_run=True)
+
     paths = [one.path for one in source.files]
     count = None if any(one.skips for one in source.files) else source.count  # only a run finds what is left out
     if count is not None and is_for_one_run:  # every join above it asks, and the files may change before another run
@@ -483,6 +486,7 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
         converts_objects=any(one.extra for one in source.files),
         is_numeric=source.is_numeric,
         find_names=lambda: source.schema().names,
+        decoded=None if source.is_schema_given else decoded,
     )
     return replace(read, narrow=narrow, prune=prune) if may_narrow else read
 

@@ -72,6 +72,8 @@ def _exact_totals(kind: str, value: Any, dtype: Any) -> dict[str, Any]:
     number = value.to_physical()
     if kind == "abs_max":
         total = pl.max_horizontal(number.max().cast(pl.Int128).abs(), number.min().cast(pl.Int128).abs())
+    elif dtype in (pl.Int8, pl.Int16, pl.Int32):  # polars has fewer than 2**32 rows
+        total = number.cast(pl.Int64).sum().cast(pl.Int128)
     else:
         total = number.cast(pl.Int128).sum()
     like = dtype if dtype.is_temporal() or dtype == pl.UInt64 else pl.Int64

@@ -26,11 +26,12 @@ BATCH_FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
 BLOCK_FORMAT = "block"  # internal: the table as the engine holds it
 
 
-def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) -> Any:
+def to_batch(table: Table, batch_format: str | None, *, writable: bool = False, packs_tensors: bool = False) -> Any:
     """Convert a table to one of `BATCH_FORMATS`.
 
     Args:
         writable: Return arrays that the caller may modify, instead of views of the object store.
+        packs_tensors: In a DataFrame, leave a column of equal tensors in Arrow, without an object for each row.
     """
     if batch_format == BLOCK_FORMAT:
         return table
@@ -43,7 +44,9 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) 
         columns = {name: table[name] for name in table.column_names}
         tensors = {}
         for name, one in columns.items():
-            if is_tensor_or_object(one.type) or _is_nested(one.type):
+            if packs_tensors and isinstance(one.type, pa.FixedShapeTensorType) and not one.null_count:
+                tensors[name] = pandas.arrays.ArrowExtensionArray(one)
+            elif is_tensor_or_object(one.type) or _is_nested(one.type):
                 tensors[name] = list(column_to_numpy(one))
             elif pa.types.is_nested(one.type):  # as below, for numbers in lists and dicts
                 tensors[name] = single_chunk(one).to_pandas(integer_object_nulls=True).tolist()

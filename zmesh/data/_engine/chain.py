@@ -55,7 +55,7 @@ class TaskResult:
         blocks: The blocks in order. The one without a ref is the task's first return value.
         rest: The row of the piece from which another task must resume, or None if the piece is finished.
         seconds: The duration of the task.
-        skipped, warnings, divisions, columns: See `Diagnostics`.
+        skipped, warnings, divisions, columns, fallbacks: See `Diagnostics`.
     """
 
     blocks: Sequence[Block]
@@ -65,6 +65,7 @@ class TaskResult:
     warnings: Sequence[tuple[str, str]] = ()
     divisions: Sequence[tuple[int, str, bool]] = ()
     columns: ColumnReports = field(default_factory=dict)
+    fallbacks: Sequence[tuple[str, str]] = ()
 
 
 class _ChainInput:
@@ -198,7 +199,14 @@ def run_chain(
     made.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))
     seconds = time.perf_counter() - began
     return None if keeps else last, TaskResult(
-        made, source.rest, seconds, notes.skipped, notes.warnings, [*notes.divisions], notes.columns
+        made,
+        source.rest,
+        seconds,
+        notes.skipped,
+        notes.warnings,
+        [*notes.divisions],
+        notes.columns,
+        [*notes.fallbacks.items()],
     )
 
 

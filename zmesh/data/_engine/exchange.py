@@ -22,7 +22,8 @@ from zmesh._api import functions as api
 from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, joins, kernels, missing_columns
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.columns import distinct_rows
-from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_aggregates, partial_keys, split_by_key
+from zmesh.data._engine.group_runs import GroupRun, group_runs
+from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_aggregates, partial_keys, sort_by_key
 from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
 from zmesh.data._engine.schemas import concat_tables, conform, unify_blocks
 from zmesh.data._engine.settings import RunSettings
@@ -351,7 +352,7 @@ def _partition_by_hash(keys: Sequence[str], parts: int, table: Table, number: in
 def groups(
     keys: Sequence[str], wanted: int | None, actors: int, source: Blocks, settings: RunSettings
 ) -> Iterator[Piece]:
-    """Return pieces that yield a table for each group. Partitions are shared if there are fewer than `actors`."""
+    """Return pieces that yield runs of groups. Partitions are shared if there are fewer than `actors`."""
     partitions = hash_partition(keys, wanted, pass_through, source, settings)
     first = list(itertools.islice(partitions, actors))
     shares = 1 if len(first) == actors else actors
@@ -359,9 +360,10 @@ def groups(
         yield from (replace(piece, load=partial(_split_groups, keys, share, shares)) for share in range(shares))
 
 
-def _split_groups(keys: Sequence[str], share: int, shares: int, *tables: Table) -> Iterator[Table]:
-    found = split_by_key(concat_tables(tables), keys)
-    yield from found[len(found) * share // shares : len(found) * (share + 1) // shares]
+def _split_groups(keys: Sequence[str], share: int, shares: int, *tables: Table) -> Iterator[GroupRun]:
+    table, places = sort_by_key(concat_tables(tables), keys)
+    count = len(places) - 1
+    yield from group_runs(table, places[count * share // shares : count * (share + 1) // shares + 1])
 
 
 def distinct(source: Blocks, settings: RunSettings) -> Iterator[Piece]:
@@ -383,7 +385,9 @@ def aggregate(
         check_orders([block.schema for block in found if block.rows], aggregates)
         is_one_partition = keys and wanted is None and settings.keeps_order and _size(found) <= settings.part_bytes
         shares = min(settings.cpus, sum(block.rows for block in found) // MERGED_ROWS_MIN) if is_one_partition else 1
-        pieces = hash_partition(partial_keys(keys), wanted, partial(_merged, keys, aggregates), drain(found), settings)
+        # The groups of many partitions are not sorted as a whole, so sorting each would be wasted.
+        merge = partial(_merged, keys, aggregates, sorts=wanted is not None or _size(found) <= settings.part_bytes)
+        pieces = hash_partition(partial_keys(keys), wanted, merge, drain(found), settings)
         return _by_key_range(next(pieces), partial_keys(keys)[0], shares) if shares > 1 else pieces
     reads = [one.on for one in aggregates if one.on is not None]
     return hash_partition(keys, wanted, partial(_aggregated, keys, aggregates), source, settings, reads)
@@ -406,10 +410,10 @@ def _key_range(load: Callable[..., Iterable[Any]], key: str, share: int, shares:
     return load(*(table.filter(mask.to_arrow()) for table, mask in zip(tables, masks, strict=True)))
 
 
-def _merged(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table) -> Iterator[Table]:
+def _merged(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table, sorts: bool = True) -> Iterator[Table]:
     table = concat_tables(tables)
     check_orders([one.schema for one in (table, *tables) if len(one)], aggregates)
-    yield merge_aggregates(table, keys, aggregates)
+    yield merge_aggregates(table, keys, aggregates, sorts=sorts)
 
 
 def _aggregated(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table) -> Iterator[Table]:

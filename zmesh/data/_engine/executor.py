@@ -247,7 +247,8 @@ def _join_pieces(node: JoinNode, settings: RunSettings) -> Iterator[Piece]:
     side = streamed_joins.choose_side(node)
     if side is not None:
         small = exchange.collect_checked(inputs[1 - side], settings, joining.keys[1 - side])
-        if small and len(small[0].schema) and sum(block.bytes for block in small) <= settings.part_bytes:
+        fits = small and len(small[0].schema) and sum(block.bytes for block in small) <= settings.part_bytes
+        if fits and streamed_joins.is_worth_streaming(node.inputs[side], sum(block.rows for block in small)):
             source, line = fuse(node.inputs[side], settings.cpus)
             settings.modules = max(settings.modules, modules_to_preload(source, line), key=len)
             for piece in _source_pieces(source, settings, _size_hints(line, settings, True)):

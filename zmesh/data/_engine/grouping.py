@@ -20,6 +20,8 @@ from zmesh.data._engine.lazy_modules import pc, pl
 from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.exceptions import SchemaError
 
+Reorder = Callable[[Frame, int], Frame]  # takes groups and the number of their keys
+
 CODED_ROWS_MIN = 20_000  # fewer rows are grouped in less time than it takes to combine their keys
 MERGEABLE = ("count", "sum", "min", "max", "abs_max", "mean", "std")
 HOLISTIC: dict[str, Callable[[Any, Any], Any]] = {  # {kind: the result, from all values of a group}
@@ -115,8 +117,11 @@ def aggregate_query(keys: Sequence[str], aggregates: Sequence[Any], query: Query
     if not keys:
         totals = rows.select(*wanted, rows=pl.len()).collect()
         return as_table(totals.drop("rows")) if totals["rows"][0] else pa.table({})
-    # A recomputed block must have the same order. Sorting the groups costs less than keeping the rows in order.
-    groups = as_table(_in_order(rows.group_by(frame.columns[: len(keys)]).agg(wanted).collect(), len(keys)))
+    found = rows.group_by(frame.columns[: len(keys)]).agg(wanted).collect()
+    is_sorted = len(keys) == 1 and frame.dtypes[0].is_integer()  # that is quick, and speeds up the merge
+    groups = as_table(_in_order(found, 1) if is_sorted else found)
+    if not is_sorted and groups.nbytes > query.whole_bytes:  # a recomputed part must have the same groups
+        groups = as_table(_in_hash_order(found, len(keys)))
     return groups.rename_columns([*partial_keys(keys), *groups.column_names[len(keys) :]])
 
 
@@ -162,21 +167,23 @@ def _integer_code(frame: Frame, keys: Sequence[str]) -> Any:
     return code
 
 
-def _grouped(frame: Frame, key_count: int, wanted: list[Any], *, is_sorted: bool = False) -> Frame:
+def _grouped(frame: Frame, key_count: int, wanted: list[Any], *, order: Reorder | None = None) -> Frame:
     """Group by the first columns. Without keys, all rows are one group.
 
     Args:
-        is_sorted: Sort the groups by key. Otherwise they are in the order in which they appear.
+        order: Orders the groups, unless integer keys sort them. By default they are in the order of their first rows.
     """
     if key_count:
         keys = frame.columns[:key_count]
         code = _integer_code(frame, keys)
         if code is None:
-            groups = frame.group_by(keys, maintain_order=True).agg(wanted)
-            return _in_order(groups, key_count) if is_sorted else groups
+            if order is None:
+                return frame.group_by(keys, maintain_order=True).agg(wanted)
+            # This engine adds the floats of a group in the order of their rows, so a result is reproducible.
+            return order(frame.lazy().group_by(keys).agg(wanted).collect(engine="in-memory"), key_count)
         # polars needs no hash table for a key that it knows to be sorted.
         frame = frame.with_columns(code=code.set_sorted() if code.is_sorted() else code)
-        frame = frame.sort("code", maintain_order=True) if is_sorted else frame
+        frame = frame.sort("code", maintain_order=True) if order is not None else frame
         return frame.group_by("code", maintain_order=True).agg(pl.first(*keys), *wanted).drop("code")
     return frame.group_by(pl.lit(0).alias("all"), maintain_order=True).agg(wanted).drop("all")
 
@@ -184,6 +191,14 @@ def _grouped(frame: Frame, key_count: int, wanted: list[Any], *, is_sorted: bool
 def _in_order(groups: Frame, key_count: int) -> Frame:
     keys = [name for name in groups.columns[:key_count] if groups[name].dtype != pl.Null]
     return groups.sort(keys, nulls_last=True) if keys else groups
+
+
+def _in_hash_order(groups: Frame, key_count: int) -> Frame:
+    """Return groups in an order that depends only on their keys. For strings, that takes a tenth of a sort."""
+    keys = groups.select(groups.columns[:key_count])
+    if any(kind.is_nested() or kind == pl.Null for kind in keys.dtypes):
+        return _in_order(groups, key_count)
+    return groups.rechunk()[keys.hash_rows(seed=1).arg_sort()]
 
 
 def check_orders(schemas: Sequence[pa.Schema], aggregates: Sequence[Any]) -> None:
@@ -194,8 +209,11 @@ def check_orders(schemas: Sequence[pa.Schema], aggregates: Sequence[Any]) -> Non
             raise SchemaError(f"{one.name} is ambiguous, because the blocks have different categories; cast the column")
 
 
-def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:
-    """Merge the partial aggregates of all blocks into the results of all groups, sorted by key.
+def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any], *, sorts: bool = True) -> Table:
+    """Merge the partial aggregates of all blocks into the results of all groups.
+
+    Args:
+        sorts: Sort them by key. Otherwise they have some reproducible order.
 
     Raises:
         OverflowError: A result does not fit its type.
@@ -206,7 +224,12 @@ def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any
     frame = as_frame(table.drop_columns(names))
     frame = kernels.key_frame(table, names).hstack(frame) if keys else frame
     merges = [aggregation.AggregateMerger(one, f"{number}.", frame) for number, one in enumerate(aggregates)]
-    found = _grouped(frame, len(keys), [one for merge in merges for one in merge.expressions()], is_sorted=True)
+    found = _grouped(
+        frame,
+        len(keys),
+        [one for merge in merges for one in merge.expressions()],
+        order=_in_order if sorts else _in_hash_order,
+    )
     groups = as_table(pl.DataFrame([*found.get_columns()[: len(keys)], *(merge.result(found) for merge in merges)]))
     columns = dict(zip(keys, _key_columns(groups, table, names), strict=True))
     columns |= zip((one.name for one in aggregates), groups.columns[len(keys) :], strict=True)
@@ -290,11 +313,16 @@ def _fold_groups(table: Table, keys: Sequence[str], aggregate: Any) -> list[Any]
 
 def split_by_key(table: Table, keys: Sequence[str]) -> list[Table]:
     """Return a table for each group of rows with equal keys, sorted by key."""
+    return slices(*sort_by_key(table, keys))
+
+
+def sort_by_key(table: Table, keys: Sequence[str]) -> tuple[Table, list[int]]:
+    """Return the rows by group, with the first row of each group and the end of the last."""
     if not keys or not len(table):
-        return [table] if len(table) else []
+        return table, [0, len(table)] if len(table) else [0]
     frame = kernels.key_frame(table, keys).with_columns(row=pl.int_range(pl.len(), dtype=pl.UInt32))
     found = _in_order(_grouped(frame, len(keys), [pl.col("row")]), len(keys))
     # Moved once: a take for each group would put the chunks of texts together each time.
     moved = table.take(found["row"].explode().to_arrow())
     ends = found["row"].list.len().cum_sum().to_list()
-    return slices(moved, [0, *ends])
+    return moved, [0, *ends]

@@ -11,6 +11,7 @@ would compute in floats if it met int64.
 
 import copyreg
 import io
+import operator
 import pickle
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -88,8 +89,16 @@ class RowInput:
 class BatchInput:
     """A table, and the batch that a function receives for it."""
 
-    def __init__(self, table: Table, batch_format: str | None, *, writable: bool, keeps_zones: bool = True) -> None:
-        self.table, self.batch = table, to_batch(table, batch_format, writable=writable)
+    def __init__(
+        self,
+        table: Table,
+        batch_format: str | None,
+        *,
+        writable: bool,
+        keeps_zones: bool = True,
+        packs_tensors: bool = False,
+    ) -> None:
+        self.table, self.batch = table, to_batch(table, batch_format, writable=writable, packs_tensors=packs_tensors)
         self._format, self._keeps_zones = batch_format, keeps_zones
         given = {} if isinstance(self.batch, pa.Table) else {name: self.batch[name] for name in self.batch}
         if isinstance(self.batch, dict):  # numbers without nulls survive the conversion
@@ -101,6 +110,11 @@ class BatchInput:
         self._dtypes = {name: values.dtype for name, values in given.items()}
         self._arrays = given if isinstance(self.batch, dict) else {}
         self._names = {id(values): name for name, values in self._arrays.items()}
+        self._tensors = {  # the cells of a DataFrame's tensor columns, if the function cannot modify them
+            name: values.tolist()
+            for name, values in given.items()
+            if batch_format == "pandas" and _has_read_only_tensors(table[name], values)
+        }
         self._cells = {
             name: _Cells(table[name], values.tolist(), partial(_batch_cells, table.select([name]), batch_format))
             for name, values in given.items()
@@ -138,6 +152,9 @@ class BatchInput:
         is_series = hasattr(values, "iloc")
         if not (is_series or isinstance(values, np.ndarray)) or values.ndim != 1:
             return None
+        cells = self._tensors.get(name, ())
+        if len(cells) == len(values) > 0 and all(map(operator.is_, values.tolist(), cells)):
+            return self.table[name]
         zone = getattr(self.table[name].type, "tz", None) if self._keeps_zones else None
         if zone and self._arrays and str(values.dtype) in _TIMESTAMP_DTYPES:  # the function has received them in UTC
             times = pa.array(values)
@@ -169,6 +186,11 @@ def _wide_type(kind: pa.DataType) -> pa.DataType:
     if pa.types.is_list(kind) or pa.types.is_large_list(kind):
         return (pa.list_ if pa.types.is_list(kind) else pa.large_list)(wide_field(kind.value_field))
     return kind
+
+
+def _has_read_only_tensors(column: pa.ChunkedArray, series: Any) -> bool:
+    is_dense = isinstance(column.type, pa.FixedShapeTensorType) and len(column) > 0 and not column.null_count
+    return is_dense and series.dtype == object and not series.iloc[0].flags.writeable
 
 
 def _batch_cells(table: Table, batch_format: str | None) -> Any:

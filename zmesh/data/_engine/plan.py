@@ -74,6 +74,7 @@ class Read:
         is_numeric: Returns whether all columns are numeric; None if that need not be checked.
         find_names: Returns the column names if that takes no run, as from footers.
         is_uneven: Its tables may differ in their columns or types.
+        decoded: Returns a source that may have the values of unordered categories in their place.
     """
 
     name: str
@@ -91,6 +92,7 @@ class Read:
     is_numeric: Callable[[], bool] | None = None
     find_names: Callable[[], Names] | None = None
     is_uneven: bool = False
+    decoded: "Callable[[], Read] | None" = None
 
 
 @dataclass(frozen=True)
@@ -253,6 +255,7 @@ def filter_node(node: Node, condition: Expr) -> Apply:
         divides=divides,
         converts_objects=not has_only_numbers(condition),
         extend=partial(polars_expressions.filter_rows, condition),
+        computes=True,
     )
     return Apply(node, step, names=there, operation=Filter(reads, condition))
 
@@ -271,6 +274,7 @@ def with_columns_node(node: Node, expressions: Mapping[str, Expr]) -> Apply:
         divides=divides,
         converts_objects=not has_only_numbers(*expressions.values()),
         extend=partial(polars_expressions.with_columns, expressions),
+        computes=True,
     )
     after = there and list(dict.fromkeys([*there, *expressions]))
     return Apply(node, step, names=after, operation=Compute(reads, dict(expressions)))

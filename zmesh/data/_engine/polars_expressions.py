@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from zmesh.data._engine import aggregation, arithmetic, kernels, predicates
+from zmesh.data._engine import aggregation, arithmetic, kernels, predicates, temporal
 from zmesh.data._engine.blocks import EXACT_MAX
 from zmesh.data._engine.decimals import scale_of
 from zmesh.data._engine.lazy_modules import pc, pl
@@ -35,7 +35,10 @@ _COMPARISONS = {
     "not_equal": operator.ne,
 }
 _ARITHMETIC = {"+": operator.add, "-": operator.sub, "*": operator.mul}
-_PORTABLE_REGEX = re.compile(r"\^?([A-Za-z0-9 ]|\.[*+]?)*\$?")  # means the same to RE2 and to Rust
+_EPOCH = datetime.datetime(1970, 1, 1)
+_TIME_PARTS = ("year", "quarter", "month", "day", "hour", "minute", "second")
+_TIME_UNITS = ("day", "hour", "minute", "second")  # polars abbreviates each to its first letter
+_PORTABLE_REGEX = re.compile(r"\^?([A-Za-z0-9 /:=_@,]|\.[*+]?)*\$?")  # means the same to RE2 and to Rust
 
 
 class _Term(NamedTuple):
@@ -60,13 +63,17 @@ def translate(expression: Expr, schema: pa.Schema, kind: pa.DataType | None = No
     budget = iter(range(TERMS_MAX))
 
     def visit(node: Expr, parts: list[Any]) -> Any:
-        _require(next(budget, None) is not None)
-        return _translate(node, parts, schema)
+        _require(next(budget, None) is not None, "its expression is too long")
+        try:
+            return _translate(node, parts, schema)
+        except UnsupportedError:
+            types = " and ".join(str(part.kind) for part in parts if isinstance(part, _Term)) or "constants"
+            raise UnsupportedError(f"{node} has no exact translation for {types}") from None
 
     try:
         term = _fold(expression, visit)
     except (pa.ArrowException, SchemaError, KeyError, TypeError, OverflowError):  # the step itself reports these
-        raise UnsupportedError from None
+        raise UnsupportedError(f"{expression} has no exact translation") from None
     _require(isinstance(term, _Term) and kind in (None, term.kind))
     return term.expression
 
@@ -95,9 +102,9 @@ def with_columns(expressions: Mapping[str, Expr], query: Query) -> Any:
     return query.lazy.with_columns([translate(one, query.schema).alias(name) for name, one in expressions.items()])
 
 
-def _require(condition: object) -> None:
+def _require(condition: object, reason: str = "it has no exact translation") -> None:
     if not condition:
-        raise UnsupportedError
+        raise UnsupportedError(reason)
 
 
 def _translate(node: Expr, parts: list[Any], schema: pa.Schema) -> Any:
@@ -128,11 +135,14 @@ def _translate(node: Expr, parts: list[Any], schema: pa.Schema) -> Any:
         return _Term(value.is_null() if function is pc.is_null else value.is_not_null(), pa.bool_())
     if function is arithmetic.fill_null and not isinstance(others[0], _Term):
         return _Term(value.fill_null(_as(others[0], kind)), kind)
-    if function is arithmetic.is_in and not (pa.types.is_decimal(kind) or pa.types.is_floating(kind)):
+    if function is arithmetic.is_in and not (pa.types.is_decimal(kind) or pa.types.is_floating(kind) or _is_time(kind)):
         values = pl.Series([_literal(one, kind) for one in others[0]], dtype=_dtype(kind))
         return _Term(value.is_in(values.implode(), nulls_equal=True), pa.bool_())
     if inner is _on_values and not function.keywords:
         return _call_method(function.args[0], first, others)
+    if inner is arithmetic.cast and function.keywords["kind"] in (pa.float64(), "float64"):
+        _require(pa.types.is_floating(kind) or (pa.types.is_integer(kind) and kind.bit_width < 64))
+        return _Term(value.cast(pl.Float64), pa.float64())
     _require(getattr(function, "__name__", "") in _COMPARISONS)
     return _Term(_compare(_COMPARISONS[function.__name__], *parts), pa.bool_())
 
@@ -141,8 +151,15 @@ def _is_exact(kind: pa.DataType) -> bool:
     return bool(pa.types.is_signed_integer(kind) or (pa.types.is_decimal128(kind) and is_native(kind)))
 
 
+def _is_time(kind: pa.DataType) -> bool:
+    """Return whether a type is that of timestamps in which no rules of a time zone apply."""
+    return bool(pa.types.is_timestamp(kind) and kind.tz in (None, "UTC") and is_native(kind))
+
+
 def _is_supported(kind: pa.DataType) -> bool:
-    return _is_exact(kind) or kind in (pa.bool_(), pa.string(), pa.date32(), pa.float64())
+    return (
+        _is_exact(kind) or _is_time(kind) or kind in (pa.bool_(), pa.string(), pa.date32(), pa.float32(), pa.float64())
+    )
 
 
 @functools.cache
@@ -154,13 +171,15 @@ def _as(part: Any, kind: pa.DataType) -> Any:
     """Return the expression for a term of this type, or for a literal that the type holds."""
     _require(_is_supported(kind))
     if not isinstance(part, _Term):
+        if _is_time(kind):
+            return pl.lit(_literal(part, kind), pl.Int64).cast(_dtype(kind))
         return pl.lit(_literal(part, kind), _dtype(kind))
     _require(part.kind == kind)
     return part.expression
 
 
 def _literal(value: Any, kind: pa.DataType) -> Any:
-    """Return a value if the type holds it exactly."""
+    """Return a value if the type holds it exactly. A timestamp becomes an integer."""
     if pa.types.is_decimal(kind) and type(value) in (int, Decimal):
         value = Decimal(value)
         _require(value.is_finite() and 0 <= -value.as_tuple().exponent <= kind.scale)
@@ -170,6 +189,15 @@ def _literal(value: Any, kind: pa.DataType) -> Any:
     elif kind == pa.float64():
         _require(type(value) is float or (type(value) is int and abs(value) < EXACT_MAX))
         value = float(value)
+    elif kind == pa.float32():
+        _require(type(value) in (int, float) and abs(value) < 2**24 and arithmetic.nearest_float32(value) == value)
+        _require(value == 0 or abs(value) > 1e-30)
+        value = float(value)
+    elif _is_time(kind):
+        _require(type(value) is datetime.datetime and (value.tzinfo is None) == (kind.tz is None))
+        microseconds = (value - _EPOCH.replace(tzinfo=value.tzinfo and datetime.UTC)) // datetime.timedelta.resolution
+        value, remainder = divmod(1000 * microseconds, aggregation.NANOSECONDS[kind.unit])
+        _require(not remainder and abs(value) < 2**63)
     else:
         _require(type(value) is {pa.string(): str, pa.date32(): datetime.date, pa.bool_(): bool}.get(kind))
     return value
@@ -178,6 +206,15 @@ def _literal(value: Any, kind: pa.DataType) -> Any:
 def _call_method(function: Callable[..., Any], term: _Term, arguments: Sequence[Any]) -> _Term:
     if term.kind == pa.date32() and function in (pc.year, pc.month, pc.day) and not arguments:
         return _Term(getattr(term.expression.dt, function.__name__)().cast(pl.Int64), pa.int64())
+    name = getattr(function, "__name__", "")
+    if _is_time(term.kind) and name in _TIME_PARTS and function is getattr(pc, name) and not arguments:
+        return _Term(getattr(term.expression.dt, name)().cast(pl.Int64), pa.int64())
+    if _is_time(term.kind) and getattr(function, "func", None) is temporal.round_time:
+        _require(function.args == ("floor",) and len(arguments) == 1 and arguments[0] in _TIME_UNITS)
+        return _Term(term.expression.dt.truncate(f"1{arguments[0][0]}"), term.kind)
+    if term.kind == pa.string() and function in (pc.utf8_length, pc.binary_length) and not arguments:
+        text = term.expression.str
+        return _Term((text.len_chars() if function is pc.utf8_length else text.len_bytes()).cast(pl.Int32), pa.int32())
     _require(term.kind == pa.string() and len(arguments) == 1)
     text, pattern = term.expression.str, _literal(arguments[0], pa.string())
     if function in (pc.starts_with, pc.ends_with):
@@ -189,13 +226,18 @@ def _call_method(function: Callable[..., Any], term: _Term, arguments: Sequence[
 
 def _compare(compare: Callable[[Any, Any], Any], one: _Term, two: Any) -> Any:
     if isinstance(two, _Term) and two.kind != one.kind:
+        _require(_is_exact(one.kind) and _is_exact(two.kind))
         scale = max(scale_of(one.kind), scale_of(two.kind))
         return compare(_unscaled(one, scale)[0], _unscaled(two, scale)[0])
+    if one.kind == pa.float32() and type(two) is float:
+        two = arithmetic.nearest_float32(two)
     left, right = one.expression, _as(two, one.kind)
     result = compare(left, right)
-    if one.kind != pa.float64():
+    if not pa.types.is_floating(one.kind):
         return result
-    has_nan = (left.is_nan() | right.is_nan()) & result.is_not_null()  # which polars orders after all numbers
+    if not isinstance(two, _Term) and two == two:  # polars orders NaN after all numbers
+        return result & left.is_not_nan() if compare in (operator.gt, operator.ge) else result
+    has_nan = (left.is_nan() | right.is_nan()) & result.is_not_null()
     return pl.when(has_nan).then(compare is operator.ne).otherwise(result)
 
 
@@ -207,7 +249,7 @@ def _calculate(sign: str, parts: Sequence[Any]) -> _Term:
         _require(0 not in parts)  # polars skips the operation, which changes the sign of a zero
         floats = (
             part.expression.cast(pl.Float64)
-            if isinstance(part, _Term) and pa.types.is_integer(part.kind)
+            if isinstance(part, _Term) and (pa.types.is_integer(part.kind) or part.kind == pa.float32())
             else _as(part, kind)
             for part in parts
         )

@@ -23,7 +23,7 @@ _FILTERABLE_SIDES = {"inner": (0, 1), "full": (), "left": (0,), "right": (1,)}
 def optimize(node: Node) -> Node:
     """Return a plan with the same result."""
     try:
-        return _prune_columns(_push_filters(node, []), None)
+        return _decode_categories(_prune_columns(_push_filters(node, []), None), False)
     except RecursionError:  # a sequence of steps can still be executed as it is
         return node
 
@@ -214,3 +214,27 @@ def _prune_step(node: Apply, needed: Sequence[str] | None) -> Node:
         added = operation.expressions if isinstance(operation, Compute) else ()
         needed = _unique([name for name in needed if name not in added], operation.reads)
     return replace(node, input=_prune_columns(node.input, needed))
+
+
+# Categories
+
+
+def _decode_categories(node: Node, may_decode: bool) -> Node:
+    """Let sources read unordered categories as their values if a sort, join or aggregation decodes them anyway.
+
+    polars can then scan those files. `may_decode`: nothing above this node sees the categories.
+    """
+    if isinstance(node, Read):
+        return node.decoded() if may_decode and node.decoded is not None else node
+    if isinstance(node, JoinNode | Exchange):
+        may_decode = (
+            isinstance(node, JoinNode) or node.order is not None or (node.name == "groupby" and bool(node.names))
+        )
+    elif isinstance(node, Apply):
+        operation = node.operation
+        expressions = [operation.condition] if isinstance(operation, Filter) else []
+        expressions += operation.expressions.values() if isinstance(operation, Compute) else ()
+        may_decode = (
+            may_decode and operation is not None and not node.step.is_udf and not predicates.has_udf(*expressions)
+        )
+    return plan.with_inputs(node, [_decode_categories(one, may_decode) for one in plan.inputs_of(node)])

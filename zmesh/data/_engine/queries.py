@@ -7,7 +7,6 @@ numbers, or raise the documented error.
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,12 +15,13 @@ import pyarrow as pa
 from zmesh.data._engine import kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.lazy_modules import pl
+from zmesh.data._engine.task_context import record_fallback
 
 STEPS_MAX = 32  # of one query, because polars recurses
 
 
 class UnsupportedError(Exception):
-    """polars might give another result than the documented one."""
+    """polars might give another result than the documented one. It has a reason if the step then needs Arrow."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,6 +35,7 @@ class Query:
         bytes: The approximate size of the result if no row is dropped.
         steps: The number of steps that were added to it.
         conditions: Expressions that the scan has applied already.
+        whole_bytes: A smaller result of a reduction is certain to stay in one block, so its order does not matter.
     """
 
     lazy: Any
@@ -43,6 +44,7 @@ class Query:
     bytes: int
     steps: int = 0
     conditions: Sequence[Any] = ()
+    whole_bytes: int = 0
 
     @classmethod
     def of(cls, frame: Frame) -> "Query":
@@ -80,24 +82,34 @@ class Query:
     def run(self) -> Iterable[Table | Frame]:
         """Return the rows."""
         if self.steps or self.conditions:
-            with suppress(*failures()):
+            try:
                 return [self.lazy.collect()]
+            except failures() as error:
+                record_fallback("the query", _failure(error))
         return self.fallback()
 
     def then(
-        self, extend: Callable[["Query"], Any], apply: Callable[[Iterable[Any]], Iterable[Any]], added_bytes: int = 0
+        self,
+        name: str,
+        extend: Callable[["Query"], Any],
+        apply: Callable[[Iterable[Any]], Iterable[Any]],
+        added_bytes: int = 0,
     ) -> Iterable[Any]:
         """Return the output of a further step: a longer query if possible, and otherwise tables.
 
         Args:
+            name: That of the step.
             extend: Returns the longer lazy frame, or the result of a reduction. It may raise UnsupportedError.
             apply: Applies the step to tables.
         """
         try:
             result = extend(self) if self.steps < STEPS_MAX else None
-        except UnsupportedError:
+        except UnsupportedError as error:
             result = None
-        except failures():
+            if error.args:
+                record_fallback(name, str(error))
+        except failures() as error:
+            record_fallback(name, _failure(error))
             result = apply(self.fallback())
         if isinstance(result, pl.LazyFrame):
             return [Query(result, lambda: apply(self.fallback()), self.rows, self.bytes + added_bytes, self.steps + 1)]
@@ -109,6 +121,10 @@ class Query:
 def failures() -> tuple[type[BaseException], ...]:
     """Return the exceptions with which a query may fail."""
     return OSError, pl.exceptions.PolarsError, pl.exceptions.PanicException
+
+
+def _failure(error: BaseException) -> str:
+    return f"polars failed with {type(error).__name__}: {str(error).partition(chr(10))[0][:200]}"
 
 
 def computed(tables: Iterable[Any]) -> Iterator[Any]:

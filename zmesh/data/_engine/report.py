@@ -56,6 +56,7 @@ class OperatorStats:
         waiting: The number of queued blocks or pieces.
         blocked_on: What the chain waits for if no task is running; see `Scheduler.blocked_on`.
         parts: The number of rows in each partition, if it partitions its input.
+        fallbacks: {step: why it has not run in polars, in at least one task}.
     """
 
     name: str
@@ -68,6 +69,7 @@ class OperatorStats:
     waiting: int = 0
     blocked_on: str = ""
     parts: list[int] = field(default_factory=list)
+    fallbacks: dict[str, str] = field(default_factory=dict)
 
     def add(self, result: TaskResult) -> None:
         """Add the result of a task."""
@@ -76,6 +78,7 @@ class OperatorStats:
         self.bytes += sum(block.bytes for block in result.blocks)
         self.seconds += result.seconds
         self.longest = max(self.longest, result.seconds)
+        self.fallbacks.update(result.fallbacks)
 
     def largest(self) -> str:
         """Return a line about the largest partition, which reveals skewed keys, or "" without partitions."""
@@ -174,6 +177,7 @@ class RunStats:
             f"{one.bytes / 1e6:,.1f} MB\n"
             f"* task time: {one.seconds:.3f} s total, {one.seconds / max(one.tasks, 1):.3f} s mean, "
             f"{one.longest:.3f} s max{one.largest()}"
+            + "".join(f"\n* not in polars: {step}, because {reason}" for step, reason in one.fallbacks.items())
             for number, one in enumerate(self.operators)
             if one.tasks
         ]

@@ -6,7 +6,7 @@ import inspect
 import itertools
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ from zmesh._base.sparse_dicts import PADDING_WARNING, Padded, Unpadded
 from zmesh.data._engine import arrow_numpy, blocks, kernels, optional_keys, release_changes
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
+from zmesh.data._engine.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
 from zmesh.data._engine.lazy_modules import asyncio
 from zmesh.data._engine.passthrough import BatchInput, RowInput
 from zmesh.data._engine.queries import Query, computed
@@ -25,6 +26,7 @@ from zmesh.data._engine.task_context import (
     TaskContext,
     last_file,
     locate_row,
+    record_fallback,
     record_skipped,
 )
 
@@ -52,6 +54,7 @@ class Step:
         fills: Columns that the step reads, and that are null in the tables that lack them.
         verifies: It is not known yet whether any table has these; see `missing_columns`.
         extend: Adds the step to a lazy query; see `Query.then`.
+        computes: The step evaluates expressions. Outside a query, Arrow does that.
     """
 
     name: str
@@ -65,6 +68,7 @@ class Step:
     fills: tuple[str, ...] = ()
     verifies: bool = False
     extend: Callable[[Query], Any] | None = None
+    computes: bool = False
 
     def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
         """Yield the output for tables, frames or queries, as a query if possible."""
@@ -73,15 +77,19 @@ class Step:
             return self.apply(some if self.takes_frames else map(kernels.as_table, some), task)
 
         if self.extend is None:
+            if self.is_udf:
+                record_fallback(self.name, "it calls a Python function")
             yield from apply(computed(tables))
             return
         for table in tables:
-            if isinstance(table, Query):
-                yield from table.then(self.extend, apply)
-            elif isinstance(table, pa.Table) or len(table) < QUERY_ROWS_MIN:  # converting a table copies its strings
+            # Converting a table would copy its strings.
+            if isinstance(table, pa.Table) or (len(table) < QUERY_ROWS_MIN and not isinstance(table, Query)):
+                if len(table) >= QUERY_ROWS_MIN and self.computes:
+                    record_fallback(self.name, "its input is an Arrow table")
                 yield from apply([table])
             else:
-                yield from Query.of(table).then(self.extend, apply)
+                query = table if isinstance(table, Query) else Query.of(table)
+                yield from replace(query, whole_bytes=task.max_bytes // 2).then(self.name, self.extend, apply)
 
     def apply(self, tables: Iterable[Table | Frame], task: TaskContext) -> Iterator[Table | Frame]:
         """Yield the output tables."""
@@ -213,9 +221,64 @@ class BatchStep(UdfStep):
         """See `Step`."""
         return self.size is None
 
+    def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
+        """See `Step`. The tables of `map_groups` are runs of groups, unless an earlier release has planned them."""
+        if self.size != blocks.PER_TABLE:
+            return super().run(tables, task)
+        record_fallback(self.name, "it calls a Python function")
+        if self.batch_format in ("default", "numpy") and not (self._is_async or self.skips):
+            return self._apply_to_runs(tables, task)
+        return self.apply((group for run in tables for group in _groups_of(run)), task)
+
+    def _apply_to_runs(self, runs: Iterable[Any], task: TaskContext) -> Iterator[Table]:
+        """Yield the results for groups. A run is converted at once for as long as all results can be concatenated."""
+        is_regular = None  # the first group decides
+        for run in runs:
+            done = 0
+            if is_regular and isinstance(run, GroupRun) and run.converts_at_once:
+                done, is_regular = yield from self._apply_to_run(run, task)
+            for group in _groups_of(run, done):
+                given = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+                try:
+                    made = self.function(given.batch, *self.args, **self.kwargs)
+                    is_regular = is_regular is not False and layout_of(made, given.batch) is not None
+                    yield from self._tables(given, made)
+                except Exception as error:
+                    self.fail(error, task, task.start + (run.places[done] if done else 0))
+                done += 1
+            task = replace(task, start=task.start + len(run))
+
+    def _apply_to_run(self, run: GroupRun, task: TaskContext) -> Generator[Table, None, tuple[int, bool]]:
+        """Yield results until one cannot be concatenated. Return the number of calls, and whether there was none."""
+        given = BatchInput(run.table, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+        arrays, held, held_layout, rows = given.batch.items(), list[Any](), None, 0
+        try:
+            for count, (start, end) in enumerate(itertools.pairwise(run.places), 1):
+                batch = {name: values[start:end] for name, values in arrays}
+                made = self.function(batch, *self.args, **self.kwargs)
+                layout = layout_of(made, batch)
+                if held and (layout != held_layout or rows >= ROWS_MAX):
+                    yield given.to_table(concatenate(held), self.name)
+                    held, rows = [], 0
+                if layout is None:
+                    yield from self._tables(given, made)
+                    return count, False
+                held.append({name: values.copy() for name, values in made.items()})  # the function may reuse them
+                held_layout, rows = layout, rows + len(next(iter(made.values())))
+            yield given.to_table(concatenate(held), self.name)
+        except Exception as error:
+            self.fail(error, task, task.start + start)
+        return count, True
+
+    def _tables(self, given: BatchInput, made: Any) -> Iterator[Table]:
+        for batch in made if hasattr(made, "__next__") else (made,):
+            yield given.to_table(batch, self.name)
+
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield the tables that the function returns."""
         inputs: deque[BatchInput] = deque()
+        owner = type(getattr(self.function, "__self__", None))
+        packs_tensors = vars(owner).get("_takes_packed_tensors", False)  # a user's subclass does not inherit it
 
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
@@ -225,7 +288,11 @@ class BatchStep(UdfStep):
                         release_changes.warn(PADDING_WARNING)
                     inputs.append(
                         BatchInput(
-                            table, self.batch_format, writable=self.writable, keeps_zones=not task.is_earlier_release
+                            table,
+                            self.batch_format,
+                            writable=self.writable,
+                            keeps_zones=not task.is_earlier_release,
+                            packs_tensors=packs_tensors,
                         )
                     )
                     yield inputs[-1].batch
@@ -233,12 +300,14 @@ class BatchStep(UdfStep):
         row = task.start
         for _, call in self.invocations(batches()):
             try:
-                made = call()
-                for one in made if hasattr(made, "__next__") else (made,):
-                    yield inputs[0].to_table(one, self.name)
+                yield from self._tables(inputs[0], call())
             except Exception as error:
                 self.fail(error, task, row)
             row += len(inputs.popleft().table)
+
+
+def _groups_of(run: GroupRun | Table, first: int = 0) -> list[Table]:
+    return run.tables(first) if isinstance(run, GroupRun) else [run] * bool(len(run))
 
 
 def _may_test_for(names: list[str], function: Any) -> bool:

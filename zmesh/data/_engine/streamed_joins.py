@@ -24,6 +24,8 @@ from zmesh.data._engine.task_context import TaskContext
 
 SELECTIVITY = 0.3  # the share of rows that a condition is assumed to keep
 STREAMED_ROWS_MIN = 500_000  # a smaller side costs less to store than the other costs to index in several tasks
+PIECE_ROWS = 1_500_000  # of a typical piece of the large side
+STORED_ROW_COST = 4  # of storing and joining a row, relative to indexing it
 
 
 def choose_side(node: JoinNode) -> int | None:
@@ -36,6 +38,15 @@ def choose_side(node: JoinNode) -> int | None:
     side = int(sizes[1] > sizes[0])
     is_allowed = node.join.how in (exchange.BROADCAST_RIGHT_TYPES, exchange.BROADCAST_LEFT_TYPES)[side]
     return side if is_allowed and sizes[side] else None
+
+
+def is_worth_streaming(node: Node, small_rows: int) -> bool:
+    """Return whether indexing the small side in every task costs less than storing the rows of this side.
+
+    The former grows with the product of both sizes.
+    """
+    rows = _source_rows(node)
+    return small_rows * rows / PIECE_ROWS <= STORED_ROW_COST * (rows * _selectivity(node) + small_rows)
 
 
 def _selectivity(node: Node) -> float:
@@ -79,7 +90,9 @@ def _load(
 
     for table in coalesce_tables(stream, join.block_bytes // 2):
         if isinstance(table, Query) and (added := join.added_bytes(table, small)) is not None:
-            yield from table.then(partial(join.extend, small), lambda some: computed(_loaded(apply(some))), added)
+            yield from table.then(
+                "join", partial(join.extend, small), lambda some: computed(_loaded(apply(some))), added
+            )
         else:
             yield from apply(computed([table]))
 

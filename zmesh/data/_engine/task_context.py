@@ -66,6 +66,7 @@ class Diagnostics:
         files: For each file read, (its first row in the piece, its path, the number of that row in the file).
         rows: The number of rows read.
         columns: See `missing_columns`.
+        fallbacks: {step: why it has not run in polars}.
     """
 
     skipped: list[tuple[int | None, SkippedRecord]] = field(default_factory=list)
@@ -74,6 +75,7 @@ class Diagnostics:
     files: list[tuple[int, str, int | None]] = field(default_factory=list)
     rows: int = 0
     columns: ColumnReports = field(default_factory=dict)
+    fallbacks: dict[str, str] = field(default_factory=dict)
 
 
 @contextmanager
@@ -112,6 +114,12 @@ def warn(topic: str, message: str) -> None:
     found = _local.notes.warnings
     if (topic, message) not in found and sum(one == topic for one, _ in found) <= WARNINGS_MAX:
         found.append((topic, message))
+
+
+def record_fallback(step: str, reason: str) -> None:
+    """Note for `Dataset.stats` why a step has not run in polars."""
+    if is_collecting():
+        _local.notes.fallbacks.setdefault(step, reason)
 
 
 def record_division(step: int, expression: str, is_truncated: bool) -> None:

@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from zmesh import cloudpickle
 from zmesh._api import internal
+from zmesh.data._engine.block_builder import build_column
 from zmesh.data.aggregate import Aggregate
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor
@@ -60,6 +61,24 @@ def to_array(values: pd.Series) -> np.ndarray[Any, Any]:
     return floats(values) if has_gaps else np.asarray(values.to_numpy(getattr(values.dtype, "numpy_dtype", None)))
 
 
+def vector_column(owner: Preprocessor, vectors: np.ndarray[Any, Any], index: pd.Index) -> pd.Series:
+    """Return a column with a row of an array in each cell.
+
+    Numbers stay in one Arrow array, unless a user's subclass may look at them. `transform_batch` unpacks that.
+    """
+    if vectors.size and vectors.dtype.kind in "iuf" and type(owner).__module__.startswith(__package__):
+        return pd.Series(pd.arrays.ArrowExtensionArray(build_column(vectors, "", "")), index)
+    return pd.Series(list(vectors), index, dtype=object)
+
+
+def factorize(values: pd.Series) -> tuple[np.ndarray[Any, Any], list[Any]]:
+    """Return the index of each cell among some values, and those values. They are distinct if that is quick."""
+    if values.dtype == object and pd.api.types.infer_dtype(values, skipna=False) != "string":
+        return np.arange(len(values)), values.tolist()
+    indexes, distinct = pd.factorize(values, use_na_sentinel=False)
+    return indexes, distinct.tolist()
+
+
 def is_list(value: object) -> bool:
     """Return whether a cell holds several values."""
     return isinstance(value, list | tuple | np.ndarray)
@@ -85,7 +104,7 @@ def value_counts(ds: Dataset, columns: list[str], *, split_lists: bool = False) 
     """Count the values of each column in one execution. None stands for missing values, and tuples for lists."""
 
     def count(df: pd.DataFrame) -> dict[str, list[bytes]]:  # the values must be those that the transformation sees
-        counts = {name: Counter(_keys(df[name].tolist(), split_lists)) for name in columns}
+        counts = {name: _count(df[name], split_lists) for name in columns}
         return {"counts": [cloudpickle.dumps(counts)]}
 
     totals: dict[str, Counter[Any]] = {name: Counter() for name in columns}
@@ -95,10 +114,13 @@ def value_counts(ds: Dataset, columns: list[str], *, split_lists: bool = False) 
     return totals
 
 
-def _keys(values: list[Any], split_lists: bool) -> list[Any]:
-    if split_lists:
-        values = [item for value in values for item in (items(value) if is_list(value) else [value])]
-    return [items(value) if is_list(value) else None if pd.isna(value) else value for value in values]
+def _count(values: pd.Series, split_lists: bool) -> Counter[Any]:
+    indexes, cells = factorize(values)
+    counts: Counter[Any] = Counter()
+    for cell, count in zip(cells, np.bincount(indexes, minlength=len(cells)).tolist(), strict=True):
+        for value in items(cell) if split_lists and is_list(cell) else (cell,):
+            counts[items(value) if is_list(value) else None if pd.isna(value) else value] += count
+    return counts
 
 
 def most_frequent(counts: Counter[Any], limit: int) -> list[Any]:

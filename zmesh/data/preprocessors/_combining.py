@@ -5,10 +5,12 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 
+from zmesh.data._engine.batch_formats import column_to_numpy
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor
-from zmesh.data.preprocessors._columns import column_names, is_list, to_array
+from zmesh.data.preprocessors._columns import column_names, is_list, to_array, vector_column
 
 
 class Concatenator(Preprocessor):
@@ -23,6 +25,7 @@ class Concatenator(Preprocessor):
     """
 
     _is_fittable = False
+    _takes_packed_tensors = True  # see `to_batch`
 
     def __init__(
         self,
@@ -52,11 +55,13 @@ class Concatenator(Preprocessor):
             raise ValueError(f"the values in the columns {self.columns} have different shapes: pass flatten=True")
         else:
             vectors = np.stack(arrays, axis=1)
-        column = pd.Series(list(vectors.astype(self.dtype or vectors.dtype)), df.index, dtype=object)
+        column = vector_column(self, vectors.astype(self.dtype or vectors.dtype, copy=False), df.index)
         return df.drop(columns=self.columns).assign(**{self.output_column_name: column})
 
 
 def _array(values: pd.Series) -> Any:
+    if isinstance(getattr(values.dtype, "pyarrow_dtype", None), pa.FixedShapeTensorType):
+        return column_to_numpy(values.array.__arrow_array__())
     if values.dtype != object or not any(map(is_list, values)):
         return to_array(values)
     if values.isna().any():

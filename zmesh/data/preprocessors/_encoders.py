@@ -7,7 +7,15 @@ import numpy as np
 import pandas as pd
 
 from zmesh.data.dataset import Dataset
-from zmesh.data.preprocessors._columns import ColumnPreprocessor, is_list, items, most_frequent, value_counts
+from zmesh.data.preprocessors._columns import (
+    ColumnPreprocessor,
+    factorize,
+    is_list,
+    items,
+    most_frequent,
+    value_counts,
+    vector_column,
+)
 
 
 class _Encoder(ColumnPreprocessor):
@@ -54,7 +62,8 @@ class OrdinalEncoder(_Encoder):
         codes = self._codes(name, values)
         if self.encode_lists and len(values) and is_list(values.iloc[0]):
             return pd.Series([[codes.get(item) for item in items(value)] for value in values], values.index)
-        return np.array([codes.get(_category(value), np.nan) for value in values])
+        indexes, cells = factorize(values)
+        return np.array([codes.get(_category(cell), np.nan) for cell in cells])[indexes]
 
 
 class LabelEncoder(OrdinalEncoder):
@@ -103,12 +112,13 @@ class OneHotEncoder(_Encoder):
 
     def _transform_column(self, name: str, values: pd.Series) -> Any:
         codes = self._codes(name, values)
-        vectors = np.zeros((len(values), len(codes)), np.int64 if self._splits_lists else np.uint8)
-        for row, value in enumerate(values):
+        indexes, cells = factorize(values)
+        vectors = np.zeros((len(cells), len(codes)), np.int64 if self._splits_lists else np.uint8)
+        for row, value in enumerate(cells):
             for category in items(value) if self._splits_lists and is_list(value) else [_category(value)]:
                 if category in codes:
                     vectors[row, codes[category]] += 1
-        return pd.Series(list(vectors), values.index, dtype=object)
+        return vector_column(self, vectors.take(indexes, axis=0), values.index)
 
 
 class MultiHotEncoder(OneHotEncoder):

@@ -10,7 +10,14 @@ import pandas as pd
 from zmesh._base.validation import as_integer
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor
-from zmesh.data.preprocessors._columns import ColumnPreprocessor, column_names, most_frequent, to_array, value_counts
+from zmesh.data.preprocessors._columns import (
+    ColumnPreprocessor,
+    column_names,
+    most_frequent,
+    to_array,
+    value_counts,
+    vector_column,
+)
 
 Tokenize = Callable[[str], list[str]]
 
@@ -123,4 +130,4 @@ class FeatureHasher(Preprocessor):
         vectors = np.zeros((len(df), self.num_features), np.result_type(counts.dtype, np.int64))
         for index, name in enumerate(self.columns):
             vectors[:, _position(name, self.num_features)] += counts[:, index]
-        return df.assign(**{self.output_column: pd.Series(list(vectors), df.index, dtype=object)})
+        return df.assign(**{self.output_column: vector_column(self, vectors, df.index)})

@@ -33,7 +33,7 @@ from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.queries import Query, failures
 from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
-from zmesh.data._engine.task_context import record_skipped
+from zmesh.data._engine.task_context import record_fallback, record_skipped
 from zmesh.data.expressions import referenced_columns, where
 
 _log = logging.getLogger("zmesh.data")
@@ -77,6 +77,7 @@ class ParquetSource:
         int96_unit: The unit of INT96 timestamps. With None, it is chosen from the first rows.
         is_schema_given, is_unit_given: The user chose `target_schema` or `int96_unit`, so values may be rounded.
         by_group: Yield a separate table for each row group.
+        decodes: Read unordered categories of strings as strings.
         names: The column names, filled in once the footers of all files have been read.
     """
 
@@ -90,6 +91,7 @@ class ParquetSource:
     is_unit_given: bool = False
     by_group: bool = False
     names: list[str] = field(default_factory=list)
+    decodes: bool = False
 
     def narrowed(self, columns: Sequence[str]) -> "ParquetSource":
         """Return the source that reads only these columns."""
@@ -152,7 +154,16 @@ class ParquetSource:
         if self.columns is not None:
             merged = pa.schema([merged.field(name) for name in self._names(merged.names)])
         self.names[:] = merged.names
-        return merged
+        return pa.schema(map(self._decoded, merged)) if self.decodes else merged
+
+    def _decoded(self, field: pa.Field) -> pa.Field:
+        kind = field.type
+        is_decoded = self.decodes and pa.types.is_dictionary(kind) and not kind.ordered
+        return (
+            field.with_type(pa.string())
+            if is_decoded and blocks.canonical_type(kind.value_type) == pa.string()
+            else field
+        )
 
     def _names(self, there: Sequence[str]) -> list[str]:
         """Return the wanted columns, which should be among those that are there."""
@@ -188,9 +199,19 @@ class ParquetSource:
 
     def _bundled_schema(self, columns: Columns) -> pa.Schema | None:
         """Return the wanted columns of a file, if polars reads them as `ParquetReader` does."""
-        fields = [one for one in columns.schema if self.columns is None or one.name in self.columns]
-        is_plain = not columns.index and all(map(_is_for_polars, fields))
-        return pa.schema([(one.name, blocks.canonical_type(one.type)) for one in fields]) if is_plain else None
+        fields = [self._decoded(one) for one in columns.schema if self.columns is None or one.name in self.columns]
+        unfit = [one for one in fields if one.name in columns.int96 or not _is_for_polars(one)]
+        for one in unfit[:1]:
+            record_fallback(
+                "read_parquet", f"the column {one.name!r} is {'INT96' if one.name in columns.int96 else one.type}"
+            )
+        if columns.index:
+            record_fallback("read_parquet", "pandas has stored an index in the metadata")
+        return (
+            None
+            if unfit or columns.index
+            else pa.schema([(one.name, blocks.canonical_type(one.type)) for one in fields])
+        )
 
     def _kept_groups(self, file: File, footer: Any) -> Iterator[tuple[int, int, int]]:
         """Yield (number, rows, number of the first row) of the row groups that may have wanted rows."""
@@ -205,7 +226,9 @@ class ParquetSource:
                 bounds = {
                     name: own for name, own in bounds.items() if _has_bounds(fields.field(name), self.target_schema)
                 }
-            names = [one.name for one in schema if one.name in reads and _has_bounds(one, self.target_schema)]
+            names = [
+                one.name for one in schema if one.name in reads and _has_bounds(self._decoded(one), self.target_schema)
+            ]
             compared = {name: footer.bounds(flat[name]) for name in names if name in flat}
         for number, rows in enumerate(footer.lengths):
             if self.keep is None or self.keep.may_hold(bounds | {name: own[number] for name, own in compared.items()}):
@@ -310,17 +333,27 @@ class ParquetSource:
         """Return a lazy frame of row groups, which polars reads in half the time. None if it might give other types."""
         lengths, first = footer.lengths, groups[0]
         is_range = first != NO_GROUP and list(groups) == list(range(len(lengths))[first : groups[-1] + 1])
-        if not (file.is_local and is_range and sum(lengths) >= POLARS_ROWS_MIN):
+        if first == NO_GROUP or sum(lengths) < POLARS_ROWS_MIN:
+            return None
+        if not (file.is_local and is_range):
+            record_fallback(
+                "read_parquet", "row groups are skipped in between" if file.is_local else "files are remote"
+            )
             return None
         if not (stored := self._bundled_schema(footer.columns)):
             return None
         names = [name for name in self.columns or stored.names if name in stored.names]
+        types = dict(zip(stored.names, stored.types, strict=True))
         scan = pl.scan_parquet(file.path, glob=False, hive_partitioning=False)
         scan = scan.slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1])).select(names)
-        try:  # polars reads dates that were written from date64 as timestamps
-            return None if pl.Datetime in scan.collect_schema().dtypes() else scan
+        try:
+            scan = _with_strings(scan)
+            if kernels.as_table(pl.DataFrame(schema=scan.collect_schema())).schema.types == [*map(types.get, names)]:
+                return scan
         except pl.exceptions.PolarsError:
-            return None
+            pass
+        record_fallback("read_parquet", "polars would give other types")  # as for dates that were written from date64
+        return None
 
     def _read(self, numbers: Sequence[int], file: File) -> Iterator[Any]:
         with file.open() as stream:
@@ -406,19 +439,26 @@ def _read_groups_separately(
     return concat_tables(tables)
 
 
+def _with_strings(scan: Any) -> Any:
+    """Return a scan with the values in place of categories."""
+    names = [name for name, kind in scan.collect_schema().items() if kind in (pl.Categorical, pl.Enum)]
+    return scan.with_columns(pl.col(names).cast(pl.String)) if names else scan
+
+
 def _read_together(lengths: Sequence[tuple[File, int]], schema: pa.Schema) -> Any:
     """Return the rows of whole files, or None unless polars finds what their footers have promised."""
     try:
         query = pl.scan_parquet([file.path for file, _ in lengths], glob=False, hive_partitioning=False)
-        table = kernels.as_table(query.select(schema.names).collect().rechunk())
+        table = kernels.as_table(_with_strings(query.select(schema.names)).collect().rechunk())
     except failures():
         return None
     return table if table.schema == schema and len(table) == sum(rows for _, rows in lengths) else None
 
 
 def _is_for_polars(field: pa.Field) -> bool:
+    is_time = pa.types.is_timestamp(field.type) and polars_types.is_native(field.type)
     is_known = not isinstance(field.type, pa.BaseExtensionType) and field.type in POLARS_TYPES
-    return polars_types.is_plain_name(field.name) and (is_known or pa.types.is_decimal128(field.type))
+    return polars_types.is_plain_name(field.name) and (is_known or is_time or pa.types.is_decimal128(field.type))
 
 
 def _has_bounds(field: pa.Field, target: pa.Schema | None) -> bool:
