@@ -366,6 +366,11 @@ def test_workbooks_get_one_schema(tmp_path, caplog):
         data.read_excel(tmp_path, column_types={"price": int}).take_all()
 
 
+def test_large_integers_among_floats_in_a_workbook_are_text(tmp_path):
+    rows = data.read_excel(workbook(tmp_path, [["a"], [2**53 + 2], [0.5]])).take_all()
+    assert rows == [{"a": str(2**53 + 2)}, {"a": "0.5"}]
+
+
 def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path):
     book = library("openpyxl").load_workbook(workbook(tmp_path, [["price", "pieces"], [3, 3]]) / "a.xlsx")
     book.active["A2"].number_format, book.active["B2"].number_format = "#,##0.00", '0" pcs.0"'

@@ -210,7 +210,7 @@ def _call_method(function: Callable[..., Any], term: _Term, arguments: Sequence[
     if _is_time(term.kind) and name in _TIME_PARTS and function is getattr(pc, name) and not arguments:
         return _Term(getattr(term.expression.dt, name)().cast(pl.Int64), pa.int64())
     if _is_time(term.kind) and getattr(function, "func", None) is temporal.round_time:
-        _require(function.args == ("floor",) and len(arguments) == 1 and arguments[0] in _TIME_UNITS)
+        _require(getattr(function, "args", ()) == ("floor",) and len(arguments) == 1 and arguments[0] in _TIME_UNITS)
         return _Term(term.expression.dt.truncate(f"1{arguments[0][0]}"), term.kind)
     if term.kind == pa.string() and function in (pc.utf8_length, pc.binary_length) and not arguments:
         text = term.expression.str

@@ -42,10 +42,11 @@ class _Cells:
 
     types: frozenset[pa.DataType] = frozenset()
     text: Profile | None = None
+    fits_floats: bool = True
 
     def __and__(self, other: "_Cells") -> "_Cells":
         text = self.text & other.text if self.text and other.text else self.text or other.text
-        return _Cells(self.types | other.types, text)
+        return _Cells(self.types | other.types, text, self.fits_floats and other.fits_floats)
 
     @property
     def type(self) -> pa.DataType:
@@ -54,7 +55,7 @@ class _Cells:
             return pa.null() if self.text is None else pa.string()
         types = (self.types | {(self.text or Profile()).type}) - {pa.null()}
         if len(types) > 1:
-            return pa.float64() if types <= _NUMBERS else pa.string()
+            return pa.float64() if types <= _NUMBERS and self.fits_floats else pa.string()
         return next(iter(types))
 
 
@@ -85,7 +86,10 @@ def _describe(name: str, column: excel.SheetColumn) -> _Cells:
     text = _converter().profile(_as_text(by_class.pop(str))) if str in by_class else None
     kinds = [build_column(values, name, "read_excel").type for values in by_class.values()]
     types = {pa.string() if isinstance(kind, blocks.Objects) else kind for kind in kinds}
-    return _Cells(frozenset(types | ({pa.float64()} if column.shows_fractions else set())), text)
+    fits_floats = max(map(abs, by_class.get(int, [0]))) <= blocks.EXACT_MAX
+    if column.shows_fractions and fits_floats:
+        types.add(pa.float64())
+    return _Cells(frozenset(types), text, fits_floats)
 
 
 def _scan(options: Options, file: File, span: files.Span = files.WHOLE) -> dict[str, _Cells]:
