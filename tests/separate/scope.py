@@ -43,6 +43,8 @@ ONE_HOST = {
         "tests/mesh/tasks/test_worker_process.py::test_blas_thread_count",
         "tests/mesh/integrations/test_dask.py::test_annotations_set_resources_and_retries",
         "tests/serve/test_options.py::test_replicas_that_find_no_room",
+        "tests/serve/test_options.py::test_what_needs_no_cpu_starts",
+        "tests/serve/test_options.py::test_an_update_without_room",
         "tests/tune/test_processes.py::test_resources_may_be_of_several_bundles_or_depend_on_the_config",
         "tests/tune/test_processes.py::test_a_trial_for_whose_config_no_host_has_room_fails_alone",
     ),
@@ -53,6 +55,7 @@ ONE_HOST = {
         "tests/data/test_lean.py::test_a_numeric_run_imports_only",  # one worker must run all tasks
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
         "tests/serve/test_options.py::test_http_and_handles_find_a_model",  # a host's port prefers its own replicas
+        "tests/serve/test_options.py::test_ranks_have_no_gaps",  # it takes the local ranks for the global ones
         "tests/serve/test_options.py::test_no_host_has_more_replicas_than_it_may",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
