@@ -143,8 +143,10 @@ def test_the_overview_names_the_link_for_which_workers_wait(cluster):
 from zmesh.watch.watch import Watch
 watch = Watch()
 moving = zmesh.remote(len).options(**on(1)).remote(zmesh.put(noise(80)))
-while not any(part["kind"] == "copy" for part in (now := watch.now())["spent"]["parts"]):
+now = watch.now()
+while not any(part["kind"] == "copy" for part in now["spent"]["parts"]):
     assert not zmesh.wait([moving], timeout=0.2)[0]
+    now = watch.now()
 print(json.dumps(now["waits"]))
 """
     (wait,) = cluster.ask(0, PROGRAM + code, seconds=120)
