@@ -17,12 +17,12 @@ import sys
 import threading
 from collections.abc import Sequence
 
-from perf.support.table import format_number, markdown, rotated
+from perf.support.table import LEAD, OURS, Round, format_number, lead, markdown, rotated, with_spread
 from perf.workloads import network_programs
 from perf.workloads.network_programs import HOSTS, PROGRAMS
 from tests.hosts.namespaces import Hosts, why_not
 
-TITLES = {"zmesh": "zmesh", "ray": "Ray", "dask": "Dask"}
+TITLES = {"zmesh": OURS, "ray": "Ray", "dask": "Dask"}
 TURN_S_MAX = 1500.0
 SUMMARY = "Programs on 10 MB/s links, geometric mean of time / ideal"
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
@@ -87,23 +87,24 @@ def take_turn(system: str, python: str, rate: float, names: Sequence[str]) -> di
 
 def print_tables(rounds: list[dict[str, dict[str, Figures]]]) -> None:
     """Print the medians. A peer's mean covers the programs that it can run."""
-    medians = {
-        system: {
-            name: [*map(statistics.median, zip(*(one[system][name] for one in rounds), strict=True))] for name in of
-        }
-        for system, of in rounds[0].items()
-    }
-    peers = [system for system in TITLES if system in medians and system != "zmesh"]
-    rows = [["", "Ideal", "zmesh", *(TITLES[peer] for peer in peers), "MB sent", "MB through the driver"]]
-    for name, (seconds, *megabytes) in medians["zmesh"].items():
-        others = [format_number(medians[peer][name][0]) if name in medians[peer] else "" for peer in peers]
-        _, ideal_s, _ = PROGRAMS[name]
-        title = f"{name.replace('_', ' ').capitalize()}, s"
-        rows.append([title, *map(format_number, (ideal_s, seconds)), *others, *(f"{one:.1f}" for one in megabytes)])
-    ratios = [[figures[0] / PROGRAMS[name][1] for name, figures in medians[one].items()] for one in ("zmesh", *peers)]
-    rows.append(
-        [SUMMARY, "", *(format_number(statistics.geometric_mean(one)) if one else "" for one in ratios), "", ""]
-    )
+    seconds: list[Round] = [
+        {TITLES[system]: {name: figures[0] for name, figures in of.items()} for system, of in one.items()}
+        for one in rounds
+    ]
+    for times in (times for one in seconds for times in one.values() if times):
+        times[SUMMARY] = statistics.geometric_mean(times[name] / PROGRAMS[name][1] for name in times)
+    peers = [title for title in TITLES.values() if title in seconds[0] and title != OURS]
+    rows = [["", "Ideal", OURS, *peers, "MB sent", "MB through the driver", LEAD]]
+    for name in seconds[0][OURS]:
+        columns = [[one[title][name] for one in seconds if name in one[title]] for title in (OURS, *peers)]
+        cells = [with_spread(values) if values else "" for values in columns]
+        if name == SUMMARY:
+            rows.append([SUMMARY, "", *cells, "", "", ""])
+            continue
+        _, *megabytes = map(statistics.median, zip(*(one["zmesh"][name] for one in rounds), strict=True))
+        ratio = lead(seconds, name, peers)
+        cells += [*(f"{one:.1f}" for one in megabytes), f"{format_number(ratio)}x" if ratio else ""]
+        rows.append([f"{name.replace('_', ' ').capitalize()}, s", format_number(PROGRAMS[name][1]), *cells])
     print(markdown(rows))
 
 
