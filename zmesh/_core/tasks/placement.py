@@ -33,7 +33,7 @@ class Placement:
     Args:
         dependents, producers: Live views of the task graph; see `relatives_of`.
         capacity: Returns how many workers of a queue each suitable host can run at once.
-        cpus: A live view of the number of CPUs of each host.
+        cpus: Returns the number of CPUs of each host.
         excluded: Returns the hosts to which a task must not be sent.
 
     Attributes:
@@ -46,7 +46,7 @@ class Placement:
         dependents: Dependents,
         producers: Mapping[int, Task],
         capacity: Callable[[TaskQueue], dict[NodeID, int]],
-        cpus: Mapping[NodeID, int],
+        cpus: Callable[[], Mapping[NodeID, int]],
         excluded: Callable[[Task], Collection[NodeID]],
     ) -> None:
         self._dependents = dependents
@@ -120,7 +120,7 @@ class Placement:
         site = queue.sites.get(host)
         coming = 0 if site is None else site.count + sum(bool(thief.leased) for thief in site.thieves.values())
         return len(self.actors.get(host, ())) + coming < min(
-            self._capacity(queue).get(host, 0), self._cpus.get(host, 0)
+            self._capacity(queue).get(host, 0), self._cpus().get(host, 0)
         )
 
     def _own_source(self, queue: TaskQueue, host: NodeID, now: float) -> ReadyTasks | None:

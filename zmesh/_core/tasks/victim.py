@@ -16,7 +16,7 @@ from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, Entry, Siblings, Spec, Task
 from zmesh._core.scheduling.labels import label_text
-from zmesh._core.shapes import ShapeKey, amount_text, group_of, host_of, outside_group, without_environment
+from zmesh._core.shapes import ShapeKey, amount_text, group_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, Batch
 from zmesh._core.tasks.batch_size import RUN_MIN_S, batch_limits, is_rapid_stream, should_wait_for_batch
 from zmesh._core.tasks.placement import Placement
@@ -119,8 +119,8 @@ class Victim:
         self.demand.set_totals(totals)
         self.totals = self.demand.totals
         self._is_mesh = self._is_mesh or len(self.totals) > 1
-        members = dict.fromkeys(map(host_of, self.totals))
         for queue in self.queues.values():
+            members = self.demand.cpus()
             if orphans := [task for site in queue.homes.values() if site.host not in members for task in site]:
                 for task in reversed(orphans):
                     queue.remove(task)
