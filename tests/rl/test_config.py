@@ -35,8 +35,8 @@ def test_chains_of_rllib_set_options_and_copies_are_apart() -> None:
     ("method", "given", "text"),
     [
         ("training", {"lamda": 1}, "did you mean 'lambda_'"),
-        ("training", {"lr": -1}, "lr must be a positive number"),
-        ("training", {"lr": float("nan")}, "lr must be a positive number"),
+        ("training", {"lr": -1}, "lr must be a non-negative number"),
+        ("training", {"lr": float("nan")}, "lr must be a non-negative number"),
         ("training", {"num_epochs": True}, "num_epochs must be a positive integer"),
         ("training", {"model": {}}, r"use rl_module\(model_config"),
         ("env_runners", {"num_rollout_workers": 2}, "use num_env_runners"),
