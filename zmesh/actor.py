@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn
 
 from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
 from zmesh._api.actor_registration import register_actor_class, register_method
+from zmesh._api.explicit_super import support_explicit_super
 from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
 from zmesh._options import actors as actor_options
@@ -249,7 +250,7 @@ class ActorClass(Generic[C]):
             session is None
             or session.closed
             or session.group is not self._group
-            or (captured is not None and captured.since.expired and captured.outdated())
+            or (captured is not None and captured.is_stale())
         ):
             from zmesh._api import functions as api
 
@@ -527,6 +528,7 @@ def make(cls: type[C], given: dict[str, Any]) -> ActorClass[C]:
     Raises:
         ConfigError: An option is unknown or has an invalid value.
     """
+    support_explicit_super(cls)
     return ActorClass(cls, actor_options.parse(given))
 
 

@@ -152,7 +152,7 @@ class RemoteFunction(Generic[P, T]):
                 session is None
                 or session.closed
                 or session.group is not self._group
-                or (captured is not None and captured.since.expired and captured.outdated())
+                or (captured is not None and captured.is_stale())
             ):
                 session = auto_init()
                 if self._options.memo:  # then `_session` is never set

@@ -417,9 +417,9 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
 def _restore_hooks() -> None:
     """Restore the functions that connecting has replaced. See docs/internals/process-changes.md."""
     from zmesh._runtime.host import interrupts
-    from zmesh._runtime.values import change_detection
+    from zmesh._runtime.program import wrapped_functions
 
-    change_detection.restore_os_functions()
+    wrapped_functions.restore()
     restore_exception_hook()
     interrupts.restore_handlers()
 

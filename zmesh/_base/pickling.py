@@ -15,6 +15,8 @@ from typing import Any
 DispatchTable = dict[type[Any], Callable[[Any], Any]]
 
 REDUCERS: DispatchTable = {}
+# Each returns a reduce tuple for a NumPy array that is a view of another, or None to pickle the array as usual.
+VIEW_REDUCERS: set[Callable[[Any], Any]] = set()
 
 
 def register(cls: type[Any], reducer: Callable[[Any], Any]) -> None:

@@ -35,6 +35,8 @@ _ALTERNATIVES = {  # {option of Ray that zmesh does not have: what to do instead
     "_num_objects_per_yield": "yield a list of values",
 }
 
+RETURNS_MAX = 10**7  # each result has a ref, and takes time and memory at submission
+
 
 @dataclass(slots=True)
 class TaskOptions:
@@ -164,7 +166,7 @@ def unknown_option(name: str, of: str, valid: Iterable[str]) -> ConfigError:
 def _check(options: TaskOptions) -> None:
     returns = options.num_returns
     if returns is not None and returns != "streaming":
-        check_integer("num_returns", returns, 0, INT32_MAX, special={"streaming": ""})
+        check_integer("num_returns", returns, 0, RETURNS_MAX, special={"streaming": ""})
     for name in ("num_cpus", "num_gpus", "memory"):
         amount = getattr(options, name)
         if not is_amount(amount):

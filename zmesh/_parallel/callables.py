@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, serialization
-from zmesh._runtime.values.change_detection import CapturedGlobals, edited_modules
+from zmesh._runtime.values.change_detection import CapturedGlobals, changes
+from zmesh._runtime.values.change_detection import edited_modules as edited_modules
 from zmesh._runtime.values.snapshots import is_constant
 
 CODES_MAX = 32  # maximum number of code pickles that an executor caches
@@ -60,16 +61,17 @@ class Capturer:
         self._codes: dict[tuple[int, ...], _Code] = {}  # {id() of each part: code}
         # (the last callable with a `rest` if it is pickled as a name, else None; its capture)
         self._last: tuple[Any, Captured] = None, Captured(None, None)
+        self._edits = changes()  # expires when a module may have been edited since then
 
     def capture(self, function: Callable[..., Any] | Captured) -> Captured:
         """Return a snapshot of a callable: the previous object if nothing has changed. Runs user code."""
         code = self._codes.get((id(function),))
-        if code is not None and not (code.captured_globals.since.expired and code.captured_globals.outdated()):
+        if code is not None and not code.captured_globals.is_stale():
             return code.alone
         if isinstance(function, Captured):
             return function
         named, last = self._last
-        if function is named is not None:
+        if function is named is not None and self._edits is changes():
             return last
         session = get_current()
         if session is not None and session.information.get("local"):
@@ -86,6 +88,7 @@ class Capturer:
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
         name = getattr(function, "__qualname__", type(function).__qualname__)
+        self._edits = changes()
         packed, parts = serialization.pack_split(function, name)
         code = self._code_of(parts, name) if parts or edited_modules() else None
         if code is not None and parts and parts[0] is function:

@@ -14,9 +14,9 @@ from tests.runtime.values.support import inline
 from tests.until import HANGS_S
 from zmesh import stored
 from zmesh._base import pickling
-from zmesh._runtime.values import change_detection, serialization
+from zmesh._runtime.program import wrapped_functions
+from zmesh._runtime.values import serialization
 from zmesh._runtime.values.snapshots import Snapshot
-from zmesh._runtime.values.state import PROCESS
 
 
 class Locked:
@@ -82,12 +82,12 @@ def test_arrow_arrays_and_memmaps_leave_copyreg_unchanged(tmp_path):
 
 
 def test_restoring_os_functions_keeps_a_patch_that_other_code_installed(monkeypatch):
-    monkeypatch.setattr(PROCESS, "os_originals", {})
+    monkeypatch.setattr(wrapped_functions, "_replaced", [])
     monkeypatch.setattr(os, "putenv", os.putenv)
     chdir, supports_fd = os.chdir, set(os.supports_fd)
-    change_detection.wrap_os_functions()
+    wrapped_functions.wrap()
     replacement = os.putenv = lambda name, value: None
-    change_detection.restore_os_functions()
+    wrapped_functions.restore()
     assert (os.putenv, os.chdir, os.supports_fd) == (replacement, chdir, supports_fd)
 
 

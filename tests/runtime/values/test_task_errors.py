@@ -2,6 +2,7 @@
 
 import copy
 import copyreg
+import json
 import linecache
 import pickle
 import subprocess
@@ -347,10 +348,10 @@ def test_script_exception_class_keeps_its_identity_in_the_driver() -> None:
 
 def test_huge_message_is_truncated() -> None:
     blob = pack_error(raised(ValueError("x" * 30_000_000 + "end")), "work", 1)
-    assert len(blob) < 200_000
+    assert len(blob) < 200_000 + 2 * 33_000  # the message and the traceback, and the pickle's arguments
     result: Any = unpack_error(blob)
-    assert type(result) is TaskError
-    assert str(result).startswith("ValueError: xxx")
+    assert isinstance(result, ValueError)
+    assert str(result).startswith("xxx")
     assert str(result).endswith("end")
     assert len(str(result)) < 66_000
 
@@ -513,3 +514,33 @@ def test_immutable_error_supports_add_note_and_otherwise_stays_immutable():
     assert result.__notes__ == ["a note"]
     with pytest.raises(AttributeError, match="immutable"):
         result.code = 1
+
+
+def raised_by(function):
+    try:
+        function()
+    except Exception as error:
+        return error
+
+
+LARGE = {
+    "JSON": (lambda: raised_by(lambda: json.loads("[" + "1,\n" * 10**6 + "x]")), ("pos", "lineno", "msg")),
+    "Unicode": (lambda: raised_by(lambda: (b"a" * 2**21 + b"\xff").decode()), ("start", "encoding", "reason")),
+    "process": (lambda: subprocess.CalledProcessError(3, ["make"], b"x" * 2**21, "y" * 2**21), ("returncode", "cmd")),
+    "list": (lambda: KeyError(list(range(50_000)), {"rows": bytearray(2**21)}, set(range(50_000))), ()),
+    "OSError": (lambda: FileNotFoundError(2, "missing", "x" * 2**21), ("errno", "strerror")),
+    "group": (lambda: ExceptionGroup("several", [ValueError("x" * 2**21), KeyError(1)]), ("message",)),
+}
+
+
+@pytest.mark.parametrize("name", LARGE)
+def test_large_exception_keeps_its_class_and_small_attributes(name):
+    make, attributes = LARGE[name]
+    error = make()
+    blob = pack_error(raised(error), "work", 1)
+    result = unpack_error(blob)
+    assert len(blob) < 2**20
+    assert isinstance(result, type(error))
+    assert [getattr(result, key) for key in attributes] == [getattr(error, key) for key in attributes]
+    assert "have been cut" in result.__notes__[-1]
+    assert list(map(type, getattr(result, "exceptions", ()))) == list(map(type, getattr(error, "exceptions", ())))

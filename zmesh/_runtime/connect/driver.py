@@ -17,6 +17,7 @@ from zmesh._runtime.connect.shutdown import end_work, end_work_and_fetch
 from zmesh._runtime.connect.written_files import WrittenFiles
 from zmesh._runtime.host import descriptors, interrupts, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
+from zmesh._runtime.program import wrapped_functions
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session, unset_current
@@ -91,7 +92,7 @@ class DriverSession(Session):
             fx.DialNode: self._dial_node,
         }
         if kind == "driver":
-            change_detection.wrap_os_functions()
+            wrapped_functions.wrap(change_detection.user_modules())
         descriptors.raise_limit(descriptors.CLIENT_LIMIT)
         super().__init__(
             core,

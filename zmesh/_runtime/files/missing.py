@@ -15,6 +15,10 @@ from zmesh.exceptions import TaskError
 _BEGINNING = "The task ran on the host "
 _WORKING_DIR = 'zmesh.init(runtime_env={"working_dir": "."})'
 _OTHER_WAYS = "pass its contents as an argument, or keep it on a file system that all hosts share"
+_AUTHENTICATION = (
+    "zmesh: tasks and actors do not get the key of the program's multiprocessing.Manager(); the workers of "
+    "zmesh.Executor and Pool do. Use one of those, zmesh.util.queue.Queue, or an actor"
+)
 _MANAGER = (
     "It cannot connect to the multiprocessing manager behind a proxy: a Manager() serves only its own host. Use "
     "zmesh.util.queue.Queue, or keep the shared state in an actor"
@@ -53,6 +57,8 @@ place: Place | None = None  # of this process
 
 def add_note(error: BaseException) -> None:
     """If an exception is about a file or manager that this host lacks, add a note with the reason and the remedy."""
+    if type(error).__module__ == "multiprocessing.context" and type(error).__name__ == "AuthenticationError":
+        error.add_note(_AUTHENTICATION)
     if place is None or not isinstance(error, FileNotFoundError | ConnectionRefusedError):
         return
     modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]

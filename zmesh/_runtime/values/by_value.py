@@ -22,6 +22,7 @@ from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
 from zmesh._base.pickling import Call, LimitedFile
+from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
     classes,
     definitions,
@@ -273,6 +274,8 @@ class _Pickler:
         used = slots["__globals__"] = {name: namespace[name] for name in names if name in namespace}
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
         identity_checks.record(function)
+        if self._reducer is None and PROCESS.main is None and not THREAD.is_initializer:
+            surprises.check_generators(function, used)
         if self._captured is not None:
             self._captured.add_function(function, names)
         if self._pool is None:

@@ -9,7 +9,6 @@ workers keep the function that they have.
 import abc
 import contextlib
 import enum
-import functools
 import importlib
 import operator
 import os
@@ -49,7 +48,7 @@ class CapturedGlobals:
         used: The globals to which the function refers, directly or through other functions.
         refs: The ObjectRefs in the pickle, kept alive here because a `__reduce__` method may have just created them.
         variables: The (table, name, entry) of each variable of those classes; see versions.py.
-        since: A cheap test for changes: while `since.expired` is False, `outdated` need not be called.
+        since: A cheap test for changes: see `is_stale`.
     """
 
     def __init__(self, previous: "CapturedGlobals | None" = None) -> None:
@@ -173,6 +172,10 @@ class CapturedGlobals:
             # starts.
             self.since = self._cell
 
+    def is_stale(self) -> bool:
+        """Like `outdated`, but fast for a function that uses no variables."""
+        return (self.since.expired or sys.path != PROCESS.import_path) and self.outdated()
+
     def outdated(self, exactly: bool = False) -> bool:
         """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
         if self._cell.expired or sys.path != PROCESS.import_path:
@@ -225,8 +228,8 @@ def _detect_notebook() -> None:
 def changes() -> notebook.Cell:
     """Return a token whose `expired` flag is set when all functions must next be pickled again. Thread-safe.
 
-    The token expires when a new notebook cell starts or the import path changes. Once `wrap_os_functions` has been
-    called, the token also expires when the working directory or an environment variable changes.
+    The token expires when a new notebook cell starts or the import path changes. In a session, it also expires when
+    the working directory or an environment variable changes, or a module is reloaded; see program/wrapped_functions.py.
     """
     if sys.path != PROCESS.import_path:
         PROCESS.import_path = list(sys.path)
@@ -234,42 +237,14 @@ def changes() -> notebook.Cell:
     return notebook.cell()
 
 
-def wrap_os_functions() -> None:
-    """Detect changes to this process's working directory and environment variables.
-
-    Functions of the `os` module are wrapped until `restore_os_functions` is called.
-
-    Assignments to `os.environ` are detected because they call `putenv` or `unsetenv`. The alternatives to wrapping are
-    slower: reading the working directory for each task would delay submission, and an audit hook would be called for
-    many unrelated events.
-    """
-    for name in ("chdir", "fchdir", "putenv", "unsetenv"):
-        if name not in PROCESS.os_originals:
-            original = PROCESS.os_originals[name] = getattr(os, name)
-            if original in os.supports_fd:
-                os.supports_fd.add(_wrapper_of(original))
-            setattr(os, name, _wrapper_of(original))
-
-
-def restore_os_functions() -> None:
-    """Undo `wrap_os_functions`, except for functions that other code has replaced since."""
-    while PROCESS.os_originals:
-        name, original = PROCESS.os_originals.popitem()
-        if getattr(os, name) is _wrapper_of(original):
-            setattr(os, name, original)
-            os.supports_fd.discard(_wrapper_of(original))
-
-
-# Reuse the wrappers, so that a wrapper imported during one session can still be pickled by name in later sessions.
-@functools.cache
-def _wrapper_of(original: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(original)
-    def wrapper(*args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs)
-        notebook.invalidate()
-
-    wrapper.__module__ = "os"  # so that pickle finds it by name
-    return wrapper
+def user_modules() -> list[types.ModuleType]:
+    """Return the imported modules whose source is not part of Python or of an installed package."""
+    if len(sys.modules) != PROCESS.spec_module_count:
+        PROCESS.spec_module_count = len(sys.modules)
+        for name, module in sys.modules.copy().items():
+            if name not in PROCESS.module_specs and _file_of(name, module):
+                PROCESS.module_specs[name] = module.__spec__
+    return [found for name in list(PROCESS.module_specs) if type(found := sys.modules.get(name)) is types.ModuleType]
 
 
 def edited_modules() -> dict[str, int]:
@@ -278,16 +253,12 @@ def edited_modules() -> dict[str, int]:
     These are the modules that the driver has reloaded or imported again. In a notebook, modules whose files were edited
     are included too.
     """
-    if len(sys.modules) != PROCESS.spec_module_count:
-        PROCESS.spec_module_count = len(sys.modules)
-        for name, module in sys.modules.copy().items():
-            if name not in PROCESS.module_specs and _file_of(name, module):
-                PROCESS.module_specs[name] = module.__spec__
+    user_modules()
     for name, known in list(PROCESS.module_specs.items()):
         spec = getattr(sys.modules.get(name), "__spec__", known)
         if spec is not known:
             PROCESS.module_specs[name], PROCESS.reimport_counts[name] = spec, PROCESS.reimport_counts.get(name, 0) + 1
-    edited = dict(PROCESS.reimport_counts)
+    edited = (notebook.edited_unimported() if PROCESS.in_notebook else {}) | PROCESS.reimport_counts
     for name in list(PROCESS.module_specs) if PROCESS.in_notebook else ():
         with contextlib.suppress(OSError):
             mtime_ns = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns

@@ -6,6 +6,7 @@ import types
 from typing import Any
 
 from zmesh import exceptions
+from zmesh._base.shortening import NOTE, shortener
 
 HEAP_TYPE = 1 << 9  # the flag in `type.__flags__` that marks a class created at run time, as by a class statement
 DEPTH_MAX = 4  # how many levels of nested containers are searched for exceptions
@@ -101,6 +102,18 @@ def restore(error: BaseException, attributes: dict[str, Any]) -> None:
         with contextlib.suppress(AttributeError, TypeError):
             # Bypass the class's own `__setattr__`, which raises if it is a frozen dataclass.
             object.__setattr__(error, name, value)
+
+
+class Shortened(BaseException):
+    """Unpickles as a copy of an exception whose large arguments and attributes are cut."""
+
+    def __reduce__(self) -> Any:
+        (error,) = self.args
+        cut = shortener(Shortened)
+        args, attributes = tuple(map(cut, arguments(error))), attributes_of(error)
+        attributes = {name: cut(value) for name, value in attributes.items()}
+        attributes["__notes__"] = [*attributes.get("__notes__", ()), NOTE]
+        return bare, (type(error), args), attributes, None, None, restore
 
 
 def solid_base(cls: type[BaseException]) -> Any:

@@ -238,7 +238,7 @@ def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
         limit = sys.getrecursionlimit()
         text = (
             f"{what}: nested too deeply to pickle (the recursion limit is {limit:,}): use a flatter structure, or "
-            "raise the limit with sys.setrecursionlimit()"
+            f"raise the limit with sys.setrecursionlimit(){' in the task' if PROCESS.main else ''}"
         )
         return SerializationError(text, what)
     path, reason = find_unpicklable(value, what)

@@ -148,7 +148,6 @@ class ProcessState:
         # change_detection.py. The tables hold the user's modules, by name.
         self.in_notebook = False
         self.import_path = list(sys.path)  # a copy of sys.path from the last check for changes
-        self.os_originals: dict[str, Callable[..., None]] = {}  # the functions of `os` that are currently wrapped
         self.spec_module_count = 0
         # Each module's last seen ModuleSpec; a new one means that the module was reloaded.
         self.module_specs: dict[str, ModuleSpec | None] = {}

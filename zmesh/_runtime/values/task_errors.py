@@ -14,7 +14,7 @@ import msgpack
 import zmesh.exceptions
 from zmesh._base.tracebacks import without_notes
 from zmesh._runtime.values import serialization
-from zmesh._runtime.values.errors import arguments, attributes_of, bare, clip, restore, text_of
+from zmesh._runtime.values.errors import Shortened, arguments, attributes_of, bare, clip, restore, text_of
 from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import MeshError, RemoteTraceback, TaskError
 
@@ -31,7 +31,7 @@ _ZMESH_DIRECTORY = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) +
 def pack_error(error: BaseException, function: str, pid: int) -> bytes:
     """Pack the error of a task for `unpack_error`. Thread-safe; runs user code; raises only a TaskInterrupt.
 
-    An exception that cannot be pickled, is larger than 1 MiB or holds ObjectRefs is sent as text.
+    An exception that cannot be pickled or holds ObjectRefs is sent as text. One above 1 MiB is shortened.
 
     Args:
         error: what the task raised, with its traceback.
@@ -168,6 +168,8 @@ def _reduce_task_error(error: TaskError, _: object) -> tuple[Any, ...]:
 def _pickled_error(error: BaseException) -> bytes | None:
     try:
         data, refs = serialization.dumps_error(error)
+        if len(data) > ERROR_PICKLE_BYTES_MAX:
+            data, refs = serialization.dumps_error(Shortened(error))
     except BaseException:  # a failure in the exception's `__reduce__` must not hide the task's own error
         return None
     return None if refs or len(data) > ERROR_PICKLE_BYTES_MAX else data

@@ -44,7 +44,7 @@ from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.output.worker_streams import WorkerOutput
 
 # Some of these are also imported only so that the forkserver loads them for all workers.
-from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode  # noqa: F401
+from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode, wrapped_functions  # noqa: F401
 from zmesh._runtime.program.package_versions import Difference, ImportWatch
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
@@ -728,5 +728,5 @@ def _from_async(values: Any) -> Iterator[Any]:
 def make_worker(node: PeerID, run_dir: RunDir) -> Worker:
     """Construct the Worker that all workers of a node inherit. Called once, in the forkserver."""
     install_main()
-    change_detection.wrap_os_functions()
+    wrapped_functions.wrap()
     return Worker(node, run_dir, ClientSockets(node, run_dir.socket_of))

@@ -1,0 +1,124 @@
+"""State of the program that workers do not share is forwarded, or causes a warning."""
+
+import pytest
+
+INIT = 'zmesh.init("local", num_cpus=1)\n'
+
+
+def test_captured_random_generator_causes_one_warning(run):
+    errors = run(f"""
+import random, numpy
+rng, mapped, reseeded, shared = numpy.random.default_rng(), random.Random(1), random.Random(), random._inst
+def draw(): return rng.random()
+def reseed(): return reseeded.seed(1) or reseeded.random()
+{INIT}
+zmesh.get([zmesh.remote(function).remote() for function in (draw, draw, reseed, lambda: shared.random())])
+list(zmesh.map(lambda _: mapped.random(), [1]))
+""")
+    assert [line.split("`")[1] for line in errors.splitlines()] == ["rng", "mapped"]
+
+
+CONFIG = """
+RATE = 1  # a comment
+NAME: str = "a"
+LATER = 1e-3
+SAME = 0x10
+COUNT = 0
+OVERRIDDEN = 1
+if RATE: OVERRIDDEN = 2
+def count():
+    global COUNT
+    COUNT += 1
+"""
+
+
+def test_assignment_to_a_constant_of_a_module_causes_one_warning(run):
+    script = f"""
+import config
+config.RATE = 5
+setattr(config, "NAME", "b")
+config.count()
+{INIT}
+later = zmesh.remote(lambda: config.LATER)
+zmesh.get(later.remote())
+config.LATER = 2
+zmesh.get(later.remote())
+"""
+    lines = run(script, config=CONFIG).splitlines()
+    assert [line.partition("config.")[2].split()[0] for line in lines] == ["RATE", "NAME", "LATER"]
+
+
+def test_tasks_follow_the_import_path_the_directory_and_reloads(run):
+    script = f"""
+from os import chdir
+from importlib import reload
+import os, sys, model, scale
+{INIT}
+def read(): return __import__("os").getcwd(), __import__("sys").path[0]
+task, score, executor = zmesh.remote(read), zmesh.remote(model.score), zmesh.Executor(1)
+zmesh.get(task.remote())
+sys.path.insert(0, "/nowhere")
+assert zmesh.get(task.remote())[1] == "/nowhere"
+assert zmesh.get(score.remote()) == executor.submit(model.score).result() == 1
+open("scale.py", "w").write("FACTOR = 22")
+reload(scale)
+assert zmesh.get(score.remote()) == executor.submit(model.score).result() == 22
+zmesh.get(task.remote())
+os.mkdir("below")
+chdir("below")
+assert zmesh.get(task.remote())[0] == os.getcwd()
+zmesh.shutdown()
+assert chdir is os.chdir and not hasattr(chdir, "__wrapped__")
+"""
+    assert not run(script, model="import scale\ndef score(): return scale.FACTOR", scale="FACTOR = 1")
+
+
+@pytest.mark.slow
+def test_remote_function_from_before_a_reload_causes_a_warning(run):
+    script = f"""
+import importlib, model
+from model import score
+{INIT}
+open("model.py", "a").write(" + 10")
+importlib.reload(model)
+assert zmesh.get([model.score.remote(), score.remote()]) == [11, 1]
+"""
+    errors = run(script, model="import zmesh\n@zmesh.remote\ndef score(): return 1")
+    assert errors.count("is still the old one") == 1
+
+
+CLASSES = """
+import zmesh
+class Base:
+    def size(self): return 1
+    @classmethod
+    def kind(cls): return 10
+@zmesh.remote
+class Child(Base):
+    def size(self): return super(Child, self).size() + super().size() + self.nested + self.kind()
+    @property
+    def nested(self): return sum(super(Child, self).size() for _ in "ab")
+    @classmethod
+    def kind(cls): return super(Child, cls).kind()
+"""
+
+
+def test_actor_may_call_super_with_the_name_of_its_class(run):
+    check = "assert zmesh.get([cls.remote().size.remote() for cls in (Child, classes.Child)]) == [14, 14]"
+    run(f"{CLASSES}\nimport classes\n{INIT}{check}", classes=CLASSES)
+
+
+@pytest.mark.slow
+def test_errors_say_where_to_change_something(run):
+    run(f"""
+import functools, multiprocessing, traceback
+def text_of(call):
+    try: call()
+    except Exception as error: return "".join(traceback.format_exception(error))
+queue = multiprocessing.Manager().Queue()
+{INIT}
+assert "Executor and Pool do" in text_of(lambda: zmesh.get(zmesh.remote(lambda queue: queue.put(1)).remote(queue)))
+deep = zmesh.remote(lambda: functools.reduce(lambda inner, _: [inner], range(100_000), []))
+assert "setrecursionlimit() in the task" in text_of(lambda: zmesh.get(deep.remote()))
+assert "num_returns" in text_of(lambda: deep.options(num_returns=10**9))
+""")

@@ -1,0 +1,42 @@
+"""Cuts the large parts of an exception, such as the document in a JSONDecodeError, so that it fits into a message."""
+
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._base.pickling import LimitedFile
+
+PART_BYTES_MAX = 32 * 1024
+ITEMS_MAX = 8  # the items that remain of a large container. Together they get PART_BYTES_MAX.
+NOTE = "zmesh: this exception was larger than 1 MiB, so its large arguments and attributes have been cut"
+
+
+def shortener(wrap_error: Callable[[BaseException], Any]) -> Callable[[Any], Any]:
+    """Return a function that shortens a value. It passes large exceptions to `wrap_error`."""
+
+    def shorten(value: Any, size: int = PART_BYTES_MAX) -> Any:
+        if type(value) in (str, bytes, bytearray):
+            gap = "\n... cut ...\n" if type(value) is str else b"\n... cut ...\n"
+            return value if len(value) <= size else value[: size // 2] + gap + value[len(value) - size // 2 :]
+        if _fits(value, size):
+            return value
+        if isinstance(value, BaseException):
+            return wrap_error(value)
+        if type(value) in (list, tuple) and size > 1024:
+            return type(value)(shorten(item, size // min(len(value), ITEMS_MAX)) for item in value[:ITEMS_MAX])
+        if type(value) is dict and size > 1024:
+            items = list(value.items())[:ITEMS_MAX]
+            return {key: shorten(item, size // len(items)) for key, item in items}
+        return f"<{type(value).__qualname__}, too large to send>"
+
+    return shorten
+
+
+def _fits(value: Any, size: int) -> bool:
+    import cloudpickle
+
+    try:
+        cloudpickle.dump(value, LimitedFile(size), pickle.HIGHEST_PROTOCOL)
+    except Exception:
+        return False
+    return True

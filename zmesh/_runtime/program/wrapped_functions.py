@@ -1,0 +1,63 @@
+"""Detects changes of the working directory, the environment and modules, by wrapping the functions that make them.
+
+Assignments to `os.environ` are detected because they call `putenv` or `unsetenv`. The alternatives to wrapping are
+slower: reading the working directory for each task would delay submission, and an audit hook would be called for many
+unrelated events.
+"""
+
+import functools
+import importlib
+import os
+import sys
+import types
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from zmesh._runtime.program import notebook
+
+_FUNCTIONS = ((os, "chdir"), (os, "fchdir"), (os, "putenv"), (os, "unsetenv"), (importlib, "reload"))
+
+_replaced: list[tuple[dict[str, Any], str, Any]] = []  # (namespace, name, original)
+
+
+def wrap(importers: Iterable[types.ModuleType] = ()) -> None:
+    """Make each of the functions expire the current cell, until `restore` is called.
+
+    Args:
+        importers: modules that, like `__main__`, may have run `from os import chdir` already.
+    """
+    if _replaced:
+        return
+    namespaces = [vars(module) for module in (sys.modules["__main__"], *importers)]
+    for module, name in _FUNCTIONS:
+        original = getattr(module, name)
+        wrapper = _wrapper_of(original, module.__name__)
+        if original in os.supports_fd:
+            os.supports_fd.add(wrapper)
+        for namespace in (vars(module), *namespaces):
+            if namespace.get(name) is original:
+                namespace[name] = wrapper
+                _replaced.append((namespace, name, original))
+
+
+def restore() -> None:
+    """Undo `wrap`, except for functions that other code has replaced since."""
+    while _replaced:
+        namespace, name, original = _replaced.pop()
+        if getattr(wrapper := namespace.get(name), "_zmesh_original", None) is original:
+            namespace[name] = original
+            os.supports_fd.discard(wrapper)
+
+
+# Reuse the wrappers, so that a wrapper imported during one session can still be pickled by name in later sessions.
+@functools.cache
+def _wrapper_of(original: Callable[..., Any], module: str) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        notebook.invalidate()
+        return result
+
+    wrapper.__module__ = module  # so that pickle finds it by name
+    vars(wrapper)["_zmesh_original"] = original
+    return wrapper
