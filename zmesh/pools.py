@@ -87,7 +87,7 @@ def remove(name: str, node: str = "default") -> None:
 
 
 def list_pools(node: str = "default") -> list[dict[str, Any]]:
-    """List the pools of a mesh. A removed pool stays listed while its stop command fails for any host.
+    """List the pools of a mesh. A removed pool stays listed until its hosts have been stopped.
 
     Returns:
         One dict per pool, with its settings as in `apply` and three more keys. "decides" is the ID of the leader node.

@@ -5,10 +5,11 @@ Nodes detect deaths after a delay. Messages across a partition are lost, as they
 
 import heapq
 import random
+import re
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._core.autoscaling.autoscaler import Autoscaler
 from zmesh._core.autoscaling.member_status import parse_members
 from zmesh._core.effects import Effect, LeaveNow, RunCommand, Send
@@ -33,6 +34,7 @@ class Node:
     effects: list[Effect]
     timers: Timers
     slots: int
+    labels: dict[str, str] = field(default_factory=dict)
     alive: bool = True
     left: bool = False  # whether it is leaving or has left
 
@@ -47,10 +49,11 @@ class Cloud:
         self.views: dict[tuple[NodeID, NodeID], str] = {}  # {(observer, node): the node's state in the observer's view}
         self.tasks: list[float] = []  # the remaining seconds of each queued or running task
         self.groups: list[Any] = []  # pending placement groups, as in a load report
-        self.started: list[str] = []  # the host name of each start command
+        self.started: list[str] = []  # the host name of each start command that repeats no failed one
         self.running: dict[str, bool] = {}  # {host that costs money: True}
         self.most = 0  # the peak number of running hosts
         self.replies: list[PoolReply] = []
+        self._failed: set[str] = set()
         self._side: dict[NodeID, int] = {}
         self._boot_s, self._failing = boot_s, failing
         self._events: list[tuple[float, int, Callable[[], None]]] = []
@@ -64,14 +67,14 @@ class Cloud:
         self._count += 1
         heapq.heappush(self._events, (self.now + seconds, self._count, then))
 
-    def join(self, name: str, slots: int = SLOTS) -> None:
+    def join(self, name: str, slots: int = SLOTS, labels: dict[str, str] | None = None) -> None:
         """Start a node, and introduce it to all reachable nodes."""
         node, effects, timers = self.rng.randbytes(8), [], Timers()  # type: ignore[var-annotated]
         core = Autoscaler(
             node, effects, timers, members=lambda: parse_members(self._rows(node)), clock=lambda: WALL_S,
             others=lambda: [one for (viewer, one), state in self.views.items() if viewer == node and state == "alive"],
         )  # fmt: skip
-        self.nodes[node] = Node(node, name, core, effects, timers, slots)
+        self.nodes[node] = Node(node, name, core, effects, timers, slots, labels or {})
         for other in self.nodes.values():
             if other.alive and not self._apart(node, other.id):
                 self.views[node, other.id] = self.views[other.id, node] = "alive"
@@ -85,7 +88,8 @@ class Cloud:
             state = self.views[node, member] if index else "alive"
             rows.append({
                 "node": member.hex(), "name": host.name, "state": state,
-                "labels": {}, "total": {"CPU": host.slots} if host.slots else {}, "store": [0, 1], "work": work,
+                "labels": host.labels, "total": {"CPU": host.slots} if host.slots else {}, "store": [0, 1],
+                "work": work,
                 "available": {}, "kept": {}, "stalled": [], "groups": self.groups if host.name == "seed0" else [],
                 "busy": len(self.tasks) > 0 or not host.slots, "address": host.name,
             })  # fmt: skip
@@ -189,11 +193,13 @@ class Cloud:
 
         def boot() -> None:
             if self.running.get(name):
-                self.join(name)
+                self.join(name, labels=dict(re.findall(r"--label (.+)=(.+)", effect.text)))
 
         if what == "start":
-            self.started.append(name)
-            if not failed or self.rng.random() < 0.5:
+            if name not in self._failed:  # a failed command is repeated
+                self.started.append(name)
+            self._failed = self._failed | {name} if failed else self._failed - {name}
+            if name not in self.running and (not failed or self.rng.random() < 0.5):
                 self.running[name] = True
                 self.most = max(self.most, len(self.running))
                 self.at(self._boot_s * self.rng.uniform(0.5, 1.5), boot)

@@ -95,7 +95,7 @@ def test_pool_can_be_updated_and_removed_from_any_node() -> None:
     assert cloud.until(lambda: len(cloud.running) == 1, 60.0)
     cloud.ask("seed1", **POOL | {"removed": True})
     assert cloud.until(lambda: not cloud.running, 60.0)
-    cloud.run(2.0)
+    cloud.run(5.0)  # the pool is listed until the stop command has ended, which takes up to 3 s
     assert [cloud.ask(f"seed{index}") for index in range(3)] == [[], [], []]
     all_is_well(cloud)
 

@@ -3,9 +3,9 @@
 Up to three nodes, listed in `Pool.keepers`, hold a pool's full record. The first live one is the *leader*, and the
 others are *followers*. The leader updates the record, and runs start and stop commands only after all live followers
 have acknowledged the update. A follower that takes over therefore knows every host that was ordered, and waits for that
-host instead of ordering another. A node makes no decisions if it has lost contact with more than half of the members
-seen in the last ten minutes, because the network may be partitioned. Otherwise both sides of the partition would order
-hosts, or stop each other's hosts.
+host instead of ordering another. A node makes no decisions if it has lost contact with more than half of the permanent
+members seen in the last ten minutes, because the network may be partitioned. Otherwise both sides of the partition
+would order hosts, or stop each other's hosts.
 
 If the leader and all followers die at once, another eligible node takes over, even one that has just joined. The other
 members send the new leader the pool's settings and the list of hosts that still have to be stopped. If there is no
@@ -20,11 +20,14 @@ from typing import Any
 from zmesh._core.autoscaling.member_status import MemberStatus
 from zmesh._core.autoscaling.policy import (
     DEAD_S,
-    LATE_FACTOR,
+    NUMBERS,
     Group,
     Host,
     Member,
+    backoff_s,
     hosts_for,
+    is_wanted,
+    number_in,
     review,
     slots,
 )
@@ -33,7 +36,18 @@ from zmesh._core.host_names import node_text
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import Shape
-from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, LeaveMesh, Pool, PoolKept, PoolReply, PoolRequest
+from zmesh._wire.messages.pools import (
+    LEAVING,
+    ORDERED,
+    POOL_LABEL,
+    STOPPING,
+    UP,
+    LeaveMesh,
+    Pool,
+    PoolKept,
+    PoolReply,
+    PoolRequest,
+)
 
 REVIEW_INTERVAL_S = 1.0  # how often a pool's leader and followers review the pool
 BYSTANDER_INTERVAL_S = 10.0  # how often all other nodes review the pools
@@ -41,6 +55,7 @@ REPLICAS = 3
 ACK_TIMEOUT_S = 20.0  # a live follower that acknowledges nothing for this long is replaced
 # A failed stop command is retried until it succeeds. Each failure lengthens the retry delay by this many seconds.
 STOP_RETRY_S = 60
+START_RETRY_S = 5  # a failed start command is repeated after this time, which then doubles, until the host is late
 STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
 SEEDS = 3  # the number of member addresses that a new host is given to join the mesh
 # A new leader rounds the version of the pool's record up to the next multiple of TERM. Its records then have a higher
@@ -48,7 +63,9 @@ SEEDS = 3  # the number of member addresses that a new host is given to join the
 TERM = 1 << 20
 CUT_OFF = "waiting: most members of the last 10 minutes are gone, so this part of the mesh may be partitioned"
 UNSTOPPED = "the stop command fails, so hosts may still cost money. It is retried until it succeeds"
+REMOVED = "removed: its hosts are being stopped"
 _OUTPUT_CHARS_MAX = 200
+_REPLY_FIELDS = 19  # clients of earlier releases accept no more fields of a Pool
 _SETTINGS = [field.name for field in dataclasses.fields(PoolRequest)][1:]
 
 
@@ -95,12 +112,16 @@ class Autoscaler:
         # Maps (pool name, host number) to the state that the host was in when its start or stop command was run. This
         # prevents running the command twice.
         self._begun: dict[tuple[str, int], str] = {}
+        self._starting: dict[tuple[str, int], bool] = {}  # the set of hosts whose start command is running
+        self._wanted_s: dict[str, float] = {}  # when waiting work last fitted each pool that this node leads
         self._busy_s: dict[NodeID, float] = {}  # when each member was last seen running work
         self._seen_s: dict[NodeID, float] = {}  # when each member was last seen alive
+        self._pool_hosts: dict[NodeID, bool] = {}  # the set of those members that a pool has started
         self._waits_s: dict[str, float] = {}  # when each pending placement group began to wait
         self._is_leaving = False
         self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed during this node's shutdown
         self._timer = 0
+        self._now = 0.0  # the time of the last review or request
         # If a pool started this host: the last time at which a live node was eligible to lead that pool, and so could
         # have stopped this host.
         self._stoppable_s = 0.0
@@ -130,6 +151,7 @@ class Autoscaler:
     # Client requests.
 
     def _request(self, peer: PeerID, message: PoolRequest, now: float) -> None:
+        self._now = now
         if not message.name:
             why = CUT_OFF if self._may_be_partitioned(now) else ""
             pools = [
@@ -152,16 +174,23 @@ class Autoscaler:
         elif leader != self._node:
             self._effects.append(Send(peer, PoolReply(message.request, [], leader)))
         else:
-            old = known or dataclasses.replace(requested, keepers=[], hosts=[])
+            old = known or dataclasses.replace(requested, keepers=[], hosts=[], is_labelled=True)
+            self._inherit_orders(old)
             kept = {name: getattr(old, name) for name in ("keepers", "number", "came_s", "hosts", "version")}
+            kept["is_labelled"] = old.is_labelled and "{up}" in requested.start
             self._change(dataclasses.replace(requested, failed_s=0, stuck=False, **kept), statuses, now)
             self._wake(now)
             self._effects.append(Send(peer, PoolReply(message.request, [_packed(self.known[requested.name])])))
 
     def _backoff_reason(self, pool: Pool, now: float) -> str:
-        """Return a message if the pool is backing off because a host did not join in time, and otherwise ""."""
-        left_s = pool.failed_s + LATE_FACTOR * pool.boot_s - now - self._clock() if pool.failed_s else 0.0
-        return f"a host did not join in time, so no host is started for {left_s:.0f} s" if left_s > 0 else ""
+        """Return a message if the pool is backing off because a host was late or useless, and otherwise ""."""
+        cause = (
+            "a host could not run the waiting work (check `resources`)"
+            if pool.useless
+            else "a host did not join in time"
+        )
+        left_s = backoff_s(pool, now + self._clock())
+        return f"{cause}, so no host is started for {left_s:.0f} s" if left_s else ""
 
     # Replication.
 
@@ -231,9 +260,16 @@ class Autoscaler:
             status.node
             for status in statuses
             if status.is_active
-            and status.pool_name not in self.known
+            and self._pool_of(status) is None
             and all(status.labels.get(label) == value for label, value in pool.where)
         ]
+
+    def _pool_of(self, status: MemberStatus) -> Pool | None:
+        """Return the pool that has started a member, if any."""
+        pool = self.known.get(status.name.rpartition("-")[0])
+        if pool is None or any(host.node == status.node for host in _hosts(pool)):
+            return pool
+        return None if number_in(pool, status.to_member(), int(self._now + self._clock())) is None else pool
 
     def _change(self, pool: Pool, statuses: list[MemberStatus], now: float) -> None:
         """Store a new version of a pool's record, and send that version to the followers.
@@ -256,8 +292,10 @@ class Autoscaler:
         # The pool is new, or its host counter was lost when the leader and all followers died. Initialize the counter
         # from the current time, to avoid reusing a host name.
         if not pool.number:
-            pool = dataclasses.replace(pool, number=int(self._clock() + now) % 10**9)
-        why = UNSTOPPED if any(host.failures for host in _hosts(pool)) else ""
+            pool = dataclasses.replace(pool, number=int(self._clock() + now) % NUMBERS)
+        why = REMOVED if pool.removed and pool.hosts else ""
+        if any(host.failures and host.state == STOPPING for host in _hosts(pool)):
+            why = UNSTOPPED
         pool = self.known[pool.name] = dataclasses.replace(pool, keepers=keepers, version=version, why=why)
         self._effects += [Send(node_peer(node), pool) for node in keepers[1:]]
         published, _ = self._summaries.get(pool.name, (None, 0))
@@ -272,6 +310,7 @@ class Autoscaler:
 
     def _review_pools(self, now: float) -> None:
         """Periodically track the members, and scale the pools that this node leads."""
+        self._now = now
         is_replica = any(self._node in pool.keepers for pool in self.known.values())
         self._timer = self._timers.set(
             now + (REVIEW_INTERVAL_S if is_replica else BYSTANDER_INTERVAL_S), self._review_pools
@@ -289,10 +328,12 @@ class Autoscaler:
         stalls = [item for status in statuses if status.is_active for item in status.stalls]
         groups = self._note_groups(statuses, now)
         for pool in led_pools:
-            # If this node is taking over, the previous leader may already have run the start commands.
-            if pool.keepers[0] != self._node:
-                self._begun |= {(pool.name, host.number): ORDERED for host in _hosts(pool) if host.state == ORDERED}
-            preferred = [item for item in self.known.values() if item.name < pool.name and self._can_grow(item)]
+            self._inherit_orders(pool)
+            preferred = [
+                item
+                for item in self.known.values()
+                if _rank_by_cost(item) < _rank_by_cost(pool) and self._can_grow(item)
+            ]
             unserved_work = [
                 item for item in work if not any(slots(other.resources, item.needs) for other in preferred)
             ]
@@ -301,6 +342,12 @@ class Autoscaler:
                 item for item in groups if not any(hosts_for(item, other, members, 0, 0.0) for other in preferred)
             ]
             closing = self._is_leaving and self._is_last_eligible(pool, statuses)
+            if (
+                pool.keepers[0] != self._node
+                or pool.name not in self._wanted_s
+                or is_wanted(pool, work, stalls, groups)
+            ):
+                self._wanted_s[pool.name] = now
             changed = review(
                 pool,
                 members,
@@ -309,11 +356,25 @@ class Autoscaler:
                 stalls=stalled,
                 groups=unserved_groups,
                 closing=closing,
+                unwanted_s=now - self._wanted_s[pool.name],
             )
+            changed = self._without_unstarted(pool, changed)
             if changed != pool or pool.keepers[0] != self._node or self._needs_other_followers(pool, statuses, now):
                 self._change(changed, statuses, now)
             self._resend_record(self.known[pool.name], now)
             self._run_commands(self.known[pool.name], now)
+
+    def _inherit_orders(self, pool: Pool) -> None:
+        """If this node is taking over a pool, assume that the previous leader has run the start commands."""
+        if pool.keepers[:1] != [self._node]:
+            self._begun |= {(pool.name, host.number): ORDERED for host in _hosts(pool) if host.state == ORDERED}
+
+    def _without_unstarted(self, before: Pool, pool: Pool) -> Pool:
+        """Forget the hosts that were cancelled before their start command ran. Their machines must not be stopped."""
+        ordered = [host for host in _hosts(before) if host.state == ORDERED and not host.failures]
+        unstarted = [host.number for host in ordered if (pool.name, host.number) not in self._begun]
+        hosts = [host for host in _hosts(pool) if not (host.state == STOPPING and host.number in unstarted)]
+        return dataclasses.replace(pool, hosts=[*hosts])
 
     def _can_grow(self, pool: Pool) -> bool:
         return bool(pool.most) and not pool.stuck and not pool.removed and any(map(self._lives, pool.keepers))
@@ -333,7 +394,7 @@ class Autoscaler:
 
         The host leaves only after its pool has had no eligible leader for DEAD_S seconds.
         """
-        pool = self.known.get(statuses[0].pool_name) if statuses else None
+        pool = self._pool_of(statuses[0]) if statuses else None
         if pool is None or self._eligible_leaders(pool, statuses):
             self._stoppable_s = now
         elif now - self._stoppable_s > DEAD_S and now - self._busy_s[self._node] > pool.idle_s:
@@ -350,6 +411,7 @@ class Autoscaler:
             # Hosts that the previous leader started may still join, but their records were lost. Setting `failed_s`
             # pauses the starting of new hosts, so that they are not started twice.
             if first == self._node:
+                self._inherit_orders(pool)
                 self._change(dataclasses.replace(pool, failed_s=int(now + self._clock())), statuses, now)
             elif first and self._acked_versions.get((pool.name, first), -1) < pool.version:
                 self._effects.append(Send(node_peer(first), pool))
@@ -373,6 +435,8 @@ class Autoscaler:
             if status.has_left:
                 self._seen_s.pop(node)
                 continue
+            if self._pool_of(status) is not None:
+                self._pool_hosts[node] = True
             idle_s = now - self._busy_s[node] if alive else 0.0
             members.append(status.to_member()._replace(alive=alive, idle_s=idle_s, dead_s=now - self._seen_s[node]))
         for table in (self._busy_s, self._seen_s):
@@ -380,16 +444,20 @@ class Autoscaler:
                 node for node, since_s in table.items() if now - since_s > 2 * DEAD_S and not self._lives(node)
             ]:
                 del table[node]
+        self._pool_hosts = {node: True for node in self._pool_hosts if node in self._seen_s}
         return members
 
     def _may_be_partitioned(self, now: float) -> bool:
         """Return whether this node may be on the minority side of a network partition.
 
-        A partition is assumed if most members seen in the last ten minutes are gone.
+        A partition is assumed if most members seen in the last ten minutes are gone. The hosts of pools do not count,
+        because a provider may reclaim all of them at once.
 
         In an even split, the side with the lowest node ID stays active.
         """
-        recent = [node for node, seen_s in self._seen_s.items() if now - seen_s < DEAD_S]
+        recent = [
+            node for node, seen_s in self._seen_s.items() if now - seen_s < DEAD_S and node not in self._pool_hosts
+        ]
         living = [node for node in recent if self._lives(node)]
         half = 2 * len(living) == len(recent) and min(recent, default=b"") not in living
         return bool(recent) and (half or 2 * len(living) < len(recent))
@@ -424,8 +492,12 @@ class Autoscaler:
                 self._effects.append(Send(node_peer(host.node), LeaveMesh()))
             elif host.state == UP or self._begun.get(key) == host.state:
                 continue
-            elif not host.failures or waited_s > STOP_RETRY_S * host.failures or last_chance:
+            elif key in self._starting and not self._is_leaving:
+                continue  # the stop command would find no host yet
+            elif waited_s >= _retry_delay_s(host) or not host.failures or (last_chance and host.state == STOPPING):
                 self._begun[key] = host.state
+                if host.state == ORDERED:
+                    self._starting[key] = True
                 text = self._expand_placeholders(pool.start if host.state == ORDERED else pool.stop, pool, host)
                 self._effects.append(RunCommand(pool.name, host.number, host.state, text))
 
@@ -436,10 +508,16 @@ class Autoscaler:
         allowed = self._eligible_leaders(pool, statuses)
         seeds = [status.address for status in statuses if status.node in allowed][:SEEDS] or [statuses[0].address]
         up = f"zmesh up --name {name} --host auto {' '.join(f'--join {seed}' for seed in seeds)}"
+        up += f" --label {POOL_LABEL}={pool.name}"
         return text.replace("{up}", up).replace("{id}", name).replace("{host}", host.machine)
 
     def command_finished(self, name: str, number: int, state: str, code: int, output: str, now: float) -> None:
         """Record the exit code and final output of a start or stop command."""
+        if state == ORDERED:
+            self._starting.pop((name, number), None)
+        # A start command that was killed may have succeeded, so it is not repeated.
+        if self._begun.get((name, number)) == state and (state == STOPPING or code > 0):
+            del self._begun[name, number]
         pool = self.known.get(name)
         if pool is None or not self._is_leader(pool):
             return
@@ -449,15 +527,12 @@ class Autoscaler:
             if host.number != number or host.state != state:
                 hosts.append(host)
             elif state == ORDERED:  # keep the host, which may join even if its start command has failed
-                hosts.append(host._replace(error=error))
+                hosts.append(host._replace(error=error, failures=host.failures + 1 if code else 0))
             elif code:
-                self._begun.pop((name, number), None)
                 if self._is_leaving:
                     self._unstopped[f"{name}-{number}"] = True
                 failures = min(host.failures + 1, STOP_FAILURES_MAX)
                 hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), error=error))
-            else:
-                self._begun.pop((name, number), None)
         if hosts != list(pool.hosts):
             self._change(dataclasses.replace(pool, hosts=[*hosts]), self._members(), now)
 
@@ -490,7 +565,8 @@ class Autoscaler:
             hosts = _hosts(pool)
             if any(host.state != STOPPING for host in hosts):
                 hosts = [
-                    host if host.state == STOPPING else host._replace(state=STOPPING, since_s=wall_s) for host in hosts
+                    host if host.state == STOPPING else host._replace(state=STOPPING, since_s=wall_s, failures=0)
+                    for host in hosts
                 ]
                 self._change(dataclasses.replace(pool, hosts=[*hosts]), statuses, now)
             self._run_commands(self.known[pool.name], now)
@@ -506,6 +582,16 @@ def _hosts(pool: Pool) -> list[Host]:
     return [Host(*row) for row in pool.hosts]
 
 
+def _retry_delay_s(host: Host) -> float:
+    """Return how long after `host.since_s` its failed command runs again."""
+    return STOP_RETRY_S * host.failures if host.state == STOPPING else START_RETRY_S * (2**host.failures - 1)
+
+
+def _rank_by_cost(pool: Pool) -> tuple[bool, str]:
+    """Return the order in which pools get the work that fits several of them."""
+    return bool(pool.resources.get("GPU")), pool.name
+
+
 def _summary(pool: Pool) -> Pool:
     """Return the shortened pool record for members other than the leader and its followers.
 
@@ -513,11 +599,11 @@ def _summary(pool: Pool) -> Pool:
     """
     hosts = _hosts(pool)
     going = [host for host in hosts if host.state in (LEAVING, STOPPING) or (host.state == UP and host.error)]
-    return dataclasses.replace(pool, hosts=[*going], number=0, came_s=0.0, failed_s=0, version=0)
+    return dataclasses.replace(pool, hosts=[*going], number=0, came_s=0.0, failed_s=0, useless=0, version=0)
 
 
 def _packed(pool: Pool) -> tuple[Any, ...]:
-    return tuple(getattr(pool, field.name) for field in dataclasses.fields(Pool))
+    return tuple(getattr(pool, field.name) for field in dataclasses.fields(Pool)[:_REPLY_FIELDS])
 
 
 def _rank(pool: Pool) -> tuple[int, list[NodeID]]:

@@ -51,11 +51,6 @@ class MemberStatus:
         """Whether the member has shut down gracefully."""
         return self.state == "left"
 
-    @property
-    def pool_name(self) -> str:
-        """The name of the pool that started this host, if any. Pool hosts are named POOL-NUMBER."""
-        return self.name.rpartition("-")[0]
-
     def to_member(self) -> Member:
         """Convert this status to a live Member for the scaling policy.
 

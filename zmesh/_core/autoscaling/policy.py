@@ -15,13 +15,17 @@ from typing import NamedTuple
 
 from zmesh._core.groups.bin_packing import plan
 from zmesh._core.scheduling.labels import amount_of
-from zmesh._wire.constraints import SPREAD
+from zmesh._wire.constraints import LABEL, SPREAD, amounts_of
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
-from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, HostState, Pool
+from zmesh._wire.messages.pools import LEAVING, ORDERED, POOL_LABEL, STOPPING, UP, HostState, Pool
 
 LATE_FACTOR = 3  # a host that has not joined within this multiple of `boot_s` is stopped
 DEAD_S = 600.0  # a host is stopped only after appearing dead this long, since it may just be partitioned
+DEAD_REPLACED_S = 30.0  # replaces DEAD_S if the dead host keeps a full pool from starting one that is needed
+USELESS_BACKOFF_MAX_S = 3600.0
+NUMBERS = 10**9  # a pool's first host number is the Unix time modulo this
+NODE_DEAD, LATE = "its node is dead", "it did not join in time"
 # A host is started only if there is at least this many seconds of work for each task that it can run at once, however
 # fast it boots.
 MIN_WORK_PER_SLOT_S = 60.0
@@ -38,7 +42,7 @@ class Host(NamedTuple):
     node: NodeID = b""
     machine: str = ""  # the value of `{host}` in the start and stop commands
     error: str = ""  # the output of a failed command, or a description of another problem
-    failures: int = 0  # how often the stop command has failed
+    failures: int = 0  # how often the command of this state has failed
 
 
 class Work(NamedTuple):
@@ -99,6 +103,43 @@ def _slots_for_tasks(member: Member, needs: Shape) -> int:
     return slots({name: max(0, amount - member.kept.get(name, 0)) for name, amount in member.total.items()}, needs)
 
 
+def number_in(pool: Pool, member: Member, wall_s: int) -> int | None:
+    """Return a member's host number if the pool has started it, even if the record of that is lost. Otherwise None.
+
+    A name is not enough, since a permanent node may be called `gpu-1`. Hosts of earlier releases, and those that start
+    without `{up}`, have no label. Their number must be one that the pool's counter can have had in the last few years.
+    """
+    name, _, digits = member.name.rpartition("-")
+    if name != pool.name or not digits.isdecimal() or digits != str(number := int(digits)):
+        return None
+    has_label = f"{LABEL}{POOL_LABEL}={pool.name}" in member.total
+    counter = pool.number or wall_s % NUMBERS
+    return number if has_label or (not pool.is_labelled and counter * 3 // 4 <= number < counter + pool.most) else None
+
+
+def backoff_s(pool: Pool, wall_s: float) -> float:
+    """Return for how much longer a pool starts no host, because one was late or useless."""
+    period_s = LATE_FACTOR * pool.boot_s
+    if pool.useless:
+        period_s = max(period_s, min((period_s + pool.idle_s) * 2 ** min(pool.useless, 16), USELESS_BACKOFF_MAX_S))
+    return max(0.0, pool.failed_s + period_s - wall_s) if pool.failed_s else 0.0
+
+
+def is_wanted(pool: Pool, work: Sequence[Work], stalls: Sequence[Stall], groups: Sequence[Group]) -> bool:
+    """Return whether any waiting work fits a host of the pool."""
+    return bool(_fitting(pool, work, stalls, groups))
+
+
+def _fitting(pool: Pool, work: Sequence[Work], stalls: Sequence[Stall], groups: Sequence[Group]) -> list[Shape]:
+    shapes = [item.needs for item in work if item.tasks] + [item.needs for item in stalls]
+    for group in groups:
+        bundles = list(group.bundles.values())
+        if group.strategy == "STRICT_PACK":
+            bundles = [{name: sum(other.get(name, 0) for other in bundles) for shape in bundles for name in shape}]
+        shapes += bundles
+    return [shape for shape in shapes if slots(pool.resources, shape)]
+
+
 def review(
     pool: Pool,
     members: Sequence[Member],
@@ -108,6 +149,7 @@ def review(
     stalls: Sequence[Stall] = (),
     groups: Sequence[Group] = (),
     closing: bool = False,
+    unwanted_s: float = 0.0,
 ) -> Pool:
     """Return the pool with updated host states, including the hosts to start and those that should leave.
 
@@ -117,52 +159,114 @@ def review(
             serve.
         wall_s: The Unix time.
         closing: Make all hosts leave, and start no new ones.
+        unwanted_s: For how long no waiting work has fitted the pool.
     """
+    max_hosts = 0 if pool.removed or closing else pool.most
+    alive = {member.node: member for member in members if member.alive}
+    pool = _follow_members(pool, members, wall_s)
+    pool = _mark_useless(pool, alive, _fitting(pool, work, stalls, groups), stalls, wall_s)
+    hosts = [Host(*row) for row in pool.hosts]
+    is_unwanted = unwanted_s > max(pool.idle_s, STALL_MIN_S)
+    hosts = _cancel(hosts, min(pool.least, max_hosts) if is_unwanted else max_hosts, alive, wall_s)
+    hosts = _shrink(pool, hosts, alive, max_hosts, wall_s)
+    backing_off = backoff_s(pool, wall_s) > 0
+    wanted = 0
+    if not backing_off:
+        # If the start command has failed for one of several machines, try another.
+        coming = sum(host.state == ORDERED and not (host.failures and pool.places) for host in hosts)
+        lacking = min(pool.least, max_hosts) - coming - sum(_serves(host, alive) for host in hosts)
+        boot_s = pool.came_s or pool.boot_s
+        for_groups = [hosts_for(group, pool, members, coming, boot_s) for group in groups]
+        for_stalls = _for_stalls(pool, hosts, stalls, boot_s, wall_s) - coming
+        wanted = max([lacking, _hosts_for_work(pool, hosts, coming, members, work, boot_s), for_stalls, *for_groups])
+    number, names = pool.number, [member.name for member in members]
+    free = [machine for machine in pool.places if machine not in [host.machine for host in hosts]]
+    room = min(max_hosts - len(hosts), len(free) if pool.places else max_hosts)
+    if wanted > max(0, room):
+        dead = [member.node for member in members if member.dead_s > DEAD_REPLACED_S]
+        hosts = [_stopping(host, wall_s) if host.state == UP and host.node in dead else host for host in hosts]
+    for _ in range(min(wanted, room)):
+        while f"{pool.name}-{number}" in names:
+            number += 1
+        hosts.append(Host(number, ORDERED, wall_s, machine=free.pop(0) if free else ""))
+        number += 1
+    stuck = backing_off or len(hosts) >= max_hosts or bool(pool.places and not free)
+    return dataclasses.replace(pool, hosts=[*hosts], number=number, stuck=stuck)
+
+
+def _follow_members(pool: Pool, members: Sequence[Member], wall_s: int) -> Pool:
+    """Update the hosts that have joined, died or left, and those that are late."""
     named = {member.name: member for member in members if not member.alive}
     named |= {member.name: member for member in members if member.alive}
-    max_hosts = 0 if pool.removed or closing else pool.most
-    came_s, failed_s = pool.came_s, pool.failed_s
     hosts: list[Host] = []
     for host in (Host(*row) for row in pool.hosts):
         member = named.pop(f"{pool.name}-{host.number}", None)
         is_alive = member is not None and member.alive
         if host.state == ORDERED and is_alive:
             took_s = float(max(0, wall_s - host.since_s))
-            came_s = 0.7 * came_s + 0.3 * took_s if came_s else max(1.0, took_s)
+            pool = dataclasses.replace(
+                pool, came_s=0.7 * pool.came_s + 0.3 * took_s if pool.came_s else max(1.0, took_s)
+            )
         elif host.state == ORDERED and wall_s - host.since_s > LATE_FACTOR * pool.boot_s:
-            failed_s = wall_s
-            host = host._replace(state=STOPPING, since_s=wall_s, error=host.error or "it did not join in time")
+            pool = _after_failure(pool, host, wall_s)
+            host = _stopping(host, wall_s)._replace(error=host.error or LATE)
         elif host.state in (UP, LEAVING) and not is_alive and (member is None or member.dead_s > DEAD_S):
-            host = host._replace(state=STOPPING, since_s=wall_s)
-        elif host.state == UP:
-            host = host._replace(error="" if is_alive else "its node is dead")
+            host = _stopping(host, wall_s)
+        elif host.state == UP and (host.error == NODE_DEAD or not is_alive):
+            host = host._replace(error="" if is_alive else NODE_DEAD)
         # Mark a host that has joined as UP, even if it joined late and was about to be stopped.
         if is_alive and member is not None and host.state in (ORDERED, STOPPING):
             host = host._replace(state=UP, since_s=wall_s, node=member.node, error="", failures=0)
         hosts.append(host)
-    # Adopt live members that are named like hosts of this pool, but are missing from its record.
-    for name, member in named.items():
-        suffix = name.removeprefix(f"{pool.name}-")
-        if member.alive and suffix != name and suffix.isdecimal():
-            hosts.append(Host(int(suffix), UP, wall_s, member.node))
-    alive = {member.node: member for member in members if member.alive}
-    hosts = _shrink(pool, hosts, alive, max_hosts, wall_s)
-    backing_off = bool(failed_s) and wall_s - failed_s < LATE_FACTOR * pool.boot_s
-    wanted = 0
-    if not backing_off:
-        lacking = min(pool.least, max_hosts) - sum(host.state == ORDERED or _serves(host, alive) for host in hosts)
-        boot_s = came_s or pool.boot_s
-        coming = sum(host.state == ORDERED for host in hosts)
-        for_groups = [hosts_for(group, pool, members, coming, boot_s) for group in groups]
-        for_stalls = _for_stalls(pool, hosts, stalls, boot_s, wall_s) - coming
-        wanted = max([lacking, _hosts_for_work(pool, hosts, members, work, boot_s), for_stalls, *for_groups])
-    number = pool.number
-    free = [machine for machine in pool.places if machine not in [host.machine for host in hosts]]
-    for _ in range(min(wanted, max_hosts - len(hosts), len(free) if pool.places else max_hosts)):
-        hosts.append(Host(number, ORDERED, wall_s, machine=free.pop(0) if free else ""))
-        number += 1
-    stuck = backing_off or len(hosts) >= max_hosts or bool(pool.places and not free)
-    return dataclasses.replace(pool, hosts=[*hosts], number=number, came_s=came_s, failed_s=failed_s, stuck=stuck)
+    unlisted = [(number_in(pool, member, wall_s), member.node) for member in named.values() if member.alive]
+    hosts += [Host(number, UP, wall_s, node) for number, node in unlisted if number is not None]
+    return dataclasses.replace(pool, hosts=[*hosts])
+
+
+def _stopping(host: Host, wall_s: int) -> Host:
+    return host._replace(state=STOPPING, since_s=wall_s, failures=0)
+
+
+def _after_failure(pool: Pool, host: Host, wall_s: int) -> Pool:
+    """Begin to back off, and try the host's machine last from now on."""
+    places = sorted(pool.places, key=lambda machine: machine == host.machine)
+    return dataclasses.replace(pool, failed_s=wall_s, places=places)
+
+
+def _mark_useless(
+    pool: Pool, alive: dict[NodeID, Member], shapes: list[Shape], stalls: Sequence[Stall], wall_s: int
+) -> Pool:
+    """Treat a host as a failed start if it cannot run waiting work that fits the pool's `resources`.
+
+    Otherwise that work would order hosts endlessly. Work that has other hosts to run on is judged only by its stalls.
+    """
+    unplaced = [shape for shape in shapes if not any(slots(member.total, shape) for member in alive.values())]
+    stalled_s = max((stall.seconds for stall in stalls if slots(pool.resources, stall.needs)), default=0.0)
+    hosts, useless = [Host(*row) for row in pool.hosts], pool.useless
+    for index, host in enumerate(hosts):
+        if not _serves(host, alive) or host.error:
+            continue
+        member = alive[host.node]
+        lacks = [shape for shape in shapes if not slots(member.total, shape)]
+        if any(shape in unplaced for shape in lacks):
+            needs = amounts_of(next(shape for shape in lacks if shape in unplaced))
+            error = f"it lacks resources that the pool promises: work needs {needs}, it has {amounts_of(member.total)}"
+        elif min(stalled_s, member.idle_s) >= max(pool.idle_s, STALL_MIN_S):
+            error = "it stayed idle although work waited: compare its Python version and resources in `zmesh status`"
+        else:
+            if shapes and not lacks and pool.failed_s < host.since_s < wall_s - pool.idle_s - 2 * STALL_MIN_S:
+                useless = 0  # this later host would have been found useless by now
+            continue
+        useless += not backoff_s(pool, wall_s)  # hosts that were ordered together count once
+        pool, hosts[index] = _after_failure(pool, host, wall_s), host._replace(error=error)
+    return dataclasses.replace(pool, hosts=[*hosts], useless=useless)
+
+
+def _cancel(hosts: list[Host], most: int, alive: dict[NodeID, Member], wall_s: int) -> list[Host]:
+    """Stop the latest of the hosts that have not joined yet, until the pool has only `most` hosts."""
+    ordered = [host for host in reversed(hosts) if host.state == ORDERED]
+    cancelled = ordered[: max(0, len(ordered) + sum(_serves(host, alive) for host in hosts) - most)]
+    return [_stopping(host, wall_s) if host in cancelled else host for host in hosts]
 
 
 def _count_active(hosts: list[Host]) -> int:
@@ -177,6 +281,7 @@ def _shrink(pool: Pool, hosts: list[Host], members: dict[NodeID, Member], most: 
     """Mark the hosts that exceed the pool's maximum size as LEAVING.
 
     If there are no such hosts and the pool is above its minimum size, mark the idle host with the least data to move.
+    Useless hosts leave whenever they are idle.
     """
     up = [host for host in hosts if _serves(host, members)]
     up.sort(key=lambda host: (-members[host.node].idle_s, members[host.node].store_bytes))
@@ -184,14 +289,14 @@ def _shrink(pool: Pool, hosts: list[Host], members: dict[NodeID, Member], most: 
     idle = [host for host in up if members[host.node].idle_s >= pool.idle_s]
     if not leaving and idle and _count_active(hosts) > pool.least:
         leaving = [min(idle, key=lambda host: members[host.node].store_bytes)]
+    leaving += [host for host in idle if host.error]  # even below the minimum, since a replacement may be better
     return [host._replace(state=LEAVING, since_s=wall_s) if host in leaving else host for host in hosts]
 
 
 def _hosts_for_work(
-    pool: Pool, hosts: list[Host], members: Sequence[Member], work: Sequence[Work], boot_s: float
+    pool: Pool, hosts: list[Host], coming: int, members: Sequence[Member], work: Sequence[Work], boot_s: float
 ) -> int:
     """Return how many hosts are worth starting for the work that is queued."""
-    coming = sum(host.state == ORDERED for host in hosts)
     needed = 0
     for needs, tasks, seconds in work:
         slots_per_host = slots(pool.resources, needs)

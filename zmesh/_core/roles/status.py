@@ -39,11 +39,13 @@ from zmesh._wire.ids import PEER_ID_BYTES, NodeID, PeerID, is_durable
 from zmesh._wire.messages import COUNT_MAX, UNIT, Shape, StatusReply, StatusRequest
 from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh._wire.messages.nodes import HostAvoided
+from zmesh._wire.messages.pools import HELD_WORK_INTERVAL_S, HeldWork
 from zmesh._wire.messages.waiting import AskBooked, Booked
 
 BACKLOG_SHAPES_MAX = 16  # maximum number of entries in the backlog of a load report
 WORK_MAX_S = 1e8  # cap on the estimated run time that is reported for a task queue
 WORK_SHAPES_MAX = 4  # maximum number of task queues that a load report describes for the autoscaler
+HELD_WORK_S = 3 * HELD_WORK_INTERVAL_S  # how long a client's HeldWork counts
 # Actors in a namespace with this prefix are replaceable: if this node leaves, another actor takes over their work.
 REPLACED = "_"
 PROBLEM_BYTES_MAX = 200
@@ -117,9 +119,11 @@ class NodeStatus:
         self._avoided_timer = 0
         self._unreachable: dict[NodeID, str] = {}
         self._stall, self._stall_timer = "", 0
+        self._held: dict[PeerID, HeldWork] = {}
         self._store = {"used": 0, "capacity": 0, "spilled": 0}  # in bytes
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StatusRequest: self._ask_status,
+            HeldWork: self._note_held_work,
             AskBooked: self._report_resource_users,
             HostAvoided: lambda peer, m, now: self._set_avoided(m.reason, m.seconds, now),
         }
@@ -127,6 +131,14 @@ class NodeStatus:
     def store_changed(self, used: int, capacity: int, spilled: int) -> None:
         """Record the object store's used, total and spilled bytes."""
         self._store = {"used": used, "capacity": capacity, "spilled": spilled}
+
+    def _note_held_work(self, peer: PeerID, message: HeldWork, now: float) -> None:
+        def expire(then: float) -> None:
+            if self._held.get(peer) is message:
+                del self._held[peer]
+
+        self._held[peer] = message
+        self._timers.set(now + HELD_WORK_S, expire)
 
     def _set_avoided(self, reason: str, seconds: float, now: float) -> None:
         self._avoided = reason
@@ -184,9 +196,13 @@ class NodeStatus:
         backlog += [(dict(needs), min(others[needs, job], COUNT_MAX), job) for needs, job in largest_first]
         # Include the work of the guest nodes that this node relays, so that the autoscaler starts hosts for it too.
         guests = list(self._host.guests().values())
-        stalled = self._stalled([entry for load in guests for entry in load.get("stalled", ())])
+        work = [entry for load in guests for entry in load.get("work", ())]
+        stalls = [entry for load in guests for entry in load.get("stalled", ())]
+        for needs, count, seconds, stalled_s in (queue for held in self._held.values() for queue in held.queues):
+            work.append([needs, count, seconds])
+            stalls += [[needs, int(min(stalled_s, WORK_MAX_S)), count]] if stalled_s else []
         optional = {
-            "stalled": stalled,
+            "stalled": self._stalled(stalls),
             "kept": natural(self._kept()),
             "pools": self._has_pools(),
             "problem": self._problem(),
@@ -198,7 +214,7 @@ class NodeStatus:
             "held": natural(self._resources.held),
             "workers": len(self._matchmaking.workers),
             "store": [self._store["used"], self._store["capacity"]],
-            "work": self._work([entry for load in guests for entry in load.get("work", ())]),
+            "work": self._work(work),
             "groups": [
                 *self._groups.coordinator.waiting(),
                 *(entry for load in guests for entry in load.get("groups", ())),
@@ -209,13 +225,13 @@ class NodeStatus:
     def _work(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, tasks, seconds] for the resource shapes with the most queued work.
 
-        The totals cover this node's queues and those in `others`, which come from the guest nodes that it relays.
+        The totals cover this node's queues and those in `others`: held work, and that of the guest nodes it relays.
         """
         own = [queued for queued in self._matchmaking.own() if queued.tasks and not group_of(queued.shape)]
         sums: dict[ShapeKey, QueuedWork] = {}
         for needs, tasks, seconds in (*((queued.needs, queued.tasks, queued.seconds) for queued in own), *others):
             queued = sums.setdefault(shape_key(needs), QueuedWork(dict(needs)))
-            queued.tasks += tasks
+            queued.tasks = min(queued.tasks + tasks, COUNT_MAX)
             queued.seconds = min(queued.seconds + seconds, WORK_MAX_S)
         largest = sorted(sums.values(), key=lambda work: -work.seconds)[:WORK_SHAPES_MAX]
         return [[work.needs, work.tasks, work.seconds] for work in largest]
@@ -223,7 +239,7 @@ class NodeStatus:
     def _stalled(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, seconds, actors] for the queues that have been stalled the longest.
 
-        This covers this node's queues and those in `others`, which come from the guest nodes that it relays.
+        This covers this node's queues and those in `others`: held work, and that of the guest nodes it relays.
         """
         own = [
             queue

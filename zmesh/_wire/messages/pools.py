@@ -10,6 +10,8 @@ ORDERED: Final = "ordered"
 UP: Final = "up"
 LEAVING: Final = "leaving"
 STOPPING: Final = "stopping"
+POOL_LABEL = "zmesh-pool"  # the key of the label that `{up}` gives a host; its value is the pool's name
+HELD_WORK_INTERVAL_S = 1.0  # how often a client repeats HeldWork
 # The fields of HostRow are (number, state, Unix time of entering that state, node, value of {host}, command output,
 # failed stop attempts).
 HostState = Literal["ordered", "up", "leaving", "stopping"]
@@ -27,7 +29,8 @@ class Pool:
     `resources` contains the resources of one host, and `places` lists the values for the {host} placeholder. `where`
     lists the labels that a node must have to become the leader. `number` is the number of the next host, `came_s` is
     how long hosts took to join, and `failed_s` is when a host last failed to join. `stuck` means that no host can be
-    started now. `why` tells clients why the pool is inactive.
+    started now. `why` tells clients why the pool is inactive. `is_labelled` means that all hosts have been started with
+    the label POOL_LABEL. `useless` counts the consecutive times that hosts joined but could not run the waiting work.
     """
 
     name: str
@@ -49,6 +52,8 @@ class Pool:
     hosts: list[HostRow] = field(default_factory=list)
     stuck: bool = False
     why: str = ""
+    is_labelled: bool = False
+    useless: Count = 0
 
 
 @message(122)
@@ -84,7 +89,7 @@ class PoolRequest:
 
 @message(125)
 class PoolReply:
-    """Node to client: the reply to PoolRequest. `pools` lists the fields of each Pool.
+    """Node to client: the reply to PoolRequest. `pools` lists the fields of each Pool, up to `why`.
 
     If `ask` is set, the client must send its request to that node, which is the pool's leader. If there is no leader,
     `error` gives the reason.
@@ -94,3 +99,14 @@ class PoolReply:
     pools: list[Any]
     ask: NodeID | Empty = b""
     error: str = ""
+
+
+@message(135)
+class HeldWork:
+    """Client to node: work that the client would submit if the mesh had more hosts. It expires unless it is repeated.
+
+    Each of `queues` is `[resources of an item, items, their estimated total run time, seconds stalled]`. The last field
+    is positive for items that hold their resources indefinitely, like actors.
+    """
+
+    queues: list[tuple[Shape, Count, float, float]]
