@@ -101,6 +101,7 @@ UPWARDS = {  # {(importer, what it imports from above): why}
     },
     ("zmesh._runtime.session.detached", "zmesh._detached.records"): "actors hold the records of detached actors",
     ("zmesh.util", "zmesh.util.collective"): "types only",
+    ("zmesh._parallel.placement", "zmesh.util.scheduling_strategies"): "an option of the workers",
     ("zmesh.actor", "zmesh._types"): "types only",
     ("zmesh._runtime.host.processes", "zmesh"): "where the package lies",
     ("zmesh.as_ray.site.ray", "zmesh"): "checks that no directory hides the package",

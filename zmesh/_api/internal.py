@@ -12,6 +12,11 @@ from zmesh import _system
 from zmesh._api.connection import find_ray_node as find_ray_node
 from zmesh._api.connection import init_for_any_python as init_for_any_python
 from zmesh._api.functions import auto_init
+from zmesh._api.growth import Backlog as Backlog
+from zmesh._api.growth import node_cpus as node_cpus
+from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
+from zmesh._api.growth import wait_for_cpus as wait_for_cpus
+from zmesh._api.growth import watch_backlog as watch_backlog
 from zmesh._core.object_values import node_of
 from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import generators, preload, ray_mode

@@ -70,6 +70,7 @@ class JobTable:
     def __init__(self, me: str) -> None:
         self._me = me
         self.records: dict[str, Record] = {}  # {job: record}
+        self.unplaced: list[Record] = []  # the jobs that this host leads, and for which the last step found no room
         self._seen: dict[str, dict[str, tuple[object, ...]]] = {}  # {job: {other node: the version it has}}
         self._begins: dict[Run, bool] = {}  # runs to start once all holders have acknowledged that
         self._leavers: set[str] = set()  # nodes that are leaving or have left gracefully
@@ -250,7 +251,7 @@ class JobTable:
         running_on = {record.node for record in self.records.values() if record.started_s and not record.over}
         self._unusable = [node for node in unusable if node in members and node not in running_on]
         members = {node: member for node, member in members.items() if node not in self._unusable}
-        actions = Actions()
+        actions, self.unplaced = Actions(), []
         here = list(runs)
         free = {node: dict(member.free) for node, member in members.items()}
         self._forget(now)
@@ -305,6 +306,7 @@ class JobTable:
             if node := self._choose(record, ranked(job_id, staying), free):
                 self.records[job_id] = record.changed(node=node, why="starting")
                 return
+            self.unplaced.append(record)
             why = _lacks(wanted, [member.total for member in members.values()])
             why += "".join(f"; node {node} cannot start a job manager: see its log" for node in self._unusable[:1])
             if why != record.why:

@@ -76,6 +76,8 @@ class JobManager:
         self._published: list[Record] = []  # the records last published to monitoring
         self._logs, self._lock = create_log_directory()
         self._kept_sizes: dict[str, int] = {}  # see `evict_files`
+        self._unplaced: list[Record] = []
+        internal.watch_backlog(self._backlogs)
         threading.Thread(target=self._serve, daemon=True).start()
 
     # Remote methods. During a rolling upgrade, managers of different releases call each other.
@@ -179,7 +181,7 @@ class JobManager:
             self._process_events(now)
             unusable = self._peers.unusable()
             actions = self._table.step(members, self._runs, now, self._peers.other_pythons, unusable)
-            self._has_news_for_others = bool(actions.send)
+            self._has_news_for_others, self._unplaced = bool(actions.send), self._table.unplaced
             self._files.save(self._table.records)  # before anything starts
             if len(members) > 1 or not self._table.is_restoring:
                 self._files.note_peers(now, has_peers=len(members) > 1)
@@ -198,6 +200,14 @@ class JobManager:
                 self._published = records
                 publish("job", [monitoring_row(record) for record in records])
             self._changed.notify_all()
+
+    def _backlogs(self) -> list[internal.Backlog]:
+        """Return the jobs that wait for a host, grouped by their resources."""
+        waits: dict[tuple[tuple[str, float], ...], list[float]] = {}
+        for order in (record.order for record in self._unplaced):
+            needs = tuple(sorted({"CPU": order.num_cpus, **order.resources}.items()))
+            waits.setdefault(needs, []).append(max(1.0, time.time() - order.submitted_s))
+        return [internal.Backlog(dict(needs), len(each), stalled_s=max(each)) for needs, each in waits.items()]
 
     def _lend(self) -> None:
         """Release the CPUs of commands that have connected to the mesh, because their own tasks need them."""

@@ -30,6 +30,10 @@ class ItemFuture(Generic[R]):
         """Return whether the call should start."""
         return not self._cancelled
 
+    def cancelled(self) -> bool:
+        """Return whether the call was cancelled."""
+        return self._cancelled
+
     def cancel(self) -> None:
         """Prevent the call from starting. If it is already running, its result is discarded."""
         if not self._done:

@@ -5,10 +5,13 @@ in this program sends calls and resolves their futures. While calls are short th
 long, the unstarted calls of its batch are withdrawn and requeued, so no call is stuck behind another.
 
 `Executor` inherits from `ProcessPoolExecutor` only because libraries test for that class. It replaces all its public
-methods, and does not call its `__init__`.
+methods, and does not call its `__init__`. The private attributes that libraries read describe a pool with no local
+processes.
 """
 
 import contextlib
+import multiprocessing
+import queue
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
@@ -17,22 +20,23 @@ from functools import partial
 from itertools import chain, islice
 from multiprocessing import process
 from queue import SimpleQueue
-from threading import Condition, Lock
+from threading import Condition, Lock, Semaphore
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
 from zmesh._api import functions as api
-from zmesh._api.cluster import cluster_resources
+from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.placement import Placement, usable_cpus
 from zmesh._parallel.stub import SentAsStub
-from zmesh._parallel.worker import Worker, WorkerExit
+from zmesh._parallel.worker import WorkerExit
 from zmesh._parallel.worker_proxy import STALL_S, Call, WorkerProxy
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value
 from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, TaskCancelledError, TaskError
-from zmesh.remote_function import remote
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -48,8 +52,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     which are replaced by their values. See docs/guides/integrations.md for the remaining differences.
 
     Args:
-        max_workers: Maximum number of worker processes. Default: the number of CPUs in the mesh. Workers reserve no
-            CPUs unless `options` says so.
+        max_workers: Maximum number of worker processes. Default: the number of CPUs in the mesh, including those
+            that join later. Workers reserve no CPUs unless `options` says so.
         initializer: Called as `initializer(*initargs)` when a worker starts. If it raises, the pool is broken.
         initargs: The arguments for `initializer`.
         max_tasks_per_child: Number of calls after which a worker is replaced. Default: no limit.
@@ -63,6 +67,11 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     __module__ = "zmesh"
 
+    _mp_context = multiprocessing.get_context()
+    _executor_manager_thread = _executor_manager_thread_wakeup = _call_queue = _result_queue = None  # type: ignore[assignment]
+    _queue_count = 0
+    _cancel_pending_futures = _safe_to_dynamically_spawn_children = False
+
     def __init__(
         self,
         max_workers: int | None = None,
@@ -72,9 +81,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         max_tasks_per_child: int | None = None,
         options: Mapping[str, Any] | None = None,
     ) -> None:
-        if max_workers is None:
-            max_workers = max(1, int(cluster_resources().get("CPU", 1)))
-        elif max_workers <= 0:
+        if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
@@ -82,17 +89,21 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             max_tasks_per_child = as_integer("max_tasks_per_child", max_tasks_per_child, 1, INT32_MAX)
         if str(getattr(getattr(initializer, "__self__", None), "__module__", "")).startswith("tqdm."):
             initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
-        self._max_workers = max_workers  # libraries read this name
+        self._cpus = {} if max_workers else internal.node_cpus()
+        self._has_grown = False  # whether the mesh has gained CPUs since then
+        self._limit = max_workers or INT32_MAX
+        self._max_workers = max_workers or max(1, int(sum(self._cpus.values())))  # libraries read this name
+        self._initializer, self._initargs, self._max_tasks_per_child = initializer, initargs, max_tasks_per_child  # type: ignore[assignment]
+        self._processes, self._pending_work_items, self._work_ids = {}, {}, queue.Queue()  # type: ignore[assignment]
+        self._shutdown_lock, self._idle_worker_semaphore = Lock(), Semaphore(0)
         self._destination = by_value.Pool()
         with by_value.for_pool(self._destination, is_initializer=True):
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
         self._capturer = Capturer(self._destination)
         self._initial = bytes(process.current_process().authkey), initial
-        self._calls_max = max_tasks_per_child
-        factory: Any = remote(Worker)
-        self._class = factory.options(**({"num_cpus": 0, "scheduling_strategy": "SPREAD"} | dict(options or {})))
+        self._placement = Placement(options or {})
         # It starts threads when they are needed, and lets them finish their work before the program ends.
-        self._threads = futures.ThreadPoolExecutor(max_workers, "zmesh-executor")
+        self._threads = futures.ThreadPoolExecutor(self._limit, "zmesh-executor")
         self._changed = Condition()  # the lock; notified when the last thread finishes
         self._sending = Lock()  # held by the thread that sends calls: threads that take turns are faster
         self._calls: deque[Call] = deque()  # submitted, not sent
@@ -102,6 +113,13 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._broken: Any = ""  # why no worker can start
         self._closed = False
         self._killed = False
+        self._done = 0  # number of calls that have finished
+        self._held_back: int | None = 0  # the number of calls that the caller has yet to submit; None if unknown
+        self._is_watched = False  # whether `_backlogs` is being called
+
+    @property
+    def _shutdown_thread(self) -> bool:  # type: ignore[override]
+        return self._closed
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "futures.Future[R]":
         """Schedule the call `fn(*args, **kwargs)`, and return its future.
@@ -122,6 +140,49 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 raise RuntimeError("cannot schedule new futures after shutdown")
             self._add_thread()
             self._calls.append(call)
+            if not self._is_watched:
+                self._watch()
+
+    def _watch(self) -> None:
+        """Have `_backlogs` called until the queue is empty, if there is a session yet. The caller holds the lock."""
+        if not self._is_watched and (session := get_current()) is not None:
+            self._is_watched = True
+            session.backlogs.watch(self._backlogs)
+
+    def _backlogs(self) -> list[internal.Backlog] | None:
+        """Start workers on hosts that have joined, and return the calls that more hosts would run."""
+        with self._changed:
+            if not self._calls:
+                self._is_watched = False
+                return None
+            self._follow_mesh()
+            if sum(self._cpus.values()) >= self._limit * self._placement.needs.get("CPU", 0):
+                return []
+            waiting = len(self._calls) + (self._held_back or 0)
+            return [internal.Backlog(self._placement.needs, waiting, self._done, has_more=self._held_back is None)]
+
+    def _follow_mesh(self) -> None:
+        """Adapt the workers if the mesh has gained CPUs. The caller holds the lock."""
+        session = get_current()
+        before, self._cpus = self._cpus, self._cpus if session is None else session.backlogs.node_cpus()
+        gained = int(sum(self._cpus.values()) - sum(before.values())) if before else 0
+        if gained <= 0:
+            return
+        self._has_grown = True
+        if self._limit == INT32_MAX:
+            self._max_workers = max(self._max_workers, int(sum(self._cpus.values())))
+        elif self._placement.is_automatic:  # move workers that have to share their CPUs
+            workers = sorted((*self._idle, *self._active), key=lambda worker: worker.rank, reverse=True)
+            for worker in workers[: max(0, min(gained, len(workers) - int(sum(before.values()))))]:
+                worker.retire()
+            self._idle = [worker for worker in self._idle if worker.batch_size]
+        with contextlib.suppress(RuntimeError):  # the program ends
+            for _ in range(min(len(self._calls), self._max_workers - self._busy)):
+                self._add_thread()
+
+    def _workers_expected(self) -> int:
+        """Return the number of workers among which to divide work, including those that pools may add."""
+        return self._max_workers + (internal.planned_pool_cpus() if self._limit == INT32_MAX else 0)
 
     def _add_thread(self) -> None:
         """Start a thread for another worker, unless all are busy. The caller holds the lock."""
@@ -226,23 +287,46 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Send calls to one worker until the queue is empty."""
         worker: WorkerProxy | None = None
         while True:
+            cpus = self._await_cpus() if worker is None and not self._idle else {}
             with self._changed:
                 if worker is None:
-                    worker = self._idle.pop() if self._idle else self._new_worker()
+                    worker = self._idle.pop() if self._idle else self._new_worker(cpus)
                     self._active.append(worker)
                 share = -(-len(self._calls) // self._max_workers)  # leave some for the other workers
-                count = min(len(self._calls), share, worker.batch_size)
+                count = min(len(self._calls), share, max(1, worker.batch_size))
                 if not count:
                     self._release_worker(worker)
                     return
                 calls = [self._calls.popleft() for _ in range(count)]
-            if not self._run_batch(worker, calls) or not worker.batch_size:
+            is_alive = self._run_batch(worker, calls)
+            self._done += count  # an estimate, for which the lock is not needed
+            if not is_alive or not worker.batch_size:
                 with self._changed:
                     self._active.remove(worker)
                 worker = None  # the actor exits when its handle is deleted
 
-    def _new_worker(self) -> WorkerProxy:
-        worker = WorkerProxy(partial(self._class.remote, *self._initial), self._calls_max)
+    def _await_cpus(self) -> dict[str, float]:
+        """Return the CPUs of the nodes that may get a worker. If there are none, wait for a host of a pool."""
+        if self._placement.is_automatic:
+            with contextlib.suppress(Exception):  # there is no usable session, which the calls will report
+                internal.wait_for_cpus(self._has_calls)
+                return usable_cpus()
+        return {}
+
+    def _has_calls(self) -> bool:
+        with self._changed:
+            return not all(call.future.cancelled() for call in self._calls)
+
+    def _new_worker(self, cpus: dict[str, float]) -> WorkerProxy:
+        self._watch()
+        self._follow_mesh()
+        cpus = cpus or self._cpus
+        others = [worker.node for worker in (*self._idle, *self._active) if worker.batch_size]
+        node = self._placement.choose(cpus, others)
+        # Among equal hosts, SPREAD has the same effect, and also avoids those that fail to start workers.
+        is_uneven = self._has_grown or len(set(self._cpus.values())) > 1
+        start = partial(self._placement.start, node if is_uneven else "", *self._initial)
+        worker = WorkerProxy(start, self._max_tasks_per_child, node, others.count(node) / (cpus.get(node) or 1))
         if self._killed:  # calls withdrawn from another worker must not run either
             worker.kill()
         return worker
@@ -251,7 +335,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Finish this thread's work and mark its worker as idle. The caller holds the lock."""
         self._busy -= 1
         self._active.remove(worker)
-        if worker.started and not self._closed:
+        if worker.started and worker.batch_size and not self._closed:
             self._idle.append(worker)
         if self._closed and not self._busy:
             self._changed.notify_all()

@@ -2,6 +2,7 @@
 
 import heapq
 import itertools
+import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
@@ -10,6 +11,7 @@ from zmesh._api import functions as api
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.progress_bar import with_progress
+from zmesh._runtime.session.backlogs import Backlog
 from zmesh.exceptions import MeshError, SerializationError, WorkerDiedError
 from zmesh.remote_function import RemoteFunction, remote
 
@@ -106,7 +108,7 @@ class _ChunkSizer:
 
 def _prepare(
     function: Any, iterables: tuple[Iterable[Any], ...], chunksize: int | None
-) -> tuple[Any, Any, Iterator[Any]]:
+) -> tuple[Any, Any, list[Iterator[Any]]]:
     if chunksize is not None:
         chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
     if not iterables:
@@ -122,9 +124,7 @@ def _prepare(
             plain = _Retrying(plain, (Exception,) if isinstance(named, bool) else tuple(named), options.max_retries)
     if not runner._options.name:
         runner = runner.options(name=_name_of(plain))  # logs and errors name the user's function, not `_run_chunk`
-    if len(iterables) == 1:
-        return runner, plain, iter(iterables[0])
-    return runner, _StarCall(plain), zip(*iterables, strict=False)
+    return runner, plain if len(iterables) == 1 else _StarCall(plain), [iter(iterable) for iterable in iterables]
 
 
 class _StarCall:
@@ -166,7 +166,7 @@ def map(  # noqa: A001  # the name and meaning of the builtin
             such as `timeout`, apply to a whole chunk of items, except that `retry_exceptions` applies to each item.
         iterables: The inputs. With several, `map` stops at the end of the shortest.
         chunksize: Number of items per task, at least 1. Default: as many as take about 20 ms, up to 10,000.
-        buffersize: Maximum number of unfinished tasks, at least 1. Default: 4 per CPU of the node, and at least 8.
+        buffersize: Maximum number of unfinished tasks, at least 1. Default: 4 per CPU of the mesh, and at least 8.
         progress: Show a progress bar. Requires tqdm.
 
     Raises:
@@ -218,18 +218,34 @@ def _window(buffersize: int | None) -> int:
     if buffersize is not None:
         buffersize = as_integer("buffersize", buffersize, 1, INT32_MAX)
         return buffersize
-    return max(8, int(4 * api.auto_init().total_cpus()))
+    return max(8, int(4 * sum(api.auto_init().backlogs.node_cpus().values())))
+
+
+def _needs(runner: Any) -> dict[str, float]:
+    """Return the resources of a chunk, or {} if its options tie it to certain hosts."""
+    options = runner._options
+    if options.label_selector or not isinstance(options.scheduling_strategy, str | None):
+        return {}
+    return {"CPU": options.num_cpus, "GPU": options.num_gpus, "memory": options.memory, **(options.resources or {})}
 
 
 class _Chunks:
     """Splits the input into chunks of the current size. An exception from the input is stored in `failure`."""
 
-    def __init__(self, items: Iterator[Any], sizer: _ChunkSizer) -> None:
-        self._items = items
+    def __init__(self, inputs: list[Iterator[Any]], sizer: _ChunkSizer, needs: dict[str, float]) -> None:
+        self._items = inputs[0] if len(inputs) == 1 else zip(*inputs, strict=False)
+        self._needs = needs
+        self._length = min((hint for one in inputs if (hint := operator.length_hint(one, -1)) >= 0), default=None)
+        self.done = 0  # the number of items that have finished
         self._sizer = sizer
         self._taken = 0
         self.returned: list[Chunk] = []  # a heap of the items that chunks have left unfinished
         self.failure: Exception | None = None
+
+    def backlogs(self) -> list[Backlog]:
+        """Return the items that have not been taken yet."""
+        waiting = max(0, (self._length or 0) - self._taken)
+        return [Backlog(self._needs, waiting, self.done, has_more=self._length is None, follows_tasks=True)]
 
     def put_back(self, first: int, items: Sequence[Any]) -> None:
         """Have these items taken again, before all later ones."""
@@ -237,7 +253,7 @@ class _Chunks:
 
     def end_at(self, index: int) -> None:
         """Discard the items from this index on."""
-        self._items = iter(())
+        self._items, self._length = iter(()), 0
         self.returned = sorted(chunk for chunk in self.returned if chunk[0] < index)
 
     def take(self) -> Chunk:
@@ -254,6 +270,8 @@ class _Chunks:
         except Exception as error:
             self.failure, self._items = error, iter(())
         self._taken += len(items)
+        if len(items) < size:
+            self._length = self._taken
         return self._taken - len(items), self._sizer.pack(items)
 
 
@@ -269,21 +287,26 @@ def _occupied(in_flight: dict[Any, Chunk], returned: list[Chunk]) -> int:
 def _results(
     runner: Any,
     plain: Any,
-    items: Iterator[Any],
+    inputs: list[Iterator[Any]],
     sizer: _ChunkSizer,
     buffersize: int | None,
     *,
     ordered: bool,
 ) -> Iterator[Any]:
-    window = _window(buffersize)
+    window, session = _window(buffersize), api.auto_init()
+    cpus = session.backlogs.node_cpus()
     function_ref = api.put(plain)  # pickled once, not with each chunk
     function_ref._classes = {}  # later chunks get no class updates
-    chunks = _Chunks(items, sizer)
+    chunks = _Chunks(inputs, sizer, _needs(runner))
+    if buffersize is None:
+        session.backlogs.watch(chunks.backlogs)
     in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
     failure: BaseException | None = None
     try:
         while True:
             has_returned = bool(chunks.returned)
+            if session.backlogs.node_cpus() is not cpus and not session.closed:
+                cpus, window = session.backlogs.node_cpus(), _window(buffersize)
             while _occupied(in_flight, chunks.returned) < window:
                 first, chunk = chunks.take()
                 if not chunk:
@@ -309,6 +332,7 @@ def _results(
                     failure = _add_item_note(error, _describe_items(first, chunk))
             else:
                 sizer.record(seconds, len(results))
+                chunks.done += len(results)
                 if failed is None and len(results) < len(chunk):
                     chunks.put_back(first + len(results), chunk[len(results) :])
                 yield from results

@@ -42,10 +42,12 @@ class WorkerProxy:
     Args:
         start: Creates the worker actor.
         calls_max: Number of calls after which the worker is replaced, or None for no limit.
+        node: The node that was chosen for the worker, or "".
+        rank: How many workers per CPU that node had before.
     """
 
-    def __init__(self, start: Callable[[], Any], calls_max: int | None) -> None:
-        self._start = start
+    def __init__(self, start: Callable[[], Any], calls_max: int | None, node: str = "", rank: float = 0.0) -> None:
+        self._start, self.node, self.rank = start, node, rank
         self._actor: Any = None
         self._call: Callable[..., ObjectRef[Any]]  # of the actor
         self._call_with: Callable[..., ObjectRef[Any]]
@@ -111,10 +113,14 @@ class WorkerProxy:
         if self._actor is not None:
             kill(self._actor)
 
+    def retire(self) -> None:
+        """Have the worker replaced after its current batch. Thread-safe."""
+        self._calls_left = self.batch_size = 0
+
     def record_batch(self, calls: int, seconds: float) -> None:
         """Adjust the batch size, given the size and duration of the last batch."""
         self.has_replied = True
         if self._limited:
             self._calls_left -= calls
         self.batch_size = max(1, calls // 2) if seconds > STALL_S else max(self.batch_size, min(4 * calls, BATCH_MAX))
-        self.batch_size = min(self.batch_size, self._calls_left)
+        self.batch_size = max(0, min(self.batch_size, self._calls_left))

@@ -12,6 +12,7 @@ import threading
 from typing import Any
 
 from zmesh import _system
+from zmesh._api import internal
 from zmesh._base import pickling
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
@@ -32,6 +33,7 @@ class ByReference:
         numpy = sys.modules.get("numpy")
         if numpy is not None:  # `__reduce__` would be too late: the pickler has its table by then
             pickling.register(numpy.memmap, _reduce_memmap)
+            pickling.VIEW_REDUCERS.add(_reduce_view)
 
     def __reduce__(self) -> tuple[Any, ...]:
         _thread.pickle = serialization.current_pickle()
@@ -71,11 +73,26 @@ def _identity(value: Any) -> Any:
     return value
 
 
-def _reduce_memmap(array: Any) -> Any:
+def _is_by_reference(array: Any) -> bool:
     current = serialization.current_pickle()
-    if current is not None and current is getattr(_thread, "pickle", None) and writable_map_of(array) is not None:
+    return current is not None and current is getattr(_thread, "pickle", None) and writable_map_of(array) is not None
+
+
+def _reduce_memmap(array: Any) -> Any:
+    return FileView(array).__reduce__() if _is_by_reference(array) else array.__reduce__()
+
+
+def _reduce_view(array: Any) -> Any:
+    """Reduce a plain view of a writable memmap, such as a column of a DataFrame, which most calls only read.
+
+    If the call may run on another host, it gets a read-only copy. Reading then works anywhere, and no write is lost.
+    """
+    if not _is_by_reference(array):
+        return None
+    is_alone = len(internal.node_cpus()) == 1 and not internal.node_info().relay and not internal.planned_pool_cpus()
+    if is_alone and _file_identity(writable_map_of(array).filename) is not None:
         return FileView(array).__reduce__()
-    return array.__reduce__()
+    return sys.modules["numpy"].broadcast_to, (array.copy(), array.shape)
 
 
 @functools.cache

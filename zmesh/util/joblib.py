@@ -12,7 +12,8 @@ import joblib
 from joblib.parallel import ParallelBackendBase
 
 from zmesh._api import functions as api
-from zmesh._api.cluster import cluster_resources
+from zmesh._api import internal
+from zmesh._parallel.callables import edited_modules
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.worker import value_of
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -29,11 +30,13 @@ if not hasattr(ParallelBackendBase, "submit"):
 __all__ = ["register", "register_ray"]
 
 SHARED_BYTES = 64 * 1024  # an array or table of this size is put once, for all calls that take it
+IDLE_S = 30.0  # in a mesh with pools, idle workers exit after this time, because they keep hosts from being stopped
 _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
 
 # The warm workers of the last `Parallel`: {configuration: (executor, its initializer and arguments)}.
 _idle_executors: dict[tuple[Any, ...], tuple[Executor, tuple[Any, ...]]] = {}
 _lock = threading.Lock()
+_expiry: threading.Timer | None = None
 
 
 def register() -> None:
@@ -69,12 +72,17 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     _workers: Executor | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return the number of workers for `n_jobs`. -1 means all CPUs in the mesh."""
+        """Return the number of workers for `n_jobs`. -1 means all CPUs in the mesh, and those that pools may add."""
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is None:
             return 1
-        return n_jobs if n_jobs > 0 else max(1, int(cluster_resources().get("CPU", 1)) + 1 + n_jobs)
+        if n_jobs > 0:
+            return n_jobs
+        cpus = internal.node_cpus()
+        total = int(sum(cpus.values())) + internal.planned_pool_cpus()
+        # With one job, joblib would run the calls in this process, although its host offers no CPUs.
+        return max(2 if total and not cpus.get(internal.node_info().id) else 1, total + 1 + n_jobs)
 
     def configure(self, n_jobs: int | None = 1, parallel: Any = None, **given: Any) -> int:
         """Acquire workers and return their number. `initializer` and `initargs` are as for an Executor."""
@@ -85,16 +93,21 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         threads = self.inner_max_num_threads
         initializer, initargs = given.get("initializer"), tuple(given.get("initargs", ()))
-        self._given = initializer, *initargs
-        # The program has another ID after `zmesh.shutdown()`.
-        self._kind = get_runtime_context().get_job_id(), count, threads, *map(id, self._given)
+        self._given, self._has_pools = (initializer, *initargs), bool(internal.planned_pool_cpus())
+        workers = None if n_jobs == -1 else count
+        if workers and (n_jobs or 0) < 0:
+            workers = max(1, workers - internal.planned_pool_cpus())
+        # The program has another ID after `zmesh.shutdown()`. Workers load a batch's arguments before its function,
+        # which would be too late to reload edited modules.
+        job, edited = get_runtime_context().get_job_id(), tuple(edited_modules().items())
+        self._kind = job, workers, threads, edited, *map(id, self._given)
         with _lock:
             self._workers, _ = _idle_executors.pop(self._kind, (None, ()))
         if self._workers is None:
             variables = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
             options = {"runtime_env": {"env_vars": variables}} if threads else None
             initargs = tuple(ByReference(one) if writable_map_of(one) is None else FileView(one) for one in initargs)
-            self._workers = Executor(count, initializer=initializer, initargs=initargs, options=options)
+            self._workers = Executor(workers, initializer=initializer, initargs=initargs, options=options)
         return count
 
     def start_call(self) -> None:
@@ -110,6 +123,8 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             (function, tuple(map(self._share, args)), {name: self._share(one) for name, one in kwargs.items()})
             for function, args, kwargs in func.items
         ]
+        total, sent = getattr(self.parallel, "n_tasks", None), getattr(self.parallel, "n_dispatched_tasks", 0)
+        self._workers._held_back = None if total is None else max(0, total - sent) // max(1, len(func.items))
         future = self._workers.submit(_run, ByReference(func))
         if callback is not None:
             future.add_done_callback(callback)
@@ -142,6 +157,8 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             with _lock:
                 _idle_executors.clear()
                 _idle_executors[self._kind] = workers, self._given
+                if self._has_pools:
+                    _expire_later()
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
@@ -153,6 +170,16 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             with private_api("joblib", "1.6"):
                 options = self.parallel._backend_kwargs
             self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, **options)
+
+
+def _expire_later() -> None:
+    """Stop the idle workers unless they are used again within IDLE_S. The caller holds the lock."""
+    global _expiry
+    if _expiry is not None:
+        _expiry.cancel()
+    _expiry = threading.Timer(IDLE_S, _idle_executors.clear)
+    _expiry.daemon = True
+    _expiry.start()
 
 
 def _size(value: Any) -> int:

@@ -330,7 +330,7 @@ class Pool(SentAsStub, standard.Pool):
     ) -> AsyncResult:
         self._check_running()
         items = list(iterable)
-        size = chunksize or -(-len(items) // (4 * self._executor._max_workers)) or 1
+        size = chunksize or -(-len(items) // (4 * self._executor._workers_expected())) or 1
         captured: Any = self._executor._capturer.capture(each)
         futures = [self._executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
         return AsyncResult(futures, _chained, callback, error_callback)

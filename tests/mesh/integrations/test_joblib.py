@@ -1,5 +1,6 @@
 """joblib and scikit-learn with the workers of the mesh: the same results as with loky, and aborts that stop work."""
 
+import contextlib
 import multiprocessing
 import os
 import pathlib
@@ -171,6 +172,17 @@ def test_writes_reach_a_memmap_inside_an_argument_or_a_closure(tmp_path):
 
     joblib.Parallel()(joblib.delayed(fill)({"first": first}, index) for index in range(3))
     assert first.tolist() == second.tolist() == [1, 2, 3]
+
+
+@pytest.mark.usefixtures("here")
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_raise(tmp_path, nodes, monkeypatch):
+    output = np.memmap(tmp_path / "file", "i8", "w+", shape=3)
+    nested = {"view": np.asarray(output)}
+    monkeypatch.setattr("zmesh._api.internal.node_cpus", lambda: dict.fromkeys("ab"[:nodes], 1.0))
+    with pytest.raises(ValueError, match="read-only") if nodes > 1 else contextlib.nullcontext():
+        joblib.Parallel()(joblib.delayed(lambda given: assign(given["view"], 0, 7))(nested) for _ in range(2))
+    assert joblib.Parallel()([joblib.delayed(lambda given: given["view"][0])(nested)]) == [7 if nodes == 1 else 0]
 
 
 @pytest.mark.usefixtures("here")

@@ -116,3 +116,11 @@ def test_a_subclass_keeps_its_own_pickling(base):
     with WithState(1) as first, Reduced(1) as second:
         assert zmesh.get(zmesh.put(first)).label == "state"
         assert zmesh.get(zmesh.put(second)) == "reduced"
+
+
+def test_executor_has_the_private_attributes_of_its_base_class():
+    """Libraries read them after an `isinstance` test, for example to kill or count the workers."""
+    with ProcessPoolExecutor(1) as standard, zmesh.Executor(1) as executor:
+        assert [name for name in vars(standard) if not hasattr(executor, name)] == []
+        assert not any([executor._processes, executor._pending_work_items, executor._shutdown_thread])
+    assert executor._shutdown_thread

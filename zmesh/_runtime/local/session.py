@@ -168,10 +168,6 @@ class LocalSession(Session):
         actor.own.refs += 1
         return actor.own
 
-    def total_cpus(self) -> float:
-        """Return 1: tasks run one after the other."""
-        return 1.0
-
     def drive(self, future: "Future[T]") -> "Future[T]":
         """Run pending tasks so that a future can complete, and return the future.
 

@@ -164,6 +164,7 @@ class SessionInterface(Protocol):
     job: PeerID
     information: dict[str, Any]
     depth: int
+    closed: bool
     dropped: deque[Entry]
 
     @property

@@ -40,6 +40,7 @@ from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.actors import Actors
+    from zmesh._runtime.session.backlogs import Backlogs
     from zmesh._runtime.session.groups import Groups
     from zmesh._runtime.store.client import Store
 
@@ -128,6 +129,14 @@ class Session:
         from zmesh._runtime.session.groups import Groups
 
         return Groups(self)
+
+    @lazy_attribute
+    def backlogs(self) -> "Backlogs":
+        """Reports the work that libraries have not submitted yet."""
+        from zmesh._runtime.session.backlogs import Backlogs
+
+        backlogs: Backlogs = vars(self).setdefault("backlogs", Backlogs(self))
+        return backlogs
 
     @property
     def _has_store(self) -> bool:
@@ -408,11 +417,6 @@ class Session:
             ticket = self.core.ask_status(bytes.fromhex(node) if node else None, brief=brief, packages=packages)
         reply: dict[str, Any] = self.redeem(ticket, timeout)
         return reply
-
-    def total_cpus(self) -> float:
-        """Return the number of CPUs of the node."""
-        welcome = self.core.welcome
-        return welcome.total.get("CPU", 0) / UNIT if welcome is not None else 1.0
 
     def describe(self, entry: Entry) -> str:
         """Return a short description of an object: its task, if known, and its state."""

@@ -194,7 +194,9 @@ def _size_hints(line: list[Chain], settings: RunSettings, allow_few_blocks: bool
     steps = [step for chain in line for step in chain.steps]
     min_pieces = 1
     if any(step.is_udf for step in steps) or not allow_few_blocks:
-        min_pieces = max(settings.readers, *(chain.resources.parallelism(settings.cpus) for chain in line))
+        cpus = settings.task_cpus_max() if any(step.is_udf for step in steps) else settings.cpus
+        counts = [chain.resources.parallelism(settings.cpus if chain.resources.pool else cpus) for chain in line]
+        min_pieces = max(settings.readers, *counts)
         # What follows, as a model or a loop, works on the first half of the rows while the second is made. And a
         # reader that dies is noticed by the block that waits for it.
         min_pieces *= 2 if len(line) > 1 or settings.is_followed else 1

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh.data._engine import release_changes
 from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.missing_columns import ColumnTracker
@@ -79,6 +80,7 @@ class Pipeline:
             keeps_order=keeps_order or settings.keeps_order,
             window=None if rows_max is None else 1,
         )
+        self._done = 0  # the finished tasks of the first stage
         self._is_short = rows_max is not None  # what is there may be all that is wanted
         self._calls: dict[
             Any, tuple[Any, Assignment]
@@ -93,6 +95,8 @@ class Pipeline:
         )
         ready: list[Any] = []
         held: deque[Block] = deque()
+        if self._settings.pool_cpus:
+            internal.watch_backlog(self._backlogs)
         try:
             while not self._scheduler.is_finished:
                 waits = self._grow()
@@ -119,6 +123,19 @@ class Pipeline:
         finally:
             self._end(timeout_s)
 
+    def _backlogs(self) -> list[internal.Backlog]:
+        """Return the pieces that wait only for the memory budget, which more hosts would raise."""
+        stage, options = self._scheduler.stages[0], dict(self._line[0].resources.options)
+        is_plain = self._line[0].resources.pool is None and options.keys() <= {"num_cpus"}
+        if not (
+            is_plain and stage.waiting and stage.running < stage.slots and self._settings.has_all_cpus(stage.running)
+        ):
+            return []
+        # The source was asked for at least one piece for each CPU that pools may add.
+        unread = 0 if stage.input_ended else max(0, self._settings.pool_cpus - self._done - stage.running)
+        needs = {"CPU": options.get("num_cpus", 1)}
+        return [internal.Backlog(needs, max(len(stage.waiting), unread), self._done, has_more=not stage.input_ended)]
+
     def _update_stats(self) -> None:
         """Update the statistics with the running and queued work of each stage."""
         for index, (count, stage) in enumerate(zip(self._stats, self._scheduler.stages, strict=True)):
@@ -127,6 +144,8 @@ class Pipeline:
         self._settings.report.show()
 
     def _grow(self) -> list[Any]:
+        self._settings.follow_mesh()
+        self._scheduler.budget_bytes = self._settings.budget_bytes
         waits = []
         for worker, stage in zip(self._workers, self._scheduler.stages, strict=True):
             waits += worker.grow(bool(stage.waiting) and stage.running >= stage.slots)
@@ -191,6 +210,7 @@ class Pipeline:
                 nothing = concat_tables([])
                 result = TaskResult([Block(api.put(nothing), 0, 0, nothing.schema)], None, 0.0, [(None, entry)])
             del self._calls[ref]
+            self._done += not start.stage
             self._workers[start.stage].done(ref)
             self._stats[start.stage].add(result)
             self._check_divisions(result)

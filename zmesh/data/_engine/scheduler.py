@@ -84,7 +84,7 @@ class Scheduler:
         self, stages: Sequence[Stage], budget_bytes: int, *, keeps_order: bool = True, window: int | None = None
     ) -> None:
         self.stages = stages
-        self._budget, self._keeps_order, self._window = budget_bytes, keeps_order, window
+        self.budget_bytes, self._keeps_order, self._window = budget_bytes, keeps_order, window
         self._buffered_bytes = 0  # bytes of blocks that were made and not taken yet, also of those that a task works on
         self._out: deque[Any] = deque()
 
@@ -128,7 +128,7 @@ class Scheduler:
             if stage.running >= self._slots(index):
                 is_stuck = False  # it goes on when its first actor has started
                 continue
-            has_room = self._buffered_bytes + expected + (stage.largest or INITIAL_ESTIMATE_BYTES) <= self._budget
+            has_room = self._buffered_bytes + expected + (stage.largest or INITIAL_ESTIMATE_BYTES) <= self.budget_bytes
             if is_stuck or (has_room and not self._is_ahead(index)):
                 stage.running += 1
                 return self._next(index)

@@ -28,6 +28,7 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 POLARS_THREADS = "POLARS_MAX_THREADS"
 TASKS_IN_FLIGHT = 2  # tasks for each CPU, and calls for each actor: one runs, one waits with its input
+POOL_CPUS_MIN = 8  # a small pool counts as this many CPUs, since a short queue would take long to show its size
 PART_BYTES = 64 << 20  # in a large store: polars needs several times as much to sort or join it
 STORE_SHARE = 0.25  # of the stores of the mesh: what one run may use for blocks
 
@@ -70,6 +71,8 @@ class RunSettings:
                 "ExecutionResources.gpu has no effect: actors get the GPUs that map_batches requests"
             )
         self.cpus = max(1, int(min(there.get("CPU", 1), limits.cpu or math.inf)))
+        self._node_cpus, self._has_fixed_budget = internal.node_cpus(), bool(limits.object_store_memory)
+        self._cpus_limit = limits.cpu or math.inf
         self.ahead = TASKS_IN_FLIGHT if self.cpus >= int(there.get("CPU", 1)) else 1
         store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
         self._store_bytes = store
@@ -98,6 +101,28 @@ class RunSettings:
     def largest_bytes(self) -> int:
         """Of a block that the program has asked for, as by `repartition`: a task needs room for it several times."""
         return max(SLACK * self.block_bytes, int(STORE_SHARE * self._store_bytes / count_live_hosts()))
+
+    @functools.cached_property
+    def pool_cpus(self) -> int:
+        """The number of CPUs of autoscaling pools for which to plan."""
+        cpus = internal.planned_pool_cpus()
+        return cpus and max(cpus, POOL_CPUS_MIN)
+
+    def has_all_cpus(self, tasks: int) -> bool:
+        """Return whether this many tasks occupy the whole mesh, and the execution may use more CPUs."""
+        return tasks >= sum(self._node_cpus.values()) < self._cpus_limit
+
+    def task_cpus_max(self) -> int:
+        """Return the number of CPUs for which to queue tasks. Pools see those tasks, and start hosts for them."""
+        cpus = max(self.cpus, int(sum(internal.node_cpus().values()))) + self.pool_cpus
+        return max(1, int(min(cpus, self._cpus_limit)))
+
+    def follow_mesh(self) -> None:
+        """Raise `budget_bytes` if hosts have joined, with their object stores."""
+        before, self._node_cpus = self._node_cpus, internal.node_cpus()
+        if len(self._node_cpus) > len(before) and not self._has_fixed_budget:
+            store = cluster.cluster_resources().get("object_store_memory", 0)
+            self.budget_bytes = max(self.budget_bytes, int(STORE_SHARE * store))
 
     def options_for(self, own: dict[str, Any]) -> dict[str, Any]:
         """Return the options of a task or actor of this run that asks for `own`.

@@ -77,7 +77,13 @@ class TaskPool:
         decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
         function = decorator(ChainFunction(chain.steps, rows_max, settings.modules))
         self._function = partial(settings.placed, function, options)
-        self.slots = chain.resources.limit or settings.ahead * chain.resources.parallelism(settings.cpus)
+        self._resources, self._settings = chain.resources, settings
+
+    @property
+    def slots(self) -> int:
+        """The number of tasks to keep in flight, which grows with the mesh."""
+        settings = self._settings
+        return self._resources.limit or settings.ahead * self._resources.parallelism(settings.task_cpus_max())
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Submit a task, and return the refs of its block and its `TaskResult`."""

@@ -154,6 +154,7 @@ class TuneController:
         self._searcher = stateful_searcher(study.rules.searcher)
         self._searcher_at = -inf  # when it may be saved again, by time.monotonic()
         self._round = 0
+        self._has_ended = False
         self._false_starts = 0
         self._has_warned = False  # about a non-finite metric
 
@@ -166,10 +167,20 @@ class TuneController:
             ActorDiedError: The slot actors cannot start.
         """
         ctrl_c = DeferredInterrupt()
+        internal.watch_backlog(self._backlogs)
         with ctrl_c.deferring():
             self._run(ctrl_c)
         self._progress.show(self._study, last=True)
         self._notify("on_experiment_end")
+
+    def _backlogs(self) -> list[internal.Backlog] | None:
+        """Return the trials that wait only because the mesh is full."""
+        if self._has_ended:
+            return None
+        if self._idle or not self._study.has_more or (self._study.rules.concurrent or inf) <= self._fits:
+            return []
+        waiting = 0 if self._total is None else int(self._remaining()) - len(self._calls)
+        return [internal.Backlog(self._needs, max(0, waiting), self._study.ended_count, self._total is None)]
 
     def _run(self, ctrl_c: DeferredInterrupt) -> None:
         try:
@@ -196,6 +207,7 @@ class TuneController:
             self._stop()
             raise
         finally:
+            self._has_ended = True
             unfinished = [trial for trial in self._study.trials if not trial.is_finished()]
             for trial in unfinished:
                 trial.undo_copy()

@@ -1,0 +1,62 @@
+"""Chooses the hosts of an Executor's workers. They reserve no CPUs, so the scheduler would put them anywhere."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from zmesh._api import internal
+from zmesh._parallel.worker import Worker
+from zmesh.remote_function import remote
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+_PLACING_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector")
+_STRATEGY_OPTIONS = ("scheduling_strategy", "placement_group", "fallback_strategy")
+
+
+class Placement:
+    """Gives each host workers in proportion to its CPUs, unless the user's options decide where they run.
+
+    Attributes:
+        needs: The resources that one worker uses, or {} if the options tie the workers to certain hosts.
+        is_automatic: The options leave the choice of hosts to this class.
+    """
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        factory: Any = remote(Worker)
+        self._classes = {"": factory.options(**{"num_cpus": 0, "scheduling_strategy": "SPREAD", **options})}
+        is_tied = any(options.get(name) for name in (*_STRATEGY_OPTIONS, "label_selector"))
+        self.is_automatic = not is_tied and not any(options.get(name) for name in _PLACING_OPTIONS)
+        self.needs = {} if is_tied else needs_of(options)
+
+    def choose(self, cpus: Mapping[str, float], occupied: Iterable[str]) -> str:
+        """Return the node for another worker, or "" to leave the choice to the scheduler.
+
+        Args:
+            cpus: The CPUs of each usable node.
+            occupied: The node of each existing worker.
+        """
+        workers = Counter(occupied)
+        nodes = [node for node in cpus if cpus[node]] if self.is_automatic else []
+        return min(nodes, key=lambda node: ((workers[node] + 0.5) / cpus[node], hash(f"{id(self)}{node}")), default="")
+
+    def start(self, node: str, *arguments: Any) -> Any:
+        """Create a worker, on another node if this one has died."""
+        if node not in self._classes:
+            self._classes[node] = self._classes[""].options(
+                scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)
+            )
+        return self._classes[node].remote(*arguments)
+
+
+def needs_of(options: Mapping[str, Any]) -> dict[str, float]:
+    """Return the resources that a call with these options uses. One that reserves no CPU still uses one."""
+    amounts = {"CPU": options.get("num_cpus") or 1, "GPU": options.get("num_gpus"), "memory": options.get("memory")}
+    return {name: amount for name, amount in {**amounts, **(options.get("resources") or {})}.items() if amount}
+
+
+def usable_cpus() -> dict[str, float]:
+    """Return the CPUs of each node, without those that are leaving or in trouble, unless all are. May ask the node."""
+    cpus = internal.node_cpus()
+    members = internal.node_status()["members"] if len(cpus) > 1 else []
+    avoided = {member["node"] for member in members if member["state"] != "alive" or member.get("problem")}
+    return {node: count for node, count in cpus.items() if count and node not in avoided} or cpus
