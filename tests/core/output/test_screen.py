@@ -1,6 +1,8 @@
 """The formatting of worker output: prefixes, partial lines and progress bars."""
 
-from zmesh._core.output.screen import ERASED, Screen, Terminal
+import functools
+
+from zmesh._core.output.screen import ERASED, Notebook, Screen, Terminal
 
 A, B = (b"a", 1, "(f pid=1) "), (b"b", 2, "(g pid=2) ")
 
@@ -53,3 +55,14 @@ def test_a_progress_bar_that_is_wider_than_the_terminal_is_cut() -> None:
     screen = Terminal(20)
     assert screen.show(A, "\r" + "#" * 30) == "(f pid=1) #########"
     assert screen.show(A, "\n") == f"{ERASED}(f pid=1) {'#' * 30}\n"
+
+
+def test_bars_of_several_tasks_share_one_line_of_a_notebook():
+    screen, writers = Notebook(), [(b"a", 2, "(a) "), (b"b", 2, "(longer) ")]
+    text = "".join(screen.show(writer, f"\r{percent}%") for percent in range(101) for writer in writers)
+    text += "".join(screen.show(writer, "\n") for writer in writers)
+
+    def displayed(line):  # a carriage return moves the cursor, and erases nothing
+        return functools.reduce(lambda shown, part: part + shown[len(part) :], line.split("\r")).rstrip()
+
+    assert list(map(displayed, text.split("\n"))) == ["(a) 100%", "(longer) 100%", ""]

@@ -79,6 +79,22 @@ class Terminal(Screen):
         return ERASED
 
 
+class Notebook(Terminal):
+    """The output of a notebook cell, which handles carriage returns but cannot erase a line."""
+
+    def __init__(self) -> None:
+        super().__init__(0)
+
+    def end(self) -> str:
+        """See Terminal.end. A progress bar is overwritten with spaces."""
+        writer = self.last
+        ending = super().end()
+        if writer is None or ending != ERASED:
+            return ending
+        _, _, prefix = writer
+        return f"\r{' ' * len(prefix + _state(self._bars[writer]))}\r"
+
+
 def _state(line: str) -> str:
     """Return the latest update of a progress bar, whose updates are separated by carriage returns."""
     return line.rstrip("\r").rpartition("\r")[2]

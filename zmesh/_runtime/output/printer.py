@@ -15,7 +15,7 @@ from typing import Any, TextIO
 from zmesh import _system
 from zmesh._base.escaping import escape_unprintable
 from zmesh._core import effects as fx
-from zmesh._core.output.screen import Screen, Terminal
+from zmesh._core.output.screen import Notebook, Screen, Terminal
 from zmesh._runtime.program import notebook
 
 _CHARACTER_BYTES_MAX = 4  # in UTF-8
@@ -101,9 +101,9 @@ class Printer:
             screen.show((effect.worker, effect.stream, escape_unprintable(label)), text) for label, text in effect.texts
         ]
         text = "".join(texts) if texts else screen.end()
-        if text and is_new_line and isinstance(screen, Terminal):
+        if text and is_new_line and type(screen) is Terminal:
             text = f"\x1b[K{text}"  # erase a progress line after the cursor. Source: ECMA-48, "erase in line"
-        tqdm = _tqdm_with_bars() if isinstance(screen, Terminal) else None
+        tqdm = _tqdm_with_bars() if type(screen) is Terminal else None
         if text and tqdm is not None:
             with tqdm.external_write_mode(stream):  # tqdm clears its bars and redraws them below the text
                 self._print(stream, text + screen.end())
@@ -112,6 +112,8 @@ class Printer:
 
     def _screen(self, stream: TextIO, effect: fx.Show) -> Screen:
         """Return the Screen that tracks the last line of a stream's destination."""
+        if _is_notebook(stream):
+            return self._screens.setdefault(("notebook", effect.stream), Notebook())
         destination: Any = effect.stream
         columns = None
         # Streams in notebooks, or captured by tests, may have no descriptor.
@@ -127,8 +129,7 @@ class Printer:
     def _print(self, stream: TextIO, text: str) -> None:
         """Print text without blocking in `write`, which would hold the stream's lock and keep Python from exiting."""
         context = notebook.cell().context
-        # A TextIOWrapper means that IPython is running in a terminal, not in a notebook.
-        if context is not None and not isinstance(stream, io.TextIOWrapper):
+        if context is not None and _is_notebook(stream):
             # Some versions of ipykernel print the output of a thread under the cell that started the thread, unless the
             # thread's context names another cell. Only one thread at a time can be in a context, so this thread uses a
             # copy of the context.
@@ -155,6 +156,11 @@ class Printer:
                 end = text.rfind("\n", start, end) + 1 or end
             _write(stream, text[start:end])
             start = end
+
+
+def _is_notebook(stream: TextIO) -> bool:
+    # A TextIOWrapper means that IPython is running in a terminal.
+    return notebook.cell().context is not None and not isinstance(stream, io.TextIOWrapper)
 
 
 def _tqdm_with_bars() -> Any:
