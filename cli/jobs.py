@@ -5,12 +5,14 @@ import json
 import os
 import shlex
 import signal
+import stat
 import sys
 from collections.abc import Callable
 from typing import Any
 
 import click
 
+from zmesh import _system
 from zmesh.exceptions import ConfigError, MeshError, NodeDiedError
 
 from .formatting import ago, table
@@ -227,7 +229,22 @@ def run(name: str, detach: bool, **options: Any) -> None:
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the reader is gone: silence the interpreter's final flush
         code = 128 + signal.SIGPIPE
+    if _has_input():
+        click.echo(
+            "zmesh: a job gets no standard input, so it was not read. Use a file, or `zmesh map --pipe`", err=True
+        )
     sys.exit(code)
+
+
+def _has_input() -> bool:
+    """Return whether standard input is a pipe or file with unread data."""
+    try:
+        status = os.fstat(0)
+        if stat.S_ISREG(status.st_mode):
+            return status.st_size > 0 and os.lseek(0, 0, os.SEEK_CUR) == 0
+        return stat.S_ISFIFO(status.st_mode) and _system.unread_bytes(0) > 0
+    except OSError:
+        return False
 
 
 def _exit_on_signal(number: int, frame: object) -> None:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 
 import zmesh
+from zmesh._api import growth
 
 from .amounts import parse_seconds, parse_slots, parse_timeout
 from .arguments.template import SLOT
@@ -15,6 +16,8 @@ from .plan import Plan
 from .runner import Job, Runner, RunOptions
 from .settings import Settings
 from .submit import Submitter, capture_environment, display_names, job_function, select_nodes
+
+READ_AHEAD_JOBS = 10_000  # in a mesh with pools, which start hosts only for work that they know of
 
 
 def show(words: Sequence[str], settings: Settings) -> int:
@@ -44,7 +47,14 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     if settings.results:
         from .results import open_results
 
-        results = open_results(settings.results, plan.names, marker=settings.replace, append=is_resuming)
+        results = open_results(
+            settings.results,
+            plan.names,
+            marker=settings.replace,
+            append=is_resuming,
+            plus=settings.plus,
+            width=lambda: plan.width,
+        )
     if settings.bar or settings.progress:
         from .reporting.progress import Progress
 
@@ -60,6 +70,7 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
             zmesh.init("local")
             submitter = Submitter(words, settings)
             submitter.select()
+    is_light = not (settings.pipe or settings.transferfile or settings.trc)  # a job holds no data
     options = RunOptions(
         slots=submitter.slots,
         queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
@@ -74,6 +85,7 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
         verbose=settings.verbose,
         timeout=timeout,
         timeout_factor=median_factor,
+        read_ahead=READ_AHEAD_JOBS if is_light and growth.planned_pool_cpus() else 0,
     )
     runner = Runner(
         jobs,
@@ -86,6 +98,7 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
         progress,
         submitter.exclude_dead_nodes,
         submitter.select_again,
+        submitter,
     )
     submitter.warn_if_overloaded()
     submitter.wait()

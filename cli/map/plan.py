@@ -45,6 +45,7 @@ class Plan:
     ) -> None:
         self._settings, self._slots = settings, slots
         self.names: list[str] = []  # the column names from --header
+        self.width = 0  # the largest number of arguments of a job so far
         self._completed = None
         if settings.resume or settings.resume_failed or settings.retry_failed:
             if not settings.joblog:
@@ -91,7 +92,9 @@ class Plan:
             quoting="words" if settings.quote else "arguments",
             repeat=repeat and not settings.several,
             append=not pipe,
+            plus=settings.plus,
         )
+        self._warn_of_missing_columns()
         tag = _expand_escapes(settings.tagstring) if settings.tagstring else "{}" if settings.tag else None
         self._tag = None if tag is None else self._unquoted_template(tag)
         self._input_files = [
@@ -99,6 +102,18 @@ class Plan:
             for name in (*settings.transferfile, *([settings.replace] if settings.trc else []))
         ]
         self._output_files = [self._unquoted_template(name) for name in (*settings.returned, *settings.trc)]
+        if self.template.needs_job_count and pipe:
+            raise ConfigError("{##} and {0#} cannot be used with --pipe or --pipepart")
+        if settings.round_robin and settings.pipe_part:
+            raise ConfigError("--round-robin cannot be used with --pipepart: use --block -1 for one job per slot")
+
+    def _warn_of_missing_columns(self) -> None:
+        """Warn if the command seems to name a column that the header lacks, which would stay in it as it is."""
+        header = " ".join(self.names)
+        for name in dict.fromkeys(self.template.unexpanded):
+            if self.template.is_appended or re.search(rf"\b{re.escape(name)}\b", header, re.IGNORECASE):
+                columns = ", ".join(map(repr, self.names))
+                print(f"zmesh: {{{name}}} is not a column; check --colsep. The columns are: {columns}", file=sys.stderr)
 
     def jobs(self) -> Iterator[Job]:
         """Return an iterator over the jobs."""
@@ -121,7 +136,8 @@ class Plan:
         return self._argument_jobs()
 
     def _unquoted_template(self, text: str) -> Template:
-        return Template([text], marker=self._settings.replace, names=self.names, quoting="nothing", append=False)
+        marker, plus = self._settings.replace, self._settings.plus
+        return Template([text], marker=marker, names=self.names, quoting="nothing", append=False, plus=plus)
 
     def _read(self, sources: Sequence[Source], on_idle: Callable[[], bool]) -> Iterator[Command]:
         """Return the arguments of each job."""
@@ -147,9 +163,16 @@ class Plan:
         commands, warned = self._commands, False
         if self._settings.shuf:
             commands = iter(shuffled(commands))
+        templates = [self.template, *filter(None, [self._tag]), *self._input_files, *self._output_files]
+        if any(template.needs_job_count for template in templates):
+            listed = list(commands)
+            commands = iter(listed)
+            for template in templates:
+                template.job_count = len(listed)
         if self._completed is not None and self._is_grouped:
             commands = self._reporting_other_groups(commands)
         for number, arguments in commands:
+            self.width = max(self.width, len(arguments))
             text = self.template.fill(arguments, number)
             if "\0" in text:
                 if not warned:
@@ -266,6 +289,9 @@ class Plan:
             stream = blocks.by_size(file, size, records)
         if self._settings.remove_rec_sep:
             stream = (records.without_separators(bytes(block)) for block in stream)
+        if self._settings.round_robin:
+            yield from self._block_jobs(_dealt(stream, self._slots, header), lambda hand: hand[0], lambda hand: hand[1])
+            return
         if header:
             stream = (header + bytes(block) for block in stream)
         yield from self._block_jobs(stream, len, _stored)
@@ -349,6 +375,24 @@ class Plan:
 def _stored(block: bytes | memoryview) -> Data:
     # Unlike bytes, a PickleBuffer passes through the object store without an extra copy.
     return bytes(block) if len(block) <= INLINE_BYTES else [zmesh.put(pickle.PickleBuffer(block))]
+
+
+def _dealt(blocks: Iterable[bytes | memoryview], count: int, header: bytes) -> list[tuple[int, Data]]:
+    """Deal the blocks to `count` jobs in turn. Return the size and the stored input of each job that gets any."""
+    sizes: dict[int, int] = {}
+    stored: dict[int, list[Any]] = {}
+    unstored: dict[int, bytearray] = {}
+    for job, block in zip(itertools.cycle(range(count)), blocks):
+        if job not in sizes:
+            sizes[job], stored[job], unstored[job] = len(header), [], bytearray(header)
+        sizes[job] += len(block)
+        unstored[job] += block
+        if len(unstored[job]) > INLINE_BYTES:
+            stored[job].append(zmesh.put(pickle.PickleBuffer(unstored[job])))
+            unstored[job] = bytearray()
+    for job, rest in unstored.items():
+        stored[job] += [zmesh.put(bytes(rest))] if rest else []
+    return [(size, stored[job]) for job, size in sizes.items()]
 
 
 def _other_blocks(difference: str) -> ConfigError:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import zmesh
+from zmesh._api import growth
 from zmesh._options.archives import files_of
 from zmesh._options.ignore_files import Exclusions
 from zmesh.exceptions import ConfigError
@@ -199,7 +200,8 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
         inputs.records = iter(shuffled(inputs.records))
     # Send local modules explicitly, as `py_modules`. A remote host normally gets a copy of the working directory only
     # if it lacks that directory, but earlier jobs may have created it there without the modules.
-    modules = _local_modules() if len(zmesh.nodes()) > 1 else []
+    growth.wait_for_cpus()
+    modules = _local_modules() if len(zmesh.nodes()) > 1 or growth.planned_pool_cpus() else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = parse_slots(settings.jobs, cpus)
     return run(

@@ -1,11 +1,14 @@
 """--results: saves the output of each job in separate files, or as a row of a table."""
 
+import csv
 import itertools
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+
+from zmesh._base.spreadsheets import escape_formula
 
 from .arguments.template import Template
 from .jobs.files import errors_with_path
@@ -14,6 +17,7 @@ from .reporting.joblog import HEADER, Entry, closing_on_error
 
 NAME_BYTES_MAX = 255
 _SPACE = re.compile(r"\s")
+_NUMBER = re.compile(r"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|inf|nan)", re.IGNORECASE)
 _NAME_ESCAPES = str.maketrans({"/": "\\_", "\\": "\\\\", "\t": "\\t", "\0": "\\0"})
 
 
@@ -80,27 +84,37 @@ def _write_files(entry: Entry, files: dict[str, Data], seq: Path, folder: Path) 
 
 
 class TableResults:
-    """--results FILE.csv or FILE.tsv: one row per job."""
+    """--results FILE.csv or FILE.tsv: one row per job.
 
-    def __init__(self, path: str, names: Sequence[str], mode: str) -> None:
+    `width` returns the largest number of arguments so far, which decides the number of columns. Further arguments of a
+    later job follow its Stderr, so that all other columns stay in place.
+    """
+
+    def __init__(self, path: str, names: Sequence[str], mode: str, width: Callable[[], int] = int) -> None:
         # The file stays open until the process exits.
         self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115
         self._separator = "\t" if path.endswith(".tsv") else ","
         self._names = names
         self._has_header = self._file.seekable() and self._file.tell() > 0
+        self._min_width, self._width = width, len(names)
+        if self._has_header:
+            with open(path, newline="", errors="surrogateescape") as file:
+                header = next(csv.reader(file, delimiter=self._separator), [])
+            self._width = max(0, len(header) - len(HEADER.split()) - 2)
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the row of a job."""
         if not self._has_header:
-            self._has_header = True
+            self._has_header, self._width = True, max(self._width, self._min_width(), len(arguments))
             columns = [
-                self._names[index] if index < len(self._names) else f"V{index + 1}" for index in range(len(arguments))
+                self._names[index] if index < len(self._names) else f"V{index + 1}" for index in range(self._width)
             ]
             self._write([*HEADER.rstrip("\n").split("\t"), *columns, "Stdout", "Stderr"])
         fields = (entry.number, entry.host, f"{entry.began:.3f}", f"{entry.seconds:.3f}", entry.sent, entry.received)
-        outputs = _decoded(out, err)
+        padded = [*arguments[: self._width], *[""] * (self._width - len(arguments))]
+        texts = [entry.command, *padded, *_decoded(out, err), *arguments[self._width :]]
         with closing_on_error(self._file):
-            self._write([*map(str, (*fields, entry.code, entry.signal)), entry.command, *arguments, *outputs])
+            self._write([*map(str, (*fields, entry.code, entry.signal)), *texts])
             self._file.flush()
 
     def _write(self, fields: Sequence[str]) -> None:
@@ -109,7 +123,7 @@ class TableResults:
             '"' + text.replace('"', '""') + '"'
             if self._separator in text or '"' in text or _SPACE.search(text)
             else text
-            for text in fields
+            for text in map(_as_text, fields)
         )
         self._file.write(self._separator.join(quoted) + "\n")
 
@@ -132,6 +146,12 @@ class JsonResults:
             print(json.dumps(row), file=self._file, flush=True)
 
 
+def _as_text(cell: str) -> str:
+    """Keep a spreadsheet from running a cell as a formula. Numbers stay as they are."""
+    escaped = escape_formula(cell)
+    return cell if escaped == cell or all(map(_NUMBER.fullmatch, cell.split())) else escaped
+
+
 def _decoded(*outputs: Data) -> list[str]:
     return [b"".join(parts(data)).decode(errors="surrogateescape") for data in outputs]
 
@@ -139,13 +159,23 @@ def _decoded(*outputs: Data) -> list[str]:
 Results = DirectoryResults | TemplateResults | TableResults | JsonResults
 
 
-def open_results(destination: str, names: Sequence[str], *, marker: str, append: bool) -> Results:
+def open_results(
+    destination: str,
+    names: Sequence[str],
+    *,
+    marker: str,
+    append: bool,
+    plus: bool = False,
+    width: Callable[[], int] = int,
+) -> Results:
     """Return the writer for a --results value. If `append` is true, rows are added to an existing table."""
     mode = "a" if append else "w"
     if destination.endswith((".csv", ".tsv")):
-        return TableResults(destination, names, mode)
+        return TableResults(destination, names, mode, width)
     if "{" in destination or marker in destination:
         return TemplateResults(
-            Template([destination], marker=marker, names=names, quoting="nothing", append=False, escape=_escaped)
+            Template(
+                [destination], marker=marker, names=names, quoting="nothing", append=False, escape=_escaped, plus=plus
+            )
         )
     return JsonResults(destination, mode) if destination.endswith(".json") else DirectoryResults(destination, names)

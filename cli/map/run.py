@@ -4,6 +4,7 @@ import contextlib
 import gc
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator, Sequence
 
 import zmesh
@@ -22,6 +23,26 @@ _ADVICE = (
 
 def run(words: Sequence[str], settings: Settings) -> int:
     """Run `zmesh map`, and return the exit code."""
+    if settings.tmpdir is not None:
+        if not (os.path.isdir(settings.tmpdir) and os.access(settings.tmpdir, os.W_OK)):
+            raise ConfigError(f"--tmpdir {settings.tmpdir}: not a writable directory")
+        os.environ["TMPDIR"] = os.path.abspath(settings.tmpdir)
+    sys.unraisablehook = _report_unless_out_of_memory
+    with contextlib.suppress(MemoryError):  # the error is raised outside, where the memory is free again
+        return _run_or_show(words, settings)
+    raise ConfigError(
+        "out of memory: --shuf, --bar, {##} and a second source of arguments read all input first, and --line-buffer "
+        "and --results hold a job's output. Split the input, or raise the memory limit"
+    )
+
+
+def _report_unless_out_of_memory(unraisable: "sys.UnraisableHookArgs") -> None:
+    """Closing the generators that read the input needs memory too."""
+    if not isinstance(unraisable.exc_value, MemoryError):
+        sys.__unraisablehook__(unraisable)
+
+
+def _run_or_show(words: Sequence[str], settings: Settings) -> int:
     if settings.dry_run:
         from .commands import show
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import zmesh
+from zmesh._api import growth
 from zmesh._base.dataclass import dataclass
 from zmesh.exceptions import MeshError, NodeDiedError, ObjectLostError, TaskUnschedulableError, WorkerDiedError
 
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from .reporting.joblog import Entry, JobLog, MemoryJobLog
     from .reporting.progress import Progress
     from .results import Results
-    from .submit import Submit
+    from .submit import Submit, Submitter
 
 # With -k, finished jobs wait until the output of all earlier jobs has been shown. No new job starts while HELD_JOBS
 # jobs are waiting, or while their output takes up HELD_BYTES.
@@ -44,6 +45,7 @@ MEDIAN_MIN_JOBS = 3
 BATCH_S = 0.05  # target duration of a batch
 BATCH_MAX = 100  # the maximum number of jobs in a batch
 INPUT_POLL_S = 0.02  # the interval between checks for input while jobs are running
+MESH_POLL_S = 1.0  # the longest interval between checks for hosts that have joined
 KILLED = 9  # the signal number (SIGKILL) that is logged for a job whose worker or host died
 LOST = -1  # the exit code of a job whose host died
 
@@ -108,6 +110,7 @@ class RunOptions:
     delay: float = 0.0  # seconds to wait after starting each job
     rerun_lost: bool = True  # rerun a job elsewhere if its host dies
     verbose: bool = False
+    read_ahead: int = 0  # the number of jobs to read before they can start
 
 
 class Runner:
@@ -118,6 +121,7 @@ class Runner:
         journal: The journal from which outcomes are recovered if a worker dies.
         exclude_dead_nodes: See `Submitter.exclude_dead_nodes`.
         on_new_node: Called when a node that is not admitted has returned a batch.
+        mesh: If given, the number of job slots grows with the mesh, and pools start hosts for the waiting jobs.
     """
 
     def __init__(
@@ -132,7 +136,9 @@ class Runner:
         progress: "Progress | None" = None,
         exclude_dead_nodes: Callable[[], bool] = bool,
         on_new_node: Callable[[], object] = bool,
+        mesh: "Submitter | None" = None,
     ) -> None:
+        self._mesh, self._slots, self._has_batches = mesh, options.slots, options.batches
         self._exclude_dead_nodes, self._on_new_node = exclude_dead_nodes, on_new_node
         self._jobs, self._options, self._halt, self._submit, self._journal = jobs, options, halt, submit, journal
         self._log, self._results, self._progress = log, results, progress
@@ -150,38 +156,67 @@ class Runner:
 
     def run(self) -> int:
         """Run all jobs, and return the exit code."""
+        if self._mesh is not None:
+            growth.watch_backlog(self._backlogs)
         while True:
             self._start_jobs()
             if not self._in_flight or self._halt.now:
                 break
-            self._wait(None)
+            self._wait(MESH_POLL_S)
         if self._progress is not None:
             self._progress.show(self._halt.done, self._halt.failed, last=True)
         return self._halt.exit_code
 
+    def _backlogs(self) -> list[growth.Backlog]:
+        """Return the jobs that wait for a slot."""
+        if self._mesh is None or self._halt.soon or self._options.delay or not self._mesh.can_use_more_hosts():
+            return []
+        waiting, is_queued = len(self._pending), self._options.queue_ahead
+        backlog = growth.Backlog({"CPU": 1}, waiting, self._halt.done, self._has_input, follows_tasks=is_queued)
+        return [] if self._free_slots else [backlog]
+
+    def _follow_mesh(self) -> None:
+        if self._mesh is not None and (slots := self._mesh.follow_mesh()) > self._slots:
+            each = 1 + self._options.queue_ahead
+            self._free_slots[:0] = range(slots * each, self._slots * each, -1)
+            self._slots = slots
+        if self._has_batches and self._mesh is not None and not self._mesh.on_origin:
+            self._has_batches, self._batch_size = False, 1
+
     def on_idle(self) -> bool:
         """Submit jobs and collect results while waiting for more input. Return whether jobs are still running."""
-        self._send()
+        self._send_all()
         if self._in_flight:
             self._wait(INPUT_POLL_S)
         if self._halt.soon:
             raise _HaltedError
-        return bool(self._in_flight)
+        return bool(self._in_flight or self._pending)
 
     def _start_jobs(self) -> None:
         """Submit jobs while there are both jobs and free slots."""
         while self._free_slots and not self._halt.soon:
-            while self._has_input and len(self._pending) < self._batch_size and self._has_capacity:
-                job = self._read()
-                if job is None:
-                    self._has_input = False
-                    break
-                job.attempts_left = self._options.attempts
-                if self._options.keep_order:
-                    self._unshown.append(job)
-                self._pending.append(job)
+            self._read_until(self._batch_size)
             if not self._pending:
                 return
+            self._send()
+        if not self._halt.soon and len(self._pending) < self._options.read_ahead:
+            self._read_until(self._options.read_ahead)
+            self._send_all()
+
+    def _read_until(self, count: int) -> None:
+        """Read jobs until this many are pending."""
+        while self._has_input and len(self._pending) < count and self._has_capacity:
+            job = self._read()
+            if job is None:
+                self._has_input = False
+                break
+            job.attempts_left = self._options.attempts
+            if self._options.keep_order:
+                self._unshown.append(job)
+            self._pending.append(job)
+
+    def _send_all(self) -> None:
+        while self._pending and self._free_slots and not self._halt.soon:
             self._send()
 
     @property
@@ -225,6 +260,7 @@ class Runner:
         if self._options.live and self._options.keep_order:
             generators = [min(generators, key=lambda generator: self._in_flight[generator].jobs[0].number)]
         ready, _ = zmesh.wait(generators, timeout=seconds)
+        self._follow_mesh()
         if ready:
             for generator in generators:
                 if generator in self._in_flight and generator.next_ready():
@@ -358,7 +394,7 @@ class Runner:
         """Record a job's run time, and adapt the batch size."""
         if self._options.timeout_factor is not None:
             self._durations.append(seconds)
-        if self._options.batches:
+        if self._has_batches:
             self._mean_duration += (seconds - self._mean_duration) / 4
             target = int(BATCH_S / max(self._mean_duration, 1e-6))
             self._batch_size = max(1, min(BATCH_MAX, 2 * self._batch_size, target))

@@ -80,6 +80,7 @@ class Settings:
         INPUT,
         "-C",
         "--colsep",
+        "--col-sep",
         metavar="REGEX",
         help="Split each line at REGEX into the columns {1}, {2} and so on, e.g. '\\t'.",
     )
@@ -105,6 +106,7 @@ class Settings:
     replace: str = flag(
         COMMAND, "-I", metavar="TEXT", default="{}", help="Use TEXT as the placeholder for the argument. Default: {}."
     )
+    plus: bool = flag(COMMAND, "--plus", help="Also expand {..}, {+/}, {+.}, {%suffix}, {/old/new}, {##} and others.")
     quote: bool = flag(
         COMMAND, "-q", "--quote", help="Quote each word of the command, so that the shell does not interpret it."
     )
@@ -190,7 +192,13 @@ class Settings:
         help="Do not start jobs on a host while it has less than SIZE of free memory, e.g. 2G.",
     )
     plain: bool = flag(
-        RUNNING, "--plain", "--gnu", "--will-cite", help="Ignored. Accepted for compatibility with GNU parallel."
+        RUNNING,
+        "--plain",
+        "--gnu",
+        "--will-cite",
+        "--no-notice",
+        "--group",
+        help="Ignored. Accepted for compatibility with GNU parallel.",
     )
 
     keep_order: bool = flag(OUTPUT, "-k", "--keep-order", help="Print output in the order of the input.")
@@ -204,10 +212,14 @@ class Settings:
     line_buffer: bool = flag(
         OUTPUT,
         "--line-buffer",
+        "--linebuffer",
         "--lb",
         help="Print each line as soon as it is complete. Lines of different jobs may interleave.",
     )
     ungroup: bool = flag(OUTPUT, "-u", "--ungroup", help="Print output immediately, including incomplete lines.")
+    tmpdir: str | None = flag(
+        OUTPUT, "--tmpdir", metavar="DIR", help="Set TMPDIR, where this host buffers output. Default: $TMPDIR or /tmp."
+    )
     bar: bool = flag(
         OUTPUT, "--bar", "--eta", help="Show a progress bar and the estimated time remaining. Reads all input first."
     )
@@ -249,9 +261,16 @@ class Settings:
         default="1M",
         help="Block size. With --pipepart, -N creates N blocks per job slot. Default: 1M.",
     )
+    round_robin: bool = flag(
+        PIPE,
+        "--round-robin",
+        "--round",
+        "--roundrobin",
+        help="With --pipe, deal the blocks to one job per slot. Reads all input first.",
+    )
     recend: str | None = flag(PIPE, "--recend", metavar="TEXT", help="String that ends a record. Default: newline.")
     recstart: str | None = flag(
-        PIPE, "--recstart", metavar="TEXT", help="String that starts a record, e.g. '>' for FASTA."
+        PIPE, "--recstart", metavar="TEXT", help="String that starts a record, e.g. '>' with --recend '\\n' for FASTA."
     )
     remove_rec_sep: bool = flag(PIPE, "--rrs", "--remove-rec-sep", help="Remove the record separators from each block.")
 

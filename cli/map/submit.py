@@ -17,7 +17,7 @@ from typing import Any
 
 import zmesh
 from zmesh import _system
-from zmesh._api import cluster, connection
+from zmesh._api import cluster, connection, growth
 from zmesh.exceptions import ConfigError
 
 from . import variables
@@ -71,6 +71,9 @@ class Submitter:
             # descriptor, so run on this node by default.
             settings.on = settings.on or (self._job_env.node,)
         self._name, self._command_line = " ".join(command), command_line
+        if not settings.on:
+            growth.wait_for_cpus()
+        self._node_cpus = growth.node_cpus()
         self._selection = Selection(settings, self._job_env.node, self._job_env.directory, self._members)
         self._submit: Submit | None = None
         self._admitted = frozenset([self._job_env.node])  # the nodes on which `_function` runs jobs
@@ -161,6 +164,21 @@ class Submitter:
         """Select the nodes again, because one has joined or died."""
         self._selection.update()
         self._submit = None
+
+    def follow_mesh(self) -> int:
+        """Take in the nodes that have joined, and return the number of jobs that may now run concurrently."""
+        before, self._node_cpus = self._node_cpus, growth.node_cpus()
+        if self._node_cpus is not before and self._node_cpus.keys() - before.keys() and not self._settings.on:
+            cpus = self._cpus
+            self.select_again()
+            if self._cpus > cpus:
+                self._divide_cpus()
+        return self.slots
+
+    def can_use_more_hosts(self) -> bool:
+        """Return whether more jobs would get a CPU of their own if a host joined."""
+        is_tied = self._settings.on or self._selection.is_restricted
+        return not is_tied and parse_slots(self._settings.jobs, self._cpus + 1) > self._cpus
 
     def exclude_dead_nodes(self) -> bool:
         """Stop submitting to dead nodes. Return True if jobs were pinned to a dead node, and others remain."""

@@ -24,6 +24,7 @@ COMPRESSED = (
     b"\x04\x22\x4d\x18",  # LZ4
     b"PK\x03\x04",  # zip
 )
+BOM = "\ufeff"
 BLANKS = " \t\n\v\f\r"
 TRIMMED: dict[str, Callable[[str], str]] = {  # the trimming function for each value of --trim
     "l": lambda text: text.lstrip(BLANKS),
@@ -88,7 +89,7 @@ def read(sources: Sequence[Source], options: ReadOptions) -> Inputs:
     streams = [_records(source, options) for source in sources or [Source(file="-")]]
     names: list[str] = []
     if options.header:  # as in GNU parallel, names are not trimmed; only Windows line endings are removed
-        names = [name.rstrip("\r") for stream in streams for name in next(stream, [])]
+        names = [name.rstrip("\r").removeprefix(BOM) for stream in streams for name in next(stream, [])]
     if trim := TRIMMED.get(options.trim):
         streams = [(list(map(trim, record)) for record in stream) for stream in streams]
     if len(streams) == 1:
@@ -187,7 +188,12 @@ def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
     """Yield the delimited items of a file."""
     chunks = _chunks(file, options)
     if not options.decoded or b"\0" in options.delimiter:
-        yield from _split(chunks, options.delimiter)
+        items = _split(chunks, options.delimiter)
+        for number, item in enumerate(itertools.islice(items, 1 + options.header)):
+            if number == options.header and options.delimiter == b"\n":
+                _warn_of_windows_text(item, name, options)
+            yield item
+        yield from items
         return
     head = next(chunks, b"")
     if head.startswith(COMPRESSED):
@@ -200,6 +206,13 @@ def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
             yield from _split(_as_utf8(chunks, name), options.delimiter)
     except UnicodeDecodeError as error:
         raise ConfigError(f"cannot read arguments: {error}") from None
+
+
+def _warn_of_windows_text(first: str, name: str, options: ReadOptions) -> None:
+    if first.endswith("\r") and "r" not in options.trim:
+        print(f"zmesh: the lines of {name} end in CR LF, so the arguments end in CR: add -d '\\r\\n'", file=sys.stderr)
+    if first.startswith(BOM):
+        print(f"zmesh: {name} begins with a byte order mark, which becomes part of the first argument", file=sys.stderr)
 
 
 def _as_file_name(line: str) -> str:
@@ -244,8 +257,11 @@ def _split(chunks: Iterable[bytes], delimiter: bytes) -> Iterator[str]:
     """Yield delimited items. File names may be arbitrary bytes, so invalid UTF-8 is decoded to surrogates."""
     partial: list[bytes] = []  # chunks of an item whose delimiter has not been read yet
     for part in chunks:
-        if len(delimiter) > 1:  # the delimiter may span two chunks
-            part, partial = b"".join([*partial, part]), []
+        if len(delimiter) > 1 and partial:  # the delimiter may span two chunks
+            last = partial.pop()
+            cut = max(0, len(last) - len(delimiter) + 1)
+            partial.append(last[:cut])
+            part = last[cut:] + part
         first, *others = part.split(delimiter)
         partial.append(first)
         if others:

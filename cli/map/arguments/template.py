@@ -52,7 +52,7 @@ _OPERATIONS: dict[str, Callable[[str], str]] = {
 }
 
 
-_ALL_ARGUMENTS, _JOB_NUMBER, _SLOT_NUMBER = "", "#", "%"
+_ALL_ARGUMENTS, _JOB_NUMBER, _SLOT_NUMBER, _JOB_COUNT, _PADDED_JOB_NUMBER = "", "#", "%", "##", "0#"
 
 
 class Placeholder(NamedTuple):
@@ -73,6 +73,7 @@ class Template:
             an argument, as in `{} --all`, arguments are not quoted.
         repeat: Repeat the word that contains `{}` once per argument, as -X and -N do.
         append: Append the arguments if the command has no placeholder.
+        plus: Also expand the placeholders of --plus.
         escape: A function that is applied to each value after transformations such as `{/}`. It is not used when the
             arguments are quoted individually.
     """
@@ -87,6 +88,7 @@ class Template:
         repeat: bool = False,
         append: bool = True,
         escape: Callable[[str], str] = str,
+        plus: bool = False,
     ) -> None:
         if any("{=" in word and re.search(r"\{=.*=\}", word) for word in words):
             raise ConfigError(
@@ -97,11 +99,22 @@ class Template:
         # If -I has replaced the `{}` marker, a plain {1} is no longer a placeholder. {1.} and the other transformations
         # still are.
         untransformed = selectors if marker == "{}" else "|".join(["#", *map(re.escape, names)])
-        pattern = re.compile(rf"({re.escape(marker)}|\{{(?:[#%]|(?:{selectors})?(?:/\.|//|/|\.)|{untransformed})\}})")
+        inside = rf"[#%]|(?:{selectors})?(?:/\.|//|/|\.)|{untransformed}"
+        self._basic, self._plus = re.compile(rf"\{{(?:{inside})\}}"), None
+        if plus:
+            from . import plus as extended
+
+            extended.check(" ".join(words))
+            self._plus = re.compile(rf"\{{({selectors})?({extended.OPERATION})\}}")
+            inside += rf"|##|0#|(?:{selectors})?(?:{extended.OPERATION})"
+        pattern = re.compile(rf"({re.escape(marker)}|\{{(?:{inside})\}})")
+        self.job_count = 1  # the value of `{##}`
+        self.is_appended = append and not any(map(pattern.search, words or [marker]))
+        self.unexpanded = re.findall(r"(?<!\$)\{(\w[\w -]*?)[./]*\}", pattern.sub("", " ".join(words))) if names else []
         self._marker = marker
         self._break = _BREAK if quoting == "words" else ""
         words = words or [marker]
-        if append and not any(map(pattern.search, words)):
+        if self.is_appended:
             words = [*words, marker]
         text = f" {self._break}".join(pattern.sub(lambda match: match[0].replace(" ", _BLANK), word) for word in words)
         program = text
@@ -124,6 +137,13 @@ class Template:
     def _parse_placeholder(self, text: str) -> Placeholder:
         if text == self._marker:
             return Placeholder(_ALL_ARGUMENTS, str)
+        if self._plus is not None and not self._basic.fullmatch(text):
+            from . import plus
+
+            if text[1:-1] in (_JOB_COUNT, _PADDED_JOB_NUMBER):
+                return Placeholder(text[1:-1], str)
+            selector, operation = self._plus.fullmatch(text).groups("")  # type: ignore[union-attr]
+            return Placeholder(str(self._positions.get(selector, selector)), plus.parse(operation))
         selector, operation = re.fullmatch(r"\{(.*?)(/\.|//|/|\.|)\}", text).groups()  # type: ignore[union-attr]
         return Placeholder(str(self._positions.get(selector, selector)), _OPERATIONS[operation])
 
@@ -133,9 +153,14 @@ class Template:
         return any(placeholder.selector == _SLOT_NUMBER for placeholder in self._placeholders)
 
     @property
+    def needs_job_count(self) -> bool:
+        """Whether `job_count` must be set before `fill` is called."""
+        return any(selector in (_JOB_COUNT, _PADDED_JOB_NUMBER) for selector, _ in self._placeholders)
+
+    @property
     def has_positions(self) -> bool:
         """Whether the command refers to an argument by position."""
-        return any(selector not in (_ALL_ARGUMENTS, _JOB_NUMBER, _SLOT_NUMBER) for selector, _ in self._placeholders)
+        return any(selector[-1:].isdigit() for selector, _ in self._placeholders)
 
     def fill(self, arguments: Sequence[str], number: int = 1) -> str:
         """Return the command for the given arguments.
@@ -185,6 +210,10 @@ class Template:
             return f" {self._break}".join([self._quote(transform(argument)) for argument in current])
         if selector == _JOB_NUMBER:
             return str(number)
+        if selector == _JOB_COUNT:
+            return str(self.job_count)
+        if selector == _PADDED_JOB_NUMBER:
+            return str(number).zfill(len(str(self.job_count)))
         if selector == _SLOT_NUMBER:
             return SLOT
         index = int(selector)

@@ -36,18 +36,21 @@ class LineWriter:
     def __init__(self, write: Callable[[bytes], Any], tag: bytes = b"", *, whole: bool = False) -> None:
         self._write, self._tag, self._whole = write, tag, whole
         self._at_line_start = True
-        self._partial = b""
+        self._partial: list[bytes] = []
 
     def add(self, text: bytes) -> None:
         """Write a chunk of output."""
         if self._whole:
             end = text.rfind(b"\n") + 1
-            text, self._partial = (self._partial + text[:end], text[end:]) if end else (b"", self._partial + text)
+            if not end:
+                self._partial.append(text)
+                return
+            text, self._partial = b"".join([*self._partial, text[:end]]), [text[end:]]
         self._write_tagged(text)
 
     def flush(self) -> None:
         """Write any buffered incomplete line."""
-        text, self._partial = self._partial, b""
+        text, self._partial = b"".join(self._partial), []
         self._write_tagged(text)
 
     def terminate_line(self) -> None:
