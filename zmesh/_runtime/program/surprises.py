@@ -35,6 +35,8 @@ def _warn(key: tuple[str, ...], text: str) -> None:
 
 def check_generators(function: types.FunctionType, used: Mapping[str, Any]) -> None:
     """Warn if a function that is pickled by value draws from a random generator in one of the globals that it uses."""
+    if "." in function.__qualname__.rpartition("<locals>.")[2]:
+        return  # a method's generator advances with its actor or stored instance
     for name, value in used.items():
         cls = type(value)
         if (cls.__module__, cls.__name__) not in _GENERATORS or not _RESEEDING.isdisjoint(function.__code__.co_names):
