@@ -267,9 +267,11 @@ class Autoscaler:
     def _pool_of(self, status: MemberStatus) -> Pool | None:
         """Return the pool that has started a member, if any."""
         pool = self.known.get(status.name.rpartition("-")[0])
-        if pool is None or any(host.node == status.node for host in _hosts(pool)):
+        if pool is None or status.labels.get(POOL_LABEL) == pool.name:
             return pool
-        return None if number_in(pool, status.to_member(), int(self._now + self._clock())) is None else pool
+        if number_in(pool, status.to_member(), int(self._now + self._clock())) is not None:
+            return pool
+        return pool if any(host.node == status.node for host in _hosts(pool)) else None
 
     def _change(self, pool: Pool, statuses: list[MemberStatus], now: float) -> None:
         """Store a new version of a pool's record, and send that version to the followers.

@@ -35,7 +35,7 @@ from zmesh._runtime.values.errors import build_error
 from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.values.task_errors import describe_error
 from zmesh._wire.ids import PeerID, home_of
-from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, UNIT, CancelObject
+from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, CancelObject
 from zmesh.exceptions import GetTimeoutError, LocalProtocolError
 
 if TYPE_CHECKING:
