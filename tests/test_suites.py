@@ -46,7 +46,9 @@ def test_suites_and_samples_name_files_and_tests_that_exist():
     for prefix in (prefix for prefixes in listed.values() for prefix in prefixes):
         path, _, test = prefix.partition("::")
         assert (ROOT / path).exists() or list(ROOT.glob(f"{path}*")), prefix
-        assert not test or f"def {test.partition('[')[0]}" in (ROOT / path).read_text(), prefix
+        owner, is_method, _ = test.partition("::")  # methods are inherited from CPython's own tests
+        name = f"upstream.{owner.removeprefix('Test')}" if is_method else f"def {test.partition('[')[0]}"
+        assert not test or name in (ROOT / path).read_text(), prefix
 
 
 def test_ci_names_tests_of_every_library():
