@@ -112,6 +112,16 @@ def groups(rng, hosts):
     return [[task for column in zip(*parts, strict=True) for task in column] + joins]
 
 
+def statistics(rng, hosts):
+    """Several statistics of two arrays: each chunk has readers of its own, and one that also reads the other's."""
+    nbytes, tasks = rng.choice([2, 4]) * MB, []
+    for _ in range(hosts * 8):
+        pair = [Vertex("make", rng.uniform(0.1, 0.15), nbytes) for _ in range(2)]
+        readers = [Vertex("use", 0.02, 0, inputs) for inputs in (pair[:1], pair[1:], pair)]
+        tasks += pair + rng.sample(readers, len(readers))
+    return [tasks]
+
+
 def tree(rng, hosts):
     level = [Vertex("make", 0.3, MB // 2) for _ in range(hosts * rng.choice([8, 12]))]
     tasks, width = [*level], rng.choice([2, 4])
@@ -141,7 +151,7 @@ def unequal(rng, hosts):
     ]
 
 
-FAMILIES = (shards, chains, groups, tree, broadcast, uploads, unequal)
+FAMILIES = (shards, chains, groups, statistics, tree, broadcast, uploads, unequal)
 
 
 def lower_bound_s(rounds, hosts, cpus, rate):

@@ -130,3 +130,8 @@ def test_a_task_that_was_prefetched_behind_a_long_one_is_recalled():
     long, *short = [sim.call("use", seconds, inputs=[sim.put(MB // 10)]) for seconds in [100] + [0.2] * 11]
     assert sim.finish(short) < 2
     assert long.status == m.PENDING
+
+
+def test_results_that_are_combined_share_a_host_although_each_has_other_readers():
+    _, megabytes = graphs.run(graphs.statistics, 0, 6)
+    assert megabytes < 20  # of 384

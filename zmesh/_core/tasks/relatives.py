@@ -1,6 +1,8 @@
 """Finds the queued tasks whose results will be combined with that of a given task."""
 
 from collections.abc import Iterator, Mapping
+from itertools import islice
+from math import inf
 from typing import Any
 
 from zmesh._core.object_values import node_of
@@ -11,6 +13,7 @@ from zmesh._wire.messages import STORED
 
 LEVELS_MAX = 16  # how many consumers above a task are examined
 SHARED_INPUTS_MAX = 8  # a consumer with more inputs than this, beside its relatives, is too wide to be examined
+READERS_MAX = 4  # a result with more readers than this is needed on many hosts, wherever it is made
 VISITS_PER_RELATIVE = 8  # bounds the search in a graph with long chains
 
 Dependents = Mapping[int, Mapping[Any, int]]  # see OwnedTasks.dependents
@@ -21,8 +24,8 @@ def relatives_of(
 ) -> tuple[list[Task], NodeID]:
     """Find the largest subgraph around a queued task that has at most `count_max` further sources.
 
-    The search goes from the task to its first consumer, and from there down to the consumer's other inputs, then to
-    that consumer's consumer, and so on. Near relatives thus come first, and no subgraph is split.
+    The search goes from the task to the consumer that combines it with the fewest others, and from there down to those,
+    then to that consumer's consumer, and so on. Near relatives thus come first, and no subgraph is split.
 
     Args:
         producers: The unresolved tasks that have several results, by seq.
@@ -36,7 +39,7 @@ def relatives_of(
     visits_max = VISITS_PER_RELATIVE * (count_max + LEVELS_MAX)
     current = task
     for _ in range(LEVELS_MAX):
-        consumer = next(_consumers(current, dependents), None)
+        consumer = min(islice(_consumers(current, dependents), READERS_MAX), key=_width, default=None)
         if consumer is None:
             break
         seen[consumer] = None
@@ -64,10 +67,10 @@ def relatives_of(
 
 
 def _host_of(entry: Entry, dependents: Dependents) -> NodeID:
-    """Return where a result is or will be stored, unless it has several readers, which may be anywhere."""
+    """Return where a result is or will be stored, unless it has many readers, which may be anywhere."""
     if entry.status == STORED:
-        return node_of(entry.value) if entry.refs <= 2 else b""  # the program's ref, and the one reader
-    if not isinstance(entry, Task) or len(dependents.get(id(entry), ())) != 1:
+        return node_of(entry.value) if entry.refs <= 1 + READERS_MAX else b""  # one ref is the program's
+    if not isinstance(entry, Task) or not 1 <= len(dependents.get(id(entry), ())) <= READERS_MAX:
         return b""
     place = entry.queued_in or entry.thief
     return place.host if isinstance(place, Site | Thief) else b""
@@ -81,6 +84,12 @@ def has_consumer(task: Task, dependents: Dependents) -> bool:
 def _consumers(task: Task, dependents: Dependents) -> Iterator[Task]:
     result = task.outputs[0] if task.outputs else task
     return (other for other in dependents.get(id(result), ()) if type(other) is Task)
+
+
+def _width(consumer: Task) -> float:
+    """Return how many inputs a task combines, or infinity if it has only one."""
+    count = 0 if consumer.inputs is None else len(consumer.inputs.deps)
+    return count if count > 1 else inf
 
 
 def _producer(entry: Entry, producers: Mapping[int, Task]) -> Task | None:
