@@ -51,6 +51,29 @@ def test_a_value_that_many_tasks_need_leaves_the_driver_once(cluster, code):
     assert megabytes_through_driver(cluster, f"{code}\nassert set(zmesh.get([*found])) == {{x[0]}}") < 3
 
 
+POOLS = """
+import joblib, zmesh.util.joblib, zmesh.util.multiprocessing
+zmesh.util.joblib.register_ray()
+x = noise(2)
+def first(n, x):
+    return time.sleep(0.05) or x[0]
+"""
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "zmesh.Executor().map(first, range(24), [x] * 24)",
+        "zmesh.util.multiprocessing.Pool(4).starmap(first, [(n, x) for n in range(24)], 1)",
+        "joblib.Parallel(4, backend='ray')(joblib.delayed(first)(n, x) for n in range(24))",
+    ],
+    ids=["Executor", "Pool", "joblib"],
+)
+def test_pools_send_a_repeated_argument_at_most_twice(cluster, call):
+    """It is kept only once it has been repeated, and the first call may have ended by then."""
+    assert megabytes_through_driver(cluster, f"{POOLS}assert list({call}) == [x[0]] * 24") < 5
+
+
 def test_small_results_go_from_producer_to_consumer(cluster):
     code = """
 split = zmesh.remote(num_returns=12)(lambda n: time.sleep(0.5) or [noise(0.05) * 0 + n for _ in range(12)])
