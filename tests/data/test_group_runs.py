@@ -57,6 +57,24 @@ def test_runs_give_the_results_of_single_groups(name, monkeypatch):
     assert (found.schema, found.to_pylist()) == (expected.schema, expected.to_pylist())
 
 
+@pytest.mark.parametrize("first_key", [0, 4])
+@pytest.mark.parametrize("take", [dict.get, dict.pop])
+def test_a_column_that_is_copied_within_the_batch_keeps_its_type(take, first_key):
+    def copy(group):
+        if group["key"][0] >= first_key:
+            group["when"], group["level"] = take(group, "at"), take(group, "grade")
+        return group
+
+    grades = pa.DictionaryArray.from_arrays(pa.array([row % 2 for row in ROWS], pa.int8()), ["lo", "hi"], ordered=True)
+    table = TABLE.append_column("grade", grades)
+    found = pa.table(data.from_arrow(table).groupby("key").map_groups(copy))
+    found, expected = (one.sort_by("x") for one in (found, table))
+    copied = np.asarray(expected["key"]) >= first_key
+    assert found["when"].filter(copied).equals(expected["at"].filter(copied))
+    assert found["level"].filter(copied).to_pylist() == expected["grade"].filter(copied).to_pylist()
+    assert found["level"].type.ordered
+
+
 def test_many_groups_take_few_conversions(monkeypatch):
     tables, original = [], steps.BatchInput
     monkeypatch.setattr(steps, "BatchInput", lambda table, *a, **k: tables.append(table) or original(table, *a, **k))

@@ -121,6 +121,10 @@ class BatchInput:
             if values.dtype == object and values.ndim == 1 and _needs_cells(table[name])
         }
 
+    def add_aliases(self, arrays: dict[str, Any]) -> None:
+        """Recognize equal arrays that the function received in place of the batch's. The caller keeps them alive."""
+        self._names.update({id(arrays[name]): name for name in self._arrays})
+
     def to_table(self, batch: Any, caller: str) -> Table:
         """Convert a batch that the function has returned."""
         table = from_batch(batch, caller, self._restore, warns=not self._is_aggregate(batch))

@@ -239,9 +239,10 @@ class BatchStep(UdfStep):
                 done, is_regular = yield from self._apply_to_run(run, task)
             for group in _groups_of(run, done):
                 given = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+                before = dict(given.batch)  # the function may add and remove columns
                 try:
                     made = self.function(given.batch, *self.args, **self.kwargs)
-                    is_regular = is_regular is not False and layout_of(made, given.batch) is not None
+                    is_regular = is_regular is not False and layout_of(made, before) is not None
                     yield from self._tables(given, made)
                 except Exception as error:
                     self.fail(error, task, task.start + (run.places[done] if done else 0))
@@ -255,13 +256,16 @@ class BatchStep(UdfStep):
         try:
             for count, (start, end) in enumerate(itertools.pairwise(run.places), 1):
                 batch = {name: values[start:end] for name, values in arrays}
-                made = self.function(batch, *self.args, **self.kwargs)
+                made = self.function(dict(batch), *self.args, **self.kwargs)  # it may add and remove columns
                 layout = layout_of(made, batch)
                 if held and (layout != held_layout or rows >= ROWS_MAX):
                     yield given.to_table(concatenate(held), self.name)
                     held, rows = [], 0
                 if layout is None:
-                    yield from self._tables(given, made)
+                    group = run.table.slice(start, end - start)
+                    single = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+                    single.add_aliases(batch)
+                    yield from self._tables(single, made)
                     return count, False
                 held.append({name: values.copy() for name, values in made.items()})  # the function may reuse them
                 held_layout, rows = layout, rows + len(next(iter(made.values())))
