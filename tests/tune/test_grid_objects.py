@@ -1,6 +1,7 @@
 """A search resumes only if the objects in its grids are those of the earlier run, as far as that can be known."""
 
 import functools
+import pickle
 import threading
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,11 +24,19 @@ def model(**parameters):
     [
         ([Path("a"), Path("b")], [Path("a"), Path("b")], False),
         ([Path("x/a"), Path("y/a")], [Path("y/a"), Path("x/a")], True),
-        ([Path("a"), Path("b")], [Path("c"), Path("b")], True),
+        ([Path("a"), Path("b")], [Path("c"), Path("b")], None),
+        ([Path("tmp1"), Path("tmp2")], [Path("tmp3"), Path("tmp4")], None),
+        ([Path("base/a"), Path("job1/a")], [Path("base/a"), Path("job2/a")], None),
+        ([Path("x/a"), Path("x/b")], [Path("y/b"), Path("y/a")], True),
+        ([Path("a"), Path("b")], [Path("b"), Path("c")], True),
+        ([Path("a")], [Path("a"), Path("b")], True),
+        ([Path("int")], [int], True),
+        ([int, float], [int, str], True),
         ([Path("x/a"), Path("x/b")], [Path("y/a"), Path("y/b")], None),
         ([int, float], [float, int], True),
         ([np.ones(2), np.zeros(2)], [np.ones(2), np.zeros(2)], False),
-        ([np.ones(2), np.zeros(2)], [np.ones(2), np.zeros(3)], True),
+        ([np.ones(2), np.zeros(2)], [np.ones(2), np.zeros(3)], None),
+        ([np.ones(2), np.zeros(2)], [np.zeros(2), np.ones(2)], True),
         ([{"m": model(a=1)}, {"m": model(a=2)}], [{"m": model(a=2)}, {"m": model(a=1)}], True),
         ([model(tags={"a", "b"}, size=1)], [model(size=1, tags={"b", "a"})], False),
         ([model(weights=1), model(weights=2)], [model(weights=3), model(weights=4)], None),
@@ -39,6 +48,12 @@ def model(**parameters):
 @pytest.mark.parametrize("domain", [tune.grid_search, tune.choice])
 def test_objects_are_compared(before, now, expected, domain):
     assert have_changed(*(describe_objects({"x": domain(values)})["x"] for values in (before, now))) is expected
+
+
+def test_a_strided_array_is_not_changed_by_pickling():
+    array = np.arange(20.0).reshape(5, 4)
+    space = {"x": tune.grid_search([array, array[:, :2]])}
+    assert not have_changed(describe_objects(space)["x"], describe_objects(pickle.loads(pickle.dumps(space, 5)))["x"])
 
 
 def test_a_reordered_grid_does_not_resume(tmp_path, caplog):

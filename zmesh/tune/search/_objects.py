@@ -13,6 +13,7 @@ from zmesh.tune.search._variants import is_grid, parts
 from zmesh.tune.search.sample import Categorical, Domain
 
 Description = tuple[str, str]  # (name, fingerprint). The fingerprint is "" if it would not cover the whole object.
+_PATH_PREFIX = "path:"  # of a name that is a file's, and not that of a type or function
 
 
 def describe_objects(space: Any) -> dict[str, list[Description]]:
@@ -35,22 +36,27 @@ def _describe(value: Any) -> Description:
     fingerprinter = Fingerprinter((ObjectRef, ActorHandle))
     fingerprint = fingerprinter(value)
     has_refs = any(isinstance(part, ObjectRef | ActorHandle) for part in fingerprinter.visited.values())
-    name = os.path.basename(value) if isinstance(value, os.PathLike) else qualified_name(value).rpartition(".")[2]
-    return str(name), fingerprint if fingerprinter.is_complete and not has_refs else ""
+    if isinstance(value, os.PathLike):
+        name = _PATH_PREFIX + os.path.basename(os.fsdecode(value))
+    else:
+        name = qualified_name(value).rpartition(".")[2]
+    return name, fingerprint if fingerprinter.is_complete and not has_refs else ""
 
 
 def have_changed(before: list[Description], now: list[Description]) -> bool | None:
-    """Return whether a parameter's objects were edited or reordered, or None if that is uncertain.
+    """Return whether a parameter's objects were reordered or replaced by other kinds, or None if that is uncertain.
 
-    A different fingerprint alone proves nothing: a network has other initial weights in each run, and a path may lie in
-    another scratch directory. It does if it has moved, or if another object of that name has kept its own.
+    A different fingerprint or file name alone proves nothing: a network has other initial weights in each run, pickling
+    makes a strided array contiguous, and a temporary path has a random name. It does if it was at another position.
     """
-    if [name for name, _ in before] != [name for name, _ in now]:
+    if len(before) != len(now):
         return True
-    pairs = [(old, new) for old, new in zip(before, now, strict=True) if old[1] and new[1]]
-    stable_names = {new[0] for old, new in pairs if old == new}
-    earlier = set(before)
-    changed = [new for old, new in pairs if old != new]
-    if any(new in earlier or new[0] in stable_names for new in changed):
-        return True
-    return None if changed or len(pairs) < len(now) else False
+    earlier, earlier_names = set(before), {name for name, _ in before}
+    for (old_name, old_fingerprint), (name, fingerprint) in zip(before, now, strict=True):
+        if name != old_name:
+            are_paths = name.startswith(_PATH_PREFIX) and old_name.startswith(_PATH_PREFIX)
+            if not are_paths or name in earlier_names:
+                return True
+        elif old_fingerprint and fingerprint not in ("", old_fingerprint) and (name, fingerprint) in earlier:
+            return True
+    return False if before == now and all(fingerprint for _, fingerprint in now) else None
