@@ -371,6 +371,15 @@ def test_large_integers_among_floats_in_a_workbook_are_text(tmp_path):
     assert rows == [{"a": str(2**53 + 2)}, {"a": "0.5"}]
 
 
+@pytest.mark.parametrize(
+    "cells",
+    [[1, "12345678901234567891", "12345678901234567892"], [1.5, "9007199254740993"], [1.5, "-9007199254740993"]],
+)
+def test_long_integers_in_text_cells_keep_their_digits(cells, tmp_path):
+    rows = data.read_excel(workbook(tmp_path, [["id"], *([cell] for cell in cells)])).take_all()
+    assert [row["id"] for row in rows] == [*map(str, cells)]
+
+
 def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path):
     book = library("openpyxl").load_workbook(workbook(tmp_path, [["price", "pieces"], [3, 3]]) / "a.xlsx")
     book.active["A2"].number_format, book.active["B2"].number_format = "#,##0.00", '0" pcs.0"'

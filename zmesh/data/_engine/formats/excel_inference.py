@@ -4,8 +4,10 @@ Cells have types, so a column of text stays text, as quoted values in CSV do. On
 "NA" or "12", is converted as in CSV.
 """
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from decimal import Decimal
 from functools import cache, partial
 from typing import Any
 
@@ -25,6 +27,7 @@ from zmesh.data._engine.task_context import warn
 from zmesh.exceptions import ConfigError, SchemaError
 
 _NUMBERS = frozenset((pa.int64(), pa.uint64(), pa.float64()))
+_LONG_INTEGER = re.compile(r"\s*[-+]?[0-9]{16,}\s*")  # a float holds all shorter ones
 
 
 @dataclass(frozen=True)
@@ -83,10 +86,12 @@ def _describe(name: str, column: excel.SheetColumn) -> _Cells:
     for value in column.values:
         by_class.setdefault(type(value), []).append(value)
     by_class.pop(type(None), None)
-    text = _converter().profile(_as_text(by_class.pop(str))) if str in by_class else None
+    strings = by_class.pop(str, [])
+    text = _converter().profile(_as_text(strings)) if strings else None
     kinds = [build_column(values, name, "read_excel").type for values in by_class.values()]
     types = {pa.string() if isinstance(kind, blocks.Objects) else kind for kind in kinds}
-    fits_floats = max(map(abs, by_class.get(int, [0]))) <= blocks.EXACT_MAX
+    integers = [*by_class.get(int, ()), *map(Decimal, filter(_LONG_INTEGER.fullmatch, strings))]
+    fits_floats = all(-blocks.EXACT_MAX <= value <= blocks.EXACT_MAX for value in integers)
     if column.shows_fractions and fits_floats:
         types.add(pa.float64())
     return _Cells(frozenset(types), text, fits_floats)
