@@ -16,6 +16,7 @@ from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.task_context import warn
 
 Rows = dict[int, dict[int, Any]]  # {row: {column: value}} without the empty cells, counted from 1
+_YEAR_OR_DATE = re.compile(r"(19|20)\d\d(-\d\d-\d\d( 00:00:00)?)?")
 
 
 class SheetColumn(NamedTuple):
@@ -177,16 +178,17 @@ def _below_short_title(rows: Sequence[Record], file: File) -> Record:
         ValueError: The rows above it form a table themselves.
     """
 
-    def width(row: Record) -> int:
-        return sum(map(bool, row.cells))
-
     first, later = rows[0], csv_dialect.later_header(rows)
     if len(first.cells) == 1:
         return later if later is not None and later is rows[1] else first
-    if width(first) == 1 and first.cells[0]:  # with an empty first cell, it is the header of a pandas Series
-        later = next((row for row in rows if width(row) > 1), first)
-        return later if csv_dialect.has_only_words(later) else first
-    if later is None or width(later) <= width(first):
+    if _width(first) == 1:
+        if len(first.cells) > 2 or first.cells[0]:
+            index = next((index for index, row in enumerate(rows) if _width(row) > 1), 0)
+            return rows[index] if _starts_with_names(rows[index:]) else first
+        if later is None and len(rows) > 1 and csv_dialect.has_only_words(rows[1]):  # like a pandas Series of text
+            advice = f"if it is a title, pass skip_rows={first.end}, or else skip_rows={first.start}"
+            warn("title", f"{file.path}: row {first.end} was read as the header; {advice}")
+    if later is None or _width(later) <= _width(first):
         return first
     if csv_dialect.is_table(rows[: rows.index(later)], later, later.start > rows[rows.index(later) - 1].end):
         raise ValueError(
@@ -194,3 +196,20 @@ def _below_short_title(rows: Sequence[Record], file: File) -> Record:
             f"skip_rows={later.start} for the second, or skip_rows=0 to read all as one"
         )
     return later
+
+
+def _width(row: Record) -> int:
+    return sum(map(bool, row.cells))
+
+
+def _starts_with_names(rows: Sequence[Record]) -> bool:
+    """Return whether the first wide row below a single cell is a header, and not data with a note beside it."""
+    header = rows[0]
+    if csv_dialect.has_only_words(header):
+        return True
+    if len(rows) < 2 or _width(rows[1]) < 2:
+        return False
+    are_words = [csv_dialect.has_only_words(Record([cell], header.start, header.end)) for cell in header.cells]
+    if are_words[0] and _width(header) > 2:
+        return True
+    return all(is_word or _YEAR_OR_DATE.fullmatch(cell) for cell, is_word in zip(header.cells, are_words, strict=True))
