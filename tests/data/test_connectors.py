@@ -462,7 +462,7 @@ def test_delta_keeps_constraints_and_the_rows_of_other_writers(tmp_path, monkeyp
     write(tmp_path, pa.table({"id": [1, 2]}, schema))
     data.range(1).write_delta(tmp_path)
     with pytest.raises(SchemaError, match="NOT NULL"):
-        data.from_items([{"id": 1}, {"id": None}]).write_delta(tmp_path, mode="overwrite")
+        data.from_items([{"id": 1}, {"id": None}]).write_delta(tmp_path, mode="overwrite", schema_mode="error")
 
     def write_late(*args, **kwargs):
         write(tmp_path, pa.table({"id": [100]}, schema), mode="append")
@@ -474,6 +474,27 @@ def test_delta_keeps_constraints_and_the_rows_of_other_writers(tmp_path, monkeyp
     assert data.read_delta(tmp_path).max("id") == 100
     (field,) = delta.DeltaTable(tmp_path).schema().fields
     assert (field.nullable, field.metadata) == (False, {"comment": "the key"})
+
+
+@pytest.mark.parametrize(
+    ("field", "old", "new"),
+    [
+        (pa.field("a", pa.int64(), False), 1, None),
+        (pa.field("a", pa.struct([pa.field("x", pa.int64(), False)])), {"x": 1}, {"x": None}),
+        (pa.field("a", pa.list_(pa.field("element", pa.int64(), False))), [1], [None]),
+    ],
+)
+def test_a_delta_overwrite_removes_only_the_constraints_that_its_rows_violate(field, old, new, tmp_path, caplog):
+    delta, schema = library("deltalake"), pa.schema([pa.field("id", pa.int64(), False), field])
+    delta.write_deltalake(tmp_path, pa.table({"id": [0], "a": [old]}, schema))
+    before = delta.DeltaTable(tmp_path).schema()
+    rows = [{"id": 1, "a": old}, {"id": 2, "a": new}]
+    data.from_items(rows[:1]).write_delta(tmp_path, mode="overwrite")
+    assert delta.DeltaTable(tmp_path).schema() == before
+    data.from_items(rows).write_delta(tmp_path, mode="overwrite")
+    assert pa.table(data.read_delta(tmp_path).sort("id")).to_pylist() == rows
+    assert not delta.DeltaTable(tmp_path).schema().fields[0].nullable
+    assert caplog.text.count("removed its NOT NULL") == 1
 
 
 def test_delta_merges_what_changes_no_value(tmp_path):

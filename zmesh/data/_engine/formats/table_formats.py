@@ -1,5 +1,6 @@
 """Reads Delta Lake and Iceberg tables, and writes Delta Lake tables, through their own libraries."""
 
+import logging
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +21,7 @@ from zmesh.data._engine.schemas import common_type, conform
 from zmesh.exceptions import SchemaError
 
 FILES_PER_PIECE_MAX = 16
+_log = logging.getLogger("zmesh.data")
 _EPOCH = datetime(1970, 1, 1)
 _ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {type: converts a stored value}
     "int": int,
@@ -207,8 +209,14 @@ def write_delta(
     target = deltalake.DeltaTable(path, None, storage_options) if exists else None
     stored = pa.schema(target.schema().to_arrow() if target else [])
     partitions = partition_by or (target.metadata().partition_columns if target else [])
-    rows = pa.RecordBatchReader.from_stream(dataset)
     replaces_schema = mode == "overwrite" and schema_mode == "merge"
+    relaxed: set[str] = set()
+    if replaces_schema and (constrained := [*filter(_has_constraints, stored)]):
+        dataset = dataset.materialize()  # it is read twice, because the schema must be known before the first row
+        for batch in pa.RecordBatchReader.from_stream(dataset):
+            present = (field for field in constrained if field.name in batch.schema.names)
+            relaxed.update(field.name for field in present if _violates_not_null(field, batch[field.name]))
+    rows = pa.RecordBatchReader.from_stream(dataset)
     fields = []
     for field in rows.schema if len(rows.schema) else stored:
         kind = _delta_type(field.name, field.type)
@@ -217,7 +225,7 @@ def write_delta(
             kind = _appended_type(field.name, kind, old.type, merges=schema_mode == "merge")
         # The stored field has the constraints and comments.
         is_same = old is not None and _delta_type(field.name, kind) == _delta_type(field.name, old.type)
-        fields.append(old if is_same else pa.field(field.name, kind))
+        fields.append(old if is_same and field.name not in relaxed else pa.field(field.name, kind))
     schema = pa.schema(fields)
     errors: list[SchemaError] = []
 
@@ -240,6 +248,28 @@ def write_delta(
         if errors:  # deltalake keeps only the text
             raise errors[0] from None
         raise
+    for name in sorted(relaxed):
+        _log.warning("the column %r has nulls, so the overwrite has removed its NOT NULL constraint", name)
+
+
+def _has_constraints(field: pa.Field) -> bool:
+    """Return whether a stored column, or a part of it, may be NOT NULL."""
+    return not field.nullable or field.type != _delta_type(field.name, field.type)
+
+
+def _violates_not_null(field: pa.Field, values: pa.Array) -> bool:
+    """Return whether values have a null where a stored field, or a field nested in it, allows none."""
+    if values.null_count and not field.nullable:
+        return True
+    stored, own = field.type, values.type
+    if pa.types.is_struct(stored) and pa.types.is_struct(own):
+        children = dict(zip((child.name for child in own), values.drop_null().flatten(), strict=True))
+        return any(_violates_not_null(child, children[child.name]) for child in stored if child.name in children)
+    if pa.types.is_map(stored) and pa.types.is_map(own):
+        return _violates_not_null(stored.item_field, pa.concat_arrays([values.drop_null()]).items)
+    if pa.types.is_list(stored) and isinstance(own, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
+        return _violates_not_null(stored.value_field, values.flatten())
+    return False
 
 
 def _conformed(table: Table, schema: pa.Schema) -> Table:
