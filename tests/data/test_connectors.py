@@ -387,6 +387,12 @@ def test_long_integers_in_text_cells_keep_their_digits(cells, tmp_path):
     assert [row["id"] for row in rows] == [*map(str, cells)]
 
 
+@pytest.mark.parametrize("kind", [pa.timestamp("s"), pa.date64(), pa.time64("us"), pa.duration("s")])
+def test_plain_numbers_in_a_workbook_are_not_read_as_times(kind, tmp_path):
+    with pytest.raises(ValueError, match="has plain numbers"):
+        data.read_excel(workbook(tmp_path, [["d"], [45000], [45001]]), column_types={"d": kind}).take_all()
+
+
 def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path):
     book = library("openpyxl").load_workbook(workbook(tmp_path, [["price", "pieces"], [3, 3]]) / "a.xlsx")
     book.active["A2"].number_format, book.active["B2"].number_format = "#,##0.00", '0" pcs.0"'

@@ -131,6 +131,11 @@ def _convert(values: list[Any], name: str, kind: pa.DataType, file: File) -> Col
         return _as_text(values)
     texts = _as_text([value if type(value) is str else None for value in values])
     typed = [None if type(value) is str else value for value in values]
+    if pa.types.is_temporal(kind) and any(isinstance(value, int | float) for value in typed):
+        raise ValueError(  # Arrow would count from 1970, and in another unit than Excel's days
+            f"{file.path}: column {name!r} cannot be read as {kind}: it has plain numbers; format the cells as dates "
+            "or times in Excel, or read them as numbers"
+        )
     try:
         column = build_column(typed, name, "read_excel").cast(kind)
         if texts.null_count == len(texts):
