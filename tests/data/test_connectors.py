@@ -393,11 +393,16 @@ def test_plain_numbers_in_a_workbook_are_not_read_as_times(kind, tmp_path):
         data.read_excel(workbook(tmp_path, [["d"], [45000], [45001]]), column_types={"d": kind}).take_all()
 
 
-def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path):
-    book = library("openpyxl").load_workbook(workbook(tmp_path, [["price", "pieces"], [3, 3]]) / "a.xlsx")
+def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path, caplog):
+    book = library("openpyxl").load_workbook(
+        workbook(tmp_path, [["price", "pieces", "id"], [3, 3, 1], [None, 4, 2]]) / "a.xlsx"
+    )
     book.active["A2"].number_format, book.active["B2"].number_format = "#,##0.00", '0" pcs.0"'
+    book.active["C2"].number_format = "#,##0.00"
     book.save(tmp_path / "a.xlsx")
-    assert data.read_excel(tmp_path).take_batch(batch_format="pyarrow").schema.types == [pa.float64(), pa.int64()]
+    types = data.read_excel(tmp_path).take_batch(batch_format="pyarrow").schema.types
+    assert types == [pa.float64(), pa.int64(), pa.int64()]
+    assert caplog.text.count("its format shows decimals") == 1
 
 
 @pytest.mark.parametrize("is_calculated", [False, True])

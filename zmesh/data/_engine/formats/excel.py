@@ -20,7 +20,7 @@ _YEAR_OR_DATE = re.compile(r"(19|20)\d\d(-\d\d-\d\d( 00:00:00)?)?")
 
 
 class SheetColumn(NamedTuple):
-    """The values below a name, and whether the number format of an integer among them has decimal places."""
+    """The values below a name, and whether all integers among them are formatted with decimal places."""
 
     values: list[Any]
     shows_fractions: bool
@@ -28,7 +28,7 @@ class SheetColumn(NamedTuple):
 
 def read_columns(file: File, sheet_name: str | int | None, skip_rows: int | None) -> dict[str, SheetColumn]:
     """Return the columns of a sheet by name."""
-    rows, last_fractions = _values(file, sheet_name, skip_rows or 0)
+    rows, last_integers = _values(file, sheet_name, skip_rows or 0)
     if not rows:
         return {}
     first = min(rows) if skip_rows is not None else _find_header(_records(rows, csv_dialect.SAMPLE_LINES), file)
@@ -42,32 +42,32 @@ def read_columns(file: File, sheet_name: str | int | None, skip_rows: int | None
     columns = sorted({*itertools.chain.from_iterable(rows.values())})
     names = blocks.deduplicate_names(str(header.get(column, "")).strip() for column in columns)
     return {
-        name: SheetColumn([row.get(column) for row in body], last_fractions.get(column, 0) > first)
+        name: SheetColumn([row.get(column) for row in body], last_integers.get(column, 0) <= first)
         for name, column in zip(names, columns, strict=True)
     }
 
 
 def _values(file: File, sheet_name: str | int | None, skip_rows: int) -> tuple[Rows, dict[int, int]]:
-    """Return the rows, and {column: the last row in which an integer is formatted with decimal places}."""
+    """Return the rows, and {column: the last row in which an integer is formatted without decimal places}."""
     with file.open() as stream:
         content = stream.read()
     rows: Rows = {}
-    last_fractions = {}
+    last_integers = {}
     doubtful = {}  # {cell: its value}, which a formula has if it was never calculated
     for cell in _cells(file, content, sheet_name, skip_rows, data_only=True):
         if cell.data_type == "e":
             warn("cell error", f"{file.path}: cells with the error {cell.value} were read as null")
         elif cell.value is not None and str(value := _unescaped(cell.value)).strip():
             rows.setdefault(cell.row, {})[cell.column] = value
-            if type(value) is int and _shows_fractions(cell.number_format):
-                last_fractions[cell.column] = cell.row
+            if type(value) is int and not _shows_fractions(cell.number_format):
+                last_integers[cell.column] = cell.row
         if cell.data_type == "n" and not cell.value:
             doubtful[cell.row, cell.column] = cell.value
     if not _contains(content, "workbook", rb"fullCalcOnLoad=.(1|true)"):  # writers that set it store 0 as any result
         doubtful = {place: value for place, value in doubtful.items() if value is None}
     if doubtful and _contains(content, "sheet", rb"<(\w+:)?f[\s>]"):
         _check_formulas(_cells(file, content, sheet_name, skip_rows, data_only=False), doubtful, file)
-    return rows, last_fractions
+    return rows, last_integers
 
 
 @functools.lru_cache(maxsize=256)

@@ -46,10 +46,17 @@ class _Cells:
     types: frozenset[pa.DataType] = frozenset()
     text: Profile | None = None
     fits_floats: bool = True
+    shows_fractions: bool = True
 
     def __and__(self, other: "_Cells") -> "_Cells":
         text = self.text & other.text if self.text and other.text else self.text or other.text
-        return _Cells(self.types | other.types, text, self.fits_floats and other.fits_floats)
+        fits_floats = self.fits_floats and other.fits_floats
+        return _Cells(self.types | other.types, text, fits_floats, self.shows_fractions and other.shows_fractions)
+
+    @property
+    def is_float_by_format(self) -> bool:
+        """Whether the numbers are all whole, but are all formatted with decimal places."""
+        return self.types == {pa.int64()} and self.shows_fractions and self.fits_floats
 
     @property
     def type(self) -> pa.DataType:
@@ -57,6 +64,8 @@ class _Cells:
         if not self.types:
             return pa.null() if self.text is None else pa.string()
         types = (self.types | {(self.text or Profile()).type}) - {pa.null()}
+        if self.is_float_by_format:
+            types |= {pa.float64()}
         if len(types) > 1:
             return pa.float64() if types <= _NUMBERS and self.fits_floats else pa.string()
         return next(iter(types))
@@ -92,9 +101,7 @@ def _describe(name: str, column: excel.SheetColumn) -> _Cells:
     types = {pa.string() if isinstance(kind, blocks.Objects) else kind for kind in kinds}
     integers = [*by_class.get(int, ()), *map(Decimal, filter(_LONG_INTEGER.fullmatch, strings))]
     fits_floats = all(-blocks.EXACT_MAX <= value <= blocks.EXACT_MAX for value in integers)
-    if column.shows_fractions and fits_floats:
-        types.add(pa.float64())
-    return _Cells(frozenset(types), text, fits_floats)
+    return _Cells(frozenset(types), text, fits_floats, column.shows_fractions)
 
 
 def _scan(options: Options, file: File, span: files.Span = files.WHOLE) -> dict[str, _Cells]:
@@ -123,6 +130,9 @@ def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str,
         elif cells.text is not None:
             reason = f"has cells of text, which became {cells.type} or null; pass column_types= to keep them"
             log("number column", f"{source}: column {name!r} {reason}")
+        elif cells.is_float_by_format:
+            reason = "is float64 because its format shows decimals, whereas zmesh 0.3.0 read it as int64"
+            log("float column", f"{source}: column {name!r} {reason}; pass column_types= to choose a type")
     return _Plan({name: options.column_types.get(name.casefold(), one.type) for name, one in merged.items()}, spellings)
 
 
