@@ -287,6 +287,21 @@ for text in "abc":
     assert Project(cluster).run(code).count("params changed here between calls") == 1
 
 
+def test_a_file_that_is_edited_between_calls_of_a_pool_gets_a_warning(cluster):
+    code = """
+with zmesh.Executor(1, options={"resources": {"h1": 0.01}}) as executor:
+    for text in "ab":
+        save("params", text)
+        list(executor.map(lambda name: open(name).read(), ["params"]))
+"""
+    assert Project(cluster).run(code).count("params changed here between calls") == 1
+
+
+def test_equal_lines_that_several_hosts_append_get_a_warning(cluster):
+    code = "zmesh.get([on(host, lambda: print('done', file=open('count', 'a'))).remote() for host in (1, 2)])"
+    assert "tasks on host-1, host-2 left the same contents in count," in Project(cluster).run(code)
+
+
 def test_a_write_above_the_copy_gets_a_warning_and_is_listed(cluster):
     err = Project(cluster).run("zmesh.get(on(1, lambda: (os.mkdir('../up'), save('../up/above'))).remote())")
     assert "host-1 wrote ../up/above, outside its copy" in err

@@ -27,11 +27,11 @@ from typing import Any, ParamSpec, TypeVar
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
-from zmesh._parallel.callables import Capturer
+from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
 from zmesh._parallel.placement import Placement, usable_cpus
 from zmesh._parallel.stub import SentAsStub
-from zmesh._parallel.worker import WorkerExit
+from zmesh._parallel.worker import Worker, WorkerExit
 from zmesh._parallel.worker_proxy import STALL_S, Call, WorkerProxy
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
@@ -129,8 +129,13 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             BrokenProcessPool: The initializer failed.
         """
         future: futures.Future[R] = futures.Future()
-        self._add(Call(self._capturer.capture(fn), args, kwargs, future))
+        self._add(Call(self._capture(fn), args, kwargs, future))
         return future
+
+    def _capture(self, function: Callable[..., Any]) -> Captured:
+        if (session := get_current()) is not None:
+            session.tasks.check_files_of(Worker)
+        return self._capturer.capture(function)
 
     def _add(self, call: Call) -> None:
         with self._changed:
@@ -232,7 +237,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             yield from (self.submit(function, *args) for args in items)
             return
         completions: SimpleQueue[None] = SimpleQueue()
-        captured = self._capturer.capture(function)
+        captured = self._capture(function)
         for args in items:
             item: ItemFuture[R] = ItemFuture(completions)
             self._add(Call(captured, args, _NO_KEYWORDS, item))

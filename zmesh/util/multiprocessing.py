@@ -331,7 +331,7 @@ class Pool(SentAsStub, standard.Pool):
         self._check_running()
         items = list(iterable)
         size = chunksize or -(-len(items) // (4 * self._executor._workers_expected())) or 1
-        captured: Any = self._executor._capturer.capture(each)
+        captured: Any = self._executor._capture(each)
         futures = [self._executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
         return AsyncResult(futures, _chained, callback, error_callback)
 
@@ -348,7 +348,7 @@ class Pool(SentAsStub, standard.Pool):
     ) -> Iterator[Any]:
         self._check_running()
         chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
-        captured: Any = self._executor._capturer.capture(func if chunksize == 1 else partial(_each, func))
+        captured: Any = self._executor._capture(func if chunksize == 1 else partial(_each, func))
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
         feeder = _Feeder(partial(self._executor.submit, captured), items, ordered=ordered)
         self._feeders = [one for one in self._feeders if one.thread.is_alive()] + [feeder]

@@ -6,7 +6,7 @@ the driver has the files on disk. Every wait has a timeout, and the user is told
 
 import contextlib
 import os
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from time import monotonic
 from typing import Any
@@ -171,6 +171,13 @@ def _report(copies: Sequence[_Copy], *, was_announced: bool) -> None:
             f"replaced {some(map(_local_name, replaced))} only now. The program, and tasks on all hosts but the one "
             "that wrote a file, saw its old version, so whatever they computed from it is outdated. To pass data on "
             "during a run, return it from the task"
+        )
+    files = [one for one in placed if one.change.kind is Kind.FILE and one.digest != one.change.sent]
+    writers = Counter(path for path, _ in {(one.path, one.host) for one in files if one.change.metadata.size})
+    if merged := [one for one in files if writers[one.path] > 1]:
+        lines.append(
+            f"tasks on {some(one.host for one in merged)} left the same contents in {some(map(_local_name, merged))}, "
+            "so one copy is kept. If they appended to it, it lacks the lines of the other hosts"
         )
     if renamed := [version for version in placed if version.is_renamed]:
         lines.append(

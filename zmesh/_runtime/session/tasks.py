@@ -49,6 +49,8 @@ class Tasks:
         self.has_user_code = False
         # In a driver: called before each call that is sent with the program's files, with the digest of their package.
         self.check_files: Callable[[str], None] | None = None
+        # The latest spec of each actor class that has been sent with the program's files.
+        self._actor_specs: weakref.WeakValueDictionary[type, Spec] = weakref.WeakValueDictionary()
 
     def register(
         self,
@@ -125,6 +127,8 @@ class Tasks:
             if held:
                 self._held_classes[spec] = [ref._classes if isinstance(ref, ObjectRef) else {} for ref in captured.refs]
             spec.defined = captured.defined
+            if isinstance(function, tuple) and "program" in spec.options:
+                self._actor_specs[function[0]] = spec
             spec.modules = pickled.modules
             self._mark_recent(spec.index, spec)
         return spec, captured
@@ -186,6 +190,11 @@ class Tasks:
             for entry in entries:
                 entry.refs += 1
             return [ObjectRef(entry, self._session) for entry in entries]
+
+    def check_files_of(self, cls: type) -> None:
+        """Check the files that were sent with an actor class, as those of a function are checked before each call."""
+        if self.check_files and self._actor_specs and (spec := self._actor_specs.get(cls)) is not None:
+            self.check_files(spec.options["program"][0])
 
     def _check_files_and_submit(
         self,
