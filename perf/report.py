@@ -40,6 +40,7 @@ HEADLINES = (
     "No-op tasks/s",
     "Actor calls/s",
     "Realistic programs on one host, geometric mean of relative times",
+    "Programs on 10 MB/s links, geometric mean of time / ideal",
     "Share 64 MB with 8 tasks, ms",
     "Import, start and first result, ms",
     "Memory with two idle workers, MiB",

@@ -104,7 +104,8 @@ def print_tables(rounds: list[dict[str, dict[str, Figures]]]) -> None:
         _, *megabytes = map(statistics.median, zip(*(one["zmesh"][name] for one in rounds), strict=True))
         ratio = lead(seconds, name, peers)
         cells += [*(f"{one:.1f}" for one in megabytes), f"{format_number(ratio)}x" if ratio else ""]
-        rows.append([f"{name.replace('_', ' ').capitalize()}, s", format_number(PROGRAMS[name][1]), *cells])
+        title = name.replace("_", " ").capitalize().replace(" mb", " MB")
+        rows.append([f"{title}, s", format_number(PROGRAMS[name][1]), *cells])
     print(markdown(rows))
 
 
