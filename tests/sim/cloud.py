@@ -49,11 +49,10 @@ class Cloud:
         self.views: dict[tuple[NodeID, NodeID], str] = {}  # {(observer, node): the node's state in the observer's view}
         self.tasks: list[float] = []  # the remaining seconds of each queued or running task
         self.groups: list[Any] = []  # pending placement groups, as in a load report
-        self.started: list[str] = []  # the host name of each start command that repeats no failed one
+        self.started: list[str] = []  # the host name of each start command
         self.running: dict[str, bool] = {}  # {host that costs money: True}
         self.most = 0  # the peak number of running hosts
         self.replies: list[PoolReply] = []
-        self._failed: set[str] = set()
         self._side: dict[NodeID, int] = {}
         self._boot_s, self._failing = boot_s, failing
         self._events: list[tuple[float, int, Callable[[], None]]] = []
@@ -196,9 +195,7 @@ class Cloud:
                 self.join(name, labels=dict(re.findall(r"--label (.+)=(.+)", effect.text)))
 
         if what == "start":
-            if name not in self._failed:  # a failed command is repeated
-                self.started.append(name)
-            self._failed = self._failed | {name} if failed else self._failed - {name}
+            self.started.append(name)
             if name not in self.running and (not failed or self.rng.random() < 0.5):
                 self.running[name] = True
                 self.most = max(self.most, len(self.running))

@@ -92,7 +92,7 @@ def test_pool_stops_all_that_it_ordered_and_nothing_else(seed):
     assert cloud.until(lambda: not any(pool.hosts for pool in cloud.ask("seed0")), 700.0)
     cloud.run(60.0)
     assert not cloud.running
-    assert set(cloud.stopped) == set(cloud.started)
+    assert sorted(set(cloud.stopped)) == sorted(cloud.started)
     assert all(node.alive for node in permanent)
     assert cloud.most <= 3
 
@@ -140,13 +140,20 @@ def test_hosts_that_have_not_joined_are_cancelled_when_they_are_not_needed(chang
     assert cloud.until(lambda: cloud.stopped == cloud.started, 15.0 if change else 45.0)
 
 
-def test_failed_start_command_is_repeated_long_before_the_host_is_late():
+def test_failed_start_is_followed_by_another_host_long_before_it_is_late():
     cloud = Provider(0, ["refuses"])
     cloud.ask("seed0", **POOL | {"boot_s": 1200.0, "least": 1})
     cloud.run(6.0)
     cloud.faults = []
     assert cloud.until(cloud.hosts, 60.0)
-    assert len(set(cloud.started)) == 1
+    assert len(set(cloud.started)) == len(cloud.started) <= 3
+
+
+def test_start_command_that_fails_after_creating_the_machine_runs_once_and_the_host_is_used():
+    cloud = Provider(0, ["fails but delivers"])
+    cloud.ask("seed0", **POOL | {"least": 1, "most": 1})
+    cloud.run(200.0)
+    assert (len(cloud.started), len(cloud.hosts()), cloud.stopped) == (1, 1, [])
 
 
 @pytest.mark.parametrize(("most", "seconds"), [(2, 40.0), (1, 200.0)])

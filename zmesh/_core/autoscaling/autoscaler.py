@@ -55,7 +55,6 @@ REPLICAS = 3
 ACK_TIMEOUT_S = 20.0  # a live follower that acknowledges nothing for this long is replaced
 # A failed stop command is retried until it succeeds. Each failure lengthens the retry delay by this many seconds.
 STOP_RETRY_S = 60
-START_RETRY_S = 5  # a failed start command is repeated after this time, which then doubles, until the host is late
 STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
 SEEDS = 3  # the number of member addresses that a new host is given to join the mesh
 # A new leader rounds the version of the pool's record up to the next multiple of TERM. Its records then have a higher
@@ -496,7 +495,9 @@ class Autoscaler:
                 continue
             elif key in self._starting and not self._is_leaving:
                 continue  # the stop command would find no host yet
-            elif waited_s >= _retry_delay_s(host) or not host.failures or (last_chance and host.state == STOPPING):
+            elif not host.failures or (
+                host.state == STOPPING and (waited_s >= STOP_RETRY_S * host.failures or last_chance)
+            ):
                 self._begun[key] = host.state
                 if host.state == ORDERED:
                     self._starting[key] = True
@@ -517,8 +518,8 @@ class Autoscaler:
         """Record the exit code and final output of a start or stop command."""
         if state == ORDERED:
             self._starting.pop((name, number), None)
-        # A start command that was killed may have succeeded, so it is not repeated.
-        if self._begun.get((name, number)) == state and (state == STOPPING or code > 0):
+        # A start command is never repeated: even one that has failed may have created a machine.
+        if self._begun.get((name, number)) == state == STOPPING:
             del self._begun[name, number]
         pool = self.known.get(name)
         if pool is None or not self._is_leader(pool):
@@ -582,11 +583,6 @@ class Autoscaler:
 
 def _hosts(pool: Pool) -> list[Host]:
     return [Host(*row) for row in pool.hosts]
-
-
-def _retry_delay_s(host: Host) -> float:
-    """Return how long after `host.since_s` its failed command runs again."""
-    return STOP_RETRY_S * host.failures if host.state == STOPPING else START_RETRY_S * (2**host.failures - 1)
 
 
 def _rank_by_cost(pool: Pool) -> tuple[bool, str]:

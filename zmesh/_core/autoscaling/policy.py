@@ -23,6 +23,7 @@ from zmesh._wire.messages.pools import LEAVING, ORDERED, POOL_LABEL, STOPPING, U
 LATE_FACTOR = 3  # a host that has not joined within this multiple of `boot_s` is stopped
 DEAD_S = 600.0  # a host is stopped only after appearing dead this long, since it may just be partitioned
 DEAD_REPLACED_S = 30.0  # replaces DEAD_S if the dead host keeps a full pool from starting one that is needed
+START_RETRY_S = 5  # another host is ordered this long after one whose start command failed; doubles with each such host
 USELESS_BACKOFF_MAX_S = 3600.0
 NUMBERS = 10**9  # a pool's first host number is the Unix time modulo this
 NODE_DEAD, LATE = "its node is dead", "it did not join in time"
@@ -172,8 +173,7 @@ def review(
     backing_off = backoff_s(pool, wall_s) > 0
     wanted = 0
     if not backing_off:
-        # If the start command has failed for one of several machines, try another.
-        coming = sum(host.state == ORDERED and not (host.failures and pool.places) for host in hosts)
+        coming = _count_coming(pool, hosts, wall_s)
         lacking = min(pool.least, max_hosts) - coming - sum(_serves(host, alive) for host in hosts)
         boot_s = pool.came_s or pool.boot_s
         for_groups = [hosts_for(group, pool, members, coming, boot_s) for group in groups]
@@ -267,6 +267,18 @@ def _cancel(hosts: list[Host], most: int, alive: dict[NodeID, Member], wall_s: i
     ordered = [host for host in reversed(hosts) if host.state == ORDERED]
     cancelled = ordered[: max(0, len(ordered) + sum(_serves(host, alive) for host in hosts) - most)]
     return [_stopping(host, wall_s) if host in cancelled else host for host in hosts]
+
+
+def _count_coming(pool: Pool, hosts: list[Host], wall_s: int) -> int:
+    """Return how many hosts are expected to join.
+
+    A host whose start command has failed may still join, so it counts towards the maximum until it is late. But the
+    pool soon stops expecting it, and does so at once if it can try another machine.
+    """
+    ordered = [host for host in hosts if host.state == ORDERED]
+    failed_s = [host.since_s for host in ordered if host.failures]
+    is_due = failed_s and (pool.places or wall_s - max(failed_s) >= START_RETRY_S * 2 ** (len(failed_s) - 1))
+    return len(ordered) - len(failed_s) if is_due else len(ordered)
 
 
 def _count_active(hosts: list[Host]) -> int:
