@@ -176,6 +176,20 @@ def test_hosts_that_die_together_are_replaced_although_they_were_most_of_the_mes
     assert cloud.until(lambda: len(cloud.hosts()) == 2, 90.0)
 
 
+@pytest.mark.parametrize("outage_s", [45.0, 500.0])
+def test_network_outage_costs_a_full_pool_at_most_one_host(outage_s):
+    cloud = Provider(0, seeds=1)
+    cloud.ask("seed0", **POOL | {"least": 5, "most": 5})
+    assert cloud.until(lambda: len(cloud.hosts()) == 5, 60.0)
+    cloud.run(5.0)
+    hosts = cloud.hosts()
+    cloud.cut("seed0")
+    cloud.run(outage_s)
+    cloud.heal()
+    cloud.run(60.0)
+    assert sum(node.alive for node in hosts) >= 4
+
+
 def test_work_that_needs_no_gpu_starts_hosts_without_one():
     cloud = Provider(0)
     cloud.ask("seed0", **POOL | {"name": "gpu", "resources": {"CPU": 4 * UNIT, "GPU": UNIT}})
