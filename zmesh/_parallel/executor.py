@@ -91,6 +91,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
         self._cpus = {} if max_workers else internal.node_cpus()
         self._has_grown = False  # whether the mesh has gained CPUs since then
+        self._awaiting_pool = Lock()  # one thread waits for a pool's first host on behalf of all
+        self._expects_pool = True  # False once that wait has failed
         self._limit = max_workers or INT32_MAX
         self._max_workers = max_workers or max(1, int(sum(self._cpus.values())))  # libraries read this name
         self._initializer, self._initargs, self._max_tasks_per_child = initializer, initargs, max_tasks_per_child  # type: ignore[assignment]
@@ -314,7 +316,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Return the CPUs of the nodes that may get a worker. If there are none, wait for a host of a pool."""
         if self._placement.is_automatic:
             with contextlib.suppress(Exception):  # there is no usable session, which the calls will report
-                internal.wait_for_cpus(self._has_calls)
+                with self._awaiting_pool:
+                    self._expects_pool = self._expects_pool and internal.wait_for_cpus(self._has_calls)
                 return usable_cpus()
         return {}
 

@@ -77,6 +77,25 @@ def test_pool_grows_from_zero_and_runs_all_calls(interface, nodes, tmp_path):
     assert all(host in call for call in calls(tmp_path))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("interface", "start", "messages"),
+    [
+        ("zmesh map", "echo expired; false", ["its start command failed: expired"]),
+        ("Executor", "echo expired; false", ["its start command failed: expired"]),
+        ("Executor", "true", ["waiting for a host of pool spare", "did not join in time"]),
+    ],
+)
+def test_calls_run_without_cpus_if_the_pool_cannot_deliver(interface, start, messages, nodes, tmp_path, capfd):
+    nodes.start(num_cpus=0)
+    apply_pool(start)
+    with running(interface, "few", tmp_path, ELASTIC="1") as process:
+        assert process.wait(HANGS_S) == 0
+    assert calls(tmp_path)
+    errors = capfd.readouterr().err
+    assert [errors.count(message) for message in messages] == [1] * len(messages)
+
+
 @cells("backlog")
 def test_pool_starts_a_host_for_a_long_backlog(interface, nodes, tmp_path):
     nodes.start()

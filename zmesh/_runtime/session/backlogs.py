@@ -67,7 +67,8 @@ class Backlogs:
         self._lock = threading.Lock()
         self._watches: dict[int, _Watch] = {}  # by id()
         self._is_polling = False
-        self._pool_cpus = self._pools_expire_s = 0.0
+        self._pools: list[Pool] = []
+        self._pools_expire_s = 0.0
         self._cpus: tuple[list[Shape], dict[str, float]] = [], {}
 
     def node_cpus(self) -> dict[str, float]:
@@ -80,16 +81,20 @@ class Backlogs:
 
     def pool_cpus(self) -> float:
         """Return how many CPUs the autoscaling pools have at their maximum size. May ask the node."""
+        return sum(pool.most * pool.resources["CPU"] for pool in self.cpu_pools()) / UNIT
+
+    def cpu_pools(self) -> list[Pool]:
+        """Return the autoscaling pools that may provide CPUs. May ask the node."""
         session = self._session
         if not self._can_grow or monotonic() < self._pools_expire_s:
-            return self._pool_cpus
+            return self._pools
         with session.reactor.turn():
             ticket = session.core.tickets.ask()
             session.core.effects.append(Send(session.core.node, PoolRequest(ticket.seq)))
         pools = [Pool(*row) for row in session.redeem(ticket, POOLS_TIMEOUT_S).pools]
-        self._pool_cpus = sum(pool.most * pool.resources.get("CPU", 0) for pool in pools if not pool.removed) / UNIT
+        self._pools = [pool for pool in pools if pool.most and pool.resources.get("CPU") and not pool.removed]
         self._pools_expire_s = monotonic() + POOLS_CACHED_S
-        return self._pool_cpus
+        return self._pools
 
     def watch(self, source: Source) -> None:
         """Call a bound method once a second in another thread, until it returns None or its object is deleted."""
