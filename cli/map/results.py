@@ -86,8 +86,8 @@ def _write_files(entry: Entry, files: dict[str, Data], seq: Path, folder: Path) 
 class TableResults:
     """--results FILE.csv or FILE.tsv: one row per job.
 
-    `width` returns the largest number of arguments so far, which decides the number of columns. Further arguments of a
-    later job follow its Stderr, so that all other columns stay in place.
+    `width` returns the largest number of arguments so far, which decides the number of columns. Shorter rows are
+    padded. A later job with more arguments gets a longer row, so that every row ends with Stdout and Stderr.
     """
 
     def __init__(self, path: str, names: Sequence[str], mode: str, width: Callable[[], int] = int) -> None:
@@ -111,8 +111,8 @@ class TableResults:
             ]
             self._write([*HEADER.rstrip("\n").split("\t"), *columns, "Stdout", "Stderr"])
         fields = (entry.number, entry.host, f"{entry.began:.3f}", f"{entry.seconds:.3f}", entry.sent, entry.received)
-        padded = [*arguments[: self._width], *[""] * (self._width - len(arguments))]
-        texts = [entry.command, *padded, *_decoded(out, err), *arguments[self._width :]]
+        padded = [*arguments, *[""] * (self._width - len(arguments))]
+        texts = [entry.command, *padded, *_decoded(out, err)]
         with closing_on_error(self._file):
             self._write([*map(str, (*fields, entry.code, entry.signal)), *texts])
             self._file.flush()

@@ -77,7 +77,7 @@ def test_saved_lists_work_or_cause_a_warning(words, given, output, warning):
 
 def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path):
     path = str(tmp_path / "results.csv")
-    for mode, rows in (("w", [["=1+1", "-1.5"], ["a"]]), ("a", [[], ["a", "b", "c"]])):
+    for mode, rows in (("w", [["=1+1", "-1.5"], ["a"]]), ("a", [[], ["a", "b"]])):
         results = TableResults(path, [], mode)
         for arguments in rows:
             results.add(Entry(1, ":", 0.0, 0.0, 0, 0, -1, 0, "@x"), arguments, b"-1\n-2\n", b"+cmd|x")
@@ -87,6 +87,16 @@ def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path):
     assert [(row["V1"], row["V2"]) for row in rows] == [("'=1+1", "-1.5"), ("a", ""), ("", ""), ("a", "b")]
     cells = {(row["Exitval"], row["Command"], row["Stdout"], row["Stderr"]) for row in rows}
     assert cells == {("-1", "'@x", "-1\n-2\n", "'+cmd|x")}
+
+
+def test_every_row_of_results_ends_with_the_outputs(tmp_path):
+    path = tmp_path / "results.csv"
+    results = TableResults(str(path), [], "w")
+    for arguments in (["a", "b"], ["c"], ["d", "e", "f"]):
+        results.add(Entry(1, ":", 0.0, 0.0, 0, 0, 0, 0, "x"), arguments, b"out", b"err")
+    results._file.close()
+    rows = [line.partition(",x,")[2] for line in path.read_text().splitlines()[1:]]
+    assert rows == ["a,b,out,err", "c,,out,err", "d,e,f,out,err"]
 
 
 @pytest.mark.slow
