@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import re
+import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -95,6 +96,7 @@ class TableResults:
         self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115
         self._separator = "\t" if path.endswith(".tsv") else ","
         self._names = names
+        self._has_warned = False
         self._has_header = self._file.seekable() and self._file.tell() > 0
         self._min_width, self._width = width, len(names)
         if self._has_header:
@@ -119,11 +121,19 @@ class TableResults:
 
     def _write(self, fields: Sequence[str]) -> None:
         """Write a row. Fields that contain whitespace are quoted too, as GNU parallel does."""
+        cells = [_as_text(field) for field in fields]
+        if not self._has_warned and cells != list(fields):
+            self._has_warned = True
+            print(
+                f"zmesh: in {self._file.name}, cells that a spreadsheet would run as formulas get a leading "
+                "apostrophe; use --results FILE.json to keep them unchanged",
+                file=sys.stderr,
+            )
         quoted = (
             '"' + text.replace('"', '""') + '"'
             if self._separator in text or '"' in text or _SPACE.search(text)
             else text
-            for text in map(_as_text, fields)
+            for text in cells
         )
         self._file.write(self._separator.join(quoted) + "\n")
 

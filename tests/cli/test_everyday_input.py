@@ -75,13 +75,14 @@ def test_saved_lists_work_or_cause_a_warning(words, given, output, warning):
     assert done.stderr.count(b"\n") == bool(warning)
 
 
-def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path):
+def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path, capsys):
     path = str(tmp_path / "results.csv")
     for mode, rows in (("w", [["=1+1", "-1.5"], ["a"]]), ("a", [[], ["a", "b"]])):
         results = TableResults(path, [], mode)
         for arguments in rows:
             results.add(Entry(1, ":", 0.0, 0.0, 0, 0, -1, 0, "@x"), arguments, b"-1\n-2\n", b"+cmd|x")
         results._file.close()
+        assert capsys.readouterr().err.count("FILE.json") == 1
     with open(path, newline="") as file:
         rows = list(csv.DictReader(file))
     assert [(row["V1"], row["V2"]) for row in rows] == [("'=1+1", "-1.5"), ("a", ""), ("", ""), ("a", "b")]
@@ -89,7 +90,7 @@ def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path):
     assert cells == {("-1", "'@x", "-1\n-2\n", "'+cmd|x")}
 
 
-def test_every_row_of_results_ends_with_the_outputs(tmp_path):
+def test_every_row_of_results_ends_with_the_outputs(tmp_path, capsys):
     path = tmp_path / "results.csv"
     results = TableResults(str(path), [], "w")
     for arguments in (["a", "b"], ["c"], ["d", "e", "f"]):
@@ -97,6 +98,7 @@ def test_every_row_of_results_ends_with_the_outputs(tmp_path):
     results._file.close()
     rows = [line.partition(",x,")[2] for line in path.read_text().splitlines()[1:]]
     assert rows == ["a,b,out,err", "c,,out,err", "d,e,f,out,err"]
+    assert not capsys.readouterr().err
 
 
 @pytest.mark.slow
