@@ -81,6 +81,7 @@ class Pipeline:
             window=None if rows_max is None else 1,
         )
         self._done = 0  # the finished tasks of the first stage
+        self._is_paused = False  # the consumer has not asked for the next block, so more hosts would get no task
         self._is_short = rows_max is not None  # what is there may be all that is wanted
         self._calls: dict[
             Any, tuple[Any, Assignment]
@@ -110,7 +111,9 @@ class Pipeline:
                     self._settings.report.hide()
                     held.append(block)
                     while held and not any(one.is_waiting for one in self._columns):
+                        self._is_paused = True
                         yield held.popleft()
+                        self._is_paused = False
                 elif self._calls or waits:
                     ready = self._settings.wait([*self._calls, *waits])
                     self._update_stats()
@@ -125,6 +128,8 @@ class Pipeline:
 
     def _backlogs(self) -> list[internal.Backlog]:
         """Return the pieces that wait only for the memory budget, which more hosts would raise."""
+        if self._is_paused:
+            return []
         stage, options = self._scheduler.stages[0], dict(self._line[0].resources.options)
         is_plain = self._line[0].resources.pool is None and options.keys() <= {"num_cpus"}
         if not (
