@@ -150,3 +150,16 @@ def test_task_may_limit_its_own_time_with_an_alarm(session):
         return zmesh.get(same.remote(2))
 
     assert zmesh.get(limited.remote(), timeout=HANGS_S) == 2
+
+
+class SignalsWhenUnpickled:
+    def __reduce__(self):
+        return signal.raise_signal, (int(signal.SIGALRM),)
+
+
+def test_exception_of_a_handler_during_unpickling_is_raised_by_get(on_alarm, monkeypatch):
+    monkeypatch.setattr("zmesh._runtime.host.interrupts._send_again", lambda *arguments: None)
+    ref = zmesh.put(SignalsWhenUnpickled())
+    on_alarm(expire)
+    with pytest.raises(TimeoutError, match="too slow"):
+        zmesh.get(ref)

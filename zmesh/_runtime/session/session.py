@@ -17,6 +17,7 @@ from zmesh._core import effects as fx
 from zmesh._core.records import Actor, Entry, Task
 from zmesh._core.roles.client import ClientCore
 from zmesh._options.limits import DEFAULT_NAMESPACE
+from zmesh._runtime.host.interrupts import DEFERRED, run_deferred
 from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.reactor import Reactor
@@ -235,6 +236,9 @@ class Session:
         except Exception:
             self._mark_retrieved(entries)
             raise
+        finally:
+            if DEFERRED:  # a handler raised during unpickling, and its exception must not arrive after `get` returns
+                run_deferred()
 
     def _wait_and_fetch(self, entries: list[Entry], pending: list[Entry], timeout: float | None) -> None:
         """Wait for the pending objects, and meanwhile copy those that are ready from other hosts."""
