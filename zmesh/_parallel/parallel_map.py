@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 from zmesh._api import functions as api
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._base.validation import INT32_MAX, as_integer
+from zmesh._options.tasks import shape
 from zmesh._parallel.progress_bar import with_progress
 from zmesh._runtime.session.backlogs import Backlog
+from zmesh._wire.constraints import UNIT
 from zmesh.exceptions import MeshError, SerializationError, WorkerDiedError
 from zmesh.remote_function import RemoteFunction, remote
 
@@ -226,7 +228,7 @@ def _needs(runner: Any) -> dict[str, float]:
     options = runner._options
     if options.label_selector or not isinstance(options.scheduling_strategy, str | None):
         return {}
-    return {"CPU": options.num_cpus, "GPU": options.num_gpus, "memory": options.memory, **(options.resources or {})}
+    return {name: amount / UNIT for name, amount in shape(options).items()}
 
 
 class _Chunks:

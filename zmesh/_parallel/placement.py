@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._options.tasks import ACCELERATOR, SHARE_OF_ACCELERATOR
 from zmesh._parallel.worker import Worker
 from zmesh.remote_function import remote
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -51,6 +52,8 @@ class Placement:
 def needs_of(options: Mapping[str, Any]) -> dict[str, float]:
     """Return the resources that a call with these options uses. One that reserves no CPU still uses one."""
     amounts = {"CPU": options.get("num_cpus") or 1, "GPU": options.get("num_gpus"), "memory": options.get("memory")}
+    if options.get("accelerator_type") is not None:
+        amounts[f"{ACCELERATOR}{options['accelerator_type']}"] = SHARE_OF_ACCELERATOR
     return {name: amount for name, amount in {**amounts, **(options.get("resources") or {})}.items() if amount}
 
 
