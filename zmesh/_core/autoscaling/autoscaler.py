@@ -538,6 +538,9 @@ class Autoscaler:
                 hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), error=error))
         if hosts != list(pool.hosts):
             self._change(dataclasses.replace(pool, hosts=[*hosts]), self._members(), now)
+        if len(hosts) < len(pool.hosts):  # a replacement may be waiting for the stopped host's place
+            self._timers.cancel(self._timer)
+            self._timer = self._timers.set(now, self._review_pools)
 
     def _pools_without_successor(self, statuses: list[MemberStatus]) -> list[Pool]:
         """Return the pools that this node leads, and that no other node could take over."""
