@@ -18,6 +18,7 @@ from zmesh._api import functions as api
 from zmesh._api.observer import Observer, publish
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import streams
+from zmesh._jobs.backlogs import backlogs_of
 from zmesh._jobs.job_table import JobTable, Run, SyncReply
 from zmesh._jobs.log_directory import create_log_directory, evict_files, job_of_file, log_name, restore_log_directory
 from zmesh._jobs.peers import NOT_READY, Peers, poll
@@ -203,11 +204,7 @@ class JobManager:
 
     def _backlogs(self) -> list[internal.Backlog]:
         """Return the jobs that wait for a host, grouped by their resources."""
-        waits: dict[tuple[tuple[str, float], ...], list[float]] = {}
-        for order in (record.order for record in self._unplaced):
-            needs = tuple(sorted({"CPU": order.num_cpus, **order.resources}.items()))
-            waits.setdefault(needs, []).append(max(1.0, time.time() - order.submitted_s))
-        return [internal.Backlog(dict(needs), len(each), stalled_s=max(each)) for needs, each in waits.items()]
+        return backlogs_of(self._unplaced, self._published, time.time())
 
     def _lend(self) -> None:
         """Release the CPUs of commands that have connected to the mesh, because their own tasks need them."""
