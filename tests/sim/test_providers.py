@@ -116,6 +116,21 @@ def test_orders_become_rare_while_hosts_lack_the_promised_resources(least):
     assert len(cloud.started) <= 4
 
 
+@pytest.mark.parametrize("has_other_work", [True, False])
+def test_task_that_fits_no_host_does_not_keep_other_work_from_growing_the_pool(has_other_work):
+    class Smaller(Provider):
+        def _rows(self, node):
+            large = [({"CPU": 5 * UNIT}, 1, 1.0)]
+            rows = super()._rows(node)
+            return [row | {"work": row["work"] + large * (row["name"] == "seed0")} for row in rows]
+
+    cloud = Smaller(0, seeds=1)
+    cloud.ask("seed0", **POOL | {"resources": {"CPU": 5 * UNIT}, "idle_s": 300.0, "most": 8})
+    cloud.tasks = [1000.0] * 200 * has_other_work
+    cloud.run(300.0)
+    assert len(cloud.started) == (8 if has_other_work else 1)
+
+
 def test_orders_become_rare_while_hosts_stay_idle_beside_stalled_work():
     class Unusable(Provider):
         def _rows(self, node):

@@ -189,7 +189,8 @@ class Autoscaler:
             else "a host did not join in time"
         )
         left_s = backoff_s(pool, now + self._clock())
-        return f"{cause}, so no host is started for {left_s:.0f} s" if left_s else ""
+        exception = ", except for work that its busy hosts can run" if pool.useless else ""
+        return f"{cause}, so no host is started for {left_s:.0f} s{exception}" if left_s else ""
 
     # Replication.
 

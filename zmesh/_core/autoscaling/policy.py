@@ -133,12 +133,16 @@ def is_wanted(pool: Pool, work: Sequence[Work], stalls: Sequence[Stall], groups:
 
 def _fitting(pool: Pool, work: Sequence[Work], stalls: Sequence[Stall], groups: Sequence[Group]) -> list[Shape]:
     shapes = [item.needs for item in work if item.tasks] + [item.needs for item in stalls]
-    for group in groups:
-        bundles = list(group.bundles.values())
-        if group.strategy == "STRICT_PACK":
-            bundles = [{name: sum(other.get(name, 0) for other in bundles) for shape in bundles for name in shape}]
-        shapes += bundles
+    shapes += [shape for group in groups for shape in _shapes_of(group)]
     return [shape for shape in shapes if slots(pool.resources, shape)]
+
+
+def _shapes_of(group: Group) -> list[Shape]:
+    """Return the parts of a placement group that must each fit on one host."""
+    bundles = list(group.bundles.values())
+    if group.strategy == "STRICT_PACK":
+        return [{name: sum(other.get(name, 0) for other in bundles) for shape in bundles for name in shape}]
+    return bundles
 
 
 def review(
@@ -171,8 +175,13 @@ def review(
     hosts = _cancel(hosts, min(pool.least, max_hosts) if is_unwanted else max_hosts, alive, wall_s)
     hosts = _shrink(pool, hosts, alive, max_hosts, wall_s)
     backing_off = backoff_s(pool, wall_s) > 0
+    working = _working_despite_backoff(pool, hosts, alive, wall_s)
+    if working:
+        work = [item for item in work if _any_can_run(working, item.needs)]
+        stalls = [item for item in stalls if _any_can_run(working, item.needs)]
+        groups = [item for item in groups if all(_any_can_run(working, shape) for shape in _shapes_of(item))]
     wanted = 0
-    if not backing_off:
+    if working or not backing_off:
         coming = _count_coming(pool, hosts, wall_s)
         lacking = min(pool.least, max_hosts) - coming - sum(_serves(host, alive) for host in hosts)
         boot_s = pool.came_s or pool.boot_s
@@ -256,9 +265,26 @@ def _mark_useless(
             if shapes and not lacks and pool.failed_s < host.since_s < wall_s - pool.idle_s - 2 * STALL_MIN_S:
                 useless = 0  # this later host would have been found useless by now
             continue
-        useless += not backoff_s(pool, wall_s)  # hosts that were ordered together count once
-        pool, hosts[index] = _after_failure(pool, host, wall_s), host._replace(error=error)
+        hosts[index] = host._replace(error=error)
+        is_backing_off = backoff_s(pool, wall_s) > 0
+        useless += not is_backing_off  # hosts that were ordered together count once
+        if not (is_backing_off and pool.useless and lacks and host.since_s > pool.failed_s + LATE_FACTOR * pool.boot_s):
+            pool = _after_failure(pool, host, wall_s)  # unless it was ordered for other work, during the backoff
     return dataclasses.replace(pool, hosts=[*hosts], useless=useless)
+
+
+def _working_despite_backoff(pool: Pool, hosts: list[Host], alive: dict[NodeID, Member], wall_s: int) -> list[Member]:
+    """Return the busy hosts of a pool that backs off only because hosts were useless for some work.
+
+    They show that the pool is useful for other work, for which it therefore keeps growing.
+    """
+    if not backoff_s(pool, wall_s) or wall_s < pool.failed_s + LATE_FACTOR * pool.boot_s:
+        return []  # the first part of a backoff may be due to a late host
+    return [alive[host.node] for host in hosts if _serves(host, alive) and not alive[host.node].idle_s]
+
+
+def _any_can_run(members: Sequence[Member], needs: Shape) -> bool:
+    return any(slots(member.total, needs) for member in members)
 
 
 def _cancel(hosts: list[Host], most: int, alive: dict[NodeID, Member], wall_s: int) -> list[Host]:
