@@ -79,7 +79,9 @@ class Submitter:
         self._admitted = frozenset([self._job_env.node])  # the nodes on which `_function` runs jobs
         self._function = self._job_function()
         # Submit an empty batch, so that a worker starts while this process finishes its imports and lists the nodes.
-        self._warm_up = None if settings.jobs or settings.on else self._function.remote([])
+        # It requests a CPU, so in a mesh without any it would wait for a pool that has just failed to deliver.
+        has_cpus = any(self._node_cpus.values())
+        self._warm_up = None if settings.jobs or settings.on or not has_cpus else self._function.remote([])
 
     def _job_function(self) -> Any:
         function = job_function(self._job_env, self._name, live=self.live, nodes=self._admitted)
