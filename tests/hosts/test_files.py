@@ -297,6 +297,16 @@ with zmesh.Executor(1, options={"resources": {"h1": 0.01}}) as executor:
     assert Project(cluster).run(code).count("params changed here between calls") == 1
 
 
+def test_a_file_that_is_edited_before_a_second_actor_of_a_class_gets_a_warning(cluster):
+    code = """
+Reader = on(1, type("Reader", (), {"read": lambda self: open("params").read()}))
+for text in "ab":
+    save("params", text)
+    zmesh.get(Reader.remote().read.remote())
+"""
+    assert Project(cluster).run(code).count("params changed here between calls") == 1
+
+
 def test_equal_lines_that_several_hosts_append_get_a_warning(cluster):
     code = "zmesh.get([on(host, lambda: print('done', file=open('count', 'a'))).remote() for host in (1, 2)])"
     assert "tasks on host-1, host-2 left the same contents in count," in Project(cluster).run(code)

@@ -81,6 +81,7 @@ class Actors:
         """
         payload, inputs = self.pack(spec, args, kwargs)
         session, core = self._session, self._session.core
+        session.tasks.check_sent_files(spec)
         with session.reactor.turn() as now:
             handle = core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
             core.submission.start_actor(handle, now)
@@ -115,6 +116,7 @@ class Actors:
             SerializationError, StoreFullError: see `create`.
             MeshError: the node was lost.
         """
+        self._session.tasks.check_sent_files(spec)
         packed_description = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
         if detached:
             entry, packed_description, created = self.detached.create(

@@ -192,9 +192,14 @@ class Tasks:
             return [ObjectRef(entry, self._session) for entry in entries]
 
     def check_files_of(self, cls: type) -> None:
-        """Check the files that were sent with an actor class, as those of a function are checked before each call."""
-        if self.check_files and self._actor_specs and (spec := self._actor_specs.get(cls)) is not None:
-            self.check_files(spec.options["program"][0])
+        """Check the files that were sent with an actor class, for a call that one of its actors will run."""
+        if self._actor_specs and (spec := self._actor_specs.get(cls)) is not None:
+            self.check_sent_files(spec)
+
+    def check_sent_files(self, spec: Spec) -> None:
+        """Warn if the files that were sent with a function or class have been edited since."""
+        if self.check_files and (program := spec.options.get("program")):
+            self.check_files(program[0])
 
     def _check_files_and_submit(
         self,
@@ -203,8 +208,7 @@ class Tasks:
         kwargs: dict[str, Any],
         captured: change_detection.CapturedGlobals | None = None,
     ) -> Any:
-        if self.check_files and (program := spec.options.get("program")):
-            self.check_files(program[0])
+        self.check_sent_files(spec)
         return Tasks.submit(self, spec, args, kwargs, captured)
 
     def submit(
