@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from cli.node import up
-from zmesh._install import indexes, packages, wheels
+from zmesh._install import build, indexes, packages, wheels
 
 
 @pytest.fixture
@@ -118,3 +118,19 @@ def test_install_is_refused_before_any_host_is_contacted(arguments, message, tmp
     monkeypatch.setitem(sys.modules, "uv", None)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     assert message in str(CliRunner().invoke(up, ["--install", *arguments]).exception)
+
+
+@pytest.mark.parametrize(("recorded", "is_changed"), [("1.0", False), ("2.0", True)])
+def test_a_host_whose_packages_were_changed_is_not_called_up_to_date(
+    recorded, is_changed, tmp_path, monkeypatch, capsys
+):
+    site = tmp_path / "env/lib/python3/site-packages"
+    site.mkdir(parents=True)
+    installed(site, "meter")
+    (tmp_path / "env" / build.READY_FILE).write_text(json.dumps({"versions": {"meter": recorded}}))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(build, "_is_usable", lambda python: True)
+    build.main({"environment": "env", "archives": {}})
+    error = json.loads(capsys.readouterr().out).get("error", "")
+    assert error.startswith("meter changed in its environment") == is_changed
+    assert site.exists()

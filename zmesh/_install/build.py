@@ -81,6 +81,7 @@ def main(request: dict[str, Any]) -> None:
             _receive(request["archives"])
             if (environment / READY_FILE).exists() and _is_usable(environment / "bin/python"):
                 reply = json.loads((environment / READY_FILE).read_text())
+                _require_unchanged(environment, reply["versions"])
             else:
                 reply = _Builder(environment, request).build()
         except (BuildError, OSError, subprocess.TimeoutExpired) as error:
@@ -96,6 +97,21 @@ def _is_usable(python: Path) -> bool:
         return False
     process = subprocess.run([python, "-I", "-c", "import zmesh"], capture_output=True, check=False)
     return b"No module named 'zmesh'" not in process.stderr  # other failures may pass, and a node may be running in it
+
+
+def _installed(environment: Path) -> list[importlib.metadata.Distribution]:
+    path = glob.glob(f"{glob.escape(str(environment))}/lib/python*/site-packages")
+    return list(importlib.metadata.distributions(path=path))
+
+
+def _require_unchanged(environment: Path, versions: dict[str, str]) -> None:
+    """Raise if a package was replaced or removed. The environment cannot be rebuilt while a node may run in it."""
+    present = {(normalize(package.name), package.version) for package in _installed(environment)}
+    if changed := sorted(name for name, _ in versions.items() - present):
+        raise BuildError(
+            f"{', '.join(changed)} changed in its environment after the installation. Stop its node, remove "
+            f"{environment} there, and repeat this command"
+        )
 
 
 def _receive(sizes: dict[str, int]) -> None:
@@ -149,7 +165,7 @@ class _Builder:
             (self._environment / "bin/uv").symlink_to(self._uv)
         self._verify()
         reply = {
-            "versions": {normalize(package.name): package.version for package in self._installed()},
+            "versions": {normalize(package.name): package.version for package in _installed(self._environment)},
             "archives": [source["location"] for source in self._used.values() if source["kind"] == "archive"],
         }
         (self._environment / "partial").write_text(json.dumps(reply))
@@ -174,7 +190,7 @@ class _Builder:
 
     def _reject_namesakes(self, sources: dict[str, Source]) -> None:
         """Leave a package to its next source if the index has other code under its name and version."""
-        for distribution in self._installed():
+        for distribution in _installed(self._environment):
             name = normalize(distribution.name)
             if (
                 name in self._used
@@ -189,7 +205,7 @@ class _Builder:
         known = {package["name"] for package in self._packages}
         requirements = [
             requirement
-            for package in self._installed()
+            for package in _installed(self._environment)
             for requirement in package.requires or ()
             if re.search(r";.*(platform|os_name)", requirement)
             and not re.search(r";.*\bextra\b", requirement)
@@ -214,10 +230,6 @@ class _Builder:
         )
         if process.returncode:
             raise BuildError(f"the new environment cannot run a task:\n{_tail(process.stderr)}")
-
-    def _installed(self) -> list[importlib.metadata.Distribution]:
-        path = glob.glob(f"{glob.escape(str(self._environment))}/lib/python*/site-packages")
-        return list(importlib.metadata.distributions(path=path))
 
     def _pip_install(self, requirements: list[str], options: list[str]) -> str:
         options = [*options, *["--no-index"] * self._request["no_index"], "--directory", str(self._environment)]
