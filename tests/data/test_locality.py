@@ -2,9 +2,11 @@
 
 import random
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import zmesh
 from zmesh.data._engine import locality
 from zmesh.data._engine.pieces import Block
 
@@ -47,3 +49,16 @@ def test_a_reader_gets_the_blocks_of_its_host_only_until_it_is_far_ahead():
 @pytest.mark.parametrize("hints", [None, 5, ["a"], ["a", "a"], [None, object()]])
 def test_hints_that_distinguish_no_hosts_are_ignored(hints):
     assert locality.hosts_of_hints(hints, 2) == []
+
+
+@pytest.mark.slow
+def test_the_first_rows_go_to_the_reader_whose_hint_names_their_host():
+    with zmesh.init("local", num_cpus=2), ThreadPoolExecutor(2) as threads:
+        dataset = zmesh.data.range(80_000, override_num_blocks=2).materialize()
+        hints = ["another node", locality.host_of_block(dataset._materialized_blocks()[0])]
+        _, local = dataset.split(2, equal=True, locality_hints=hints)
+        assert local.min("id") == 0
+        shards = dataset.streaming_split(2, locality_hints=hints)
+        other, local = threads.map(lambda shard: [n for batch in shard.iter_batches() for n in batch["id"]], shards)
+    assert local[0] == 0
+    assert sorted(other + local) == list(range(80_000))
