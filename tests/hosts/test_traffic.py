@@ -181,7 +181,7 @@ SHARDS = """
 import zmesh.data
 def widen(batch):
     time.sleep(0.3)
-    return {"id": batch["id"], "x": noise(len(batch["id"]) / 500).reshape(len(batch["id"]), -1)}
+    return {"id": batch["id"], "x": np.random.default_rng().integers(0, 2**63, (len(batch["id"]), 250))}
 dataset = zmesh.data.range(8001, override_num_blocks=8).map_batches(widen, batch_size=None).materialize()
 class Reader:
     def read(self, shard):
