@@ -120,7 +120,7 @@ class Victim:
         self.totals = self.demand.totals
         self._is_mesh = self._is_mesh or len(self.totals) > 1
         for queue in self.queues.values():
-            members = self.demand.cpus()
+            members = self.demand.cpus() if queue.homes else {}
             if orphans := [task for site in queue.homes.values() if site.host not in members for task in site]:
                 for task in reversed(orphans):
                     queue.remove(task)

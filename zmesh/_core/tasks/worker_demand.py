@@ -60,7 +60,6 @@ class WorkerDemand:
         self._groups = groups
         self._returned = returned
         self.totals: list[Shape] = []
-        self._cpus: dict[NodeID, int] = {}
         self.waiting = WaitingShapes(timers, self._visibility_changed)
         # Queues that may have requested more workers than they now need. `release_idle` lowers their requests at once;
         # otherwise `_review` does so after a delay.
@@ -69,13 +68,11 @@ class WorkerDemand:
     def set_totals(self, totals: Iterable[Shape]) -> None:
         """Update the total resources of each member of the mesh."""
         self.totals = [dict(total) for total in totals]
-        self._cpus = {}
         self.waiting.resize(sum(total.get("CPU", 0) for total in self.totals) // UNIT)
 
     def cpus(self) -> dict[NodeID, int]:
-        """Return the number of CPUs of each member. Most workers submit nothing, and never need it."""
-        self._cpus = self._cpus or {host_of(total): total.get("CPU", 0) // UNIT for total in self.totals}
-        return self._cpus
+        """Return the number of CPUs of each member."""
+        return {host_of(total): total.get("CPU", 0) // UNIT for total in self.totals}
 
     def capacity(self, queue: TaskQueue) -> dict[NodeID, int]:
         """Return how many workers of a queue each suitable host can run at once. It is empty for a placement group."""
