@@ -1,6 +1,8 @@
 """Sends a writable `numpy.memmap` to joblib's workers as a reference to its file, so that their writes reach the file.
 
-Read-only and copy-on-write maps are sent as values, like any array, and so work on every host.
+Read-only and copy-on-write maps are sent as values, like any array, and so work on every host. A plain view
+inside another argument, such as a column of a DataFrame, is usually only read. It is therefore mapped where the file is
+shared, and copied elsewhere. A write to such a copy causes a warning.
 """
 
 import functools
@@ -9,11 +11,16 @@ import os
 import socket
 import sys
 import threading
+import weakref
+import zlib
+from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
 from zmesh import _system
 from zmesh._api import internal
 from zmesh._base import pickling
+from zmesh._base.dataclass import dataclass
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
 
@@ -22,7 +29,23 @@ _ADVICE = (
     "with mode='r' or pass numpy.array(memmap)"
 )
 
+CHECK_SHARE_MAX = 0.05  # of a worker's time, for a copy that outlives its batch
+
 _thread = threading.local()  # `pickle`: the pickle of this thread in which memmaps are sent by reference
+
+
+@dataclass(slots=True)
+class _Copy:
+    """A worker's copy of a view whose file it does not share."""
+
+    path: str
+    checksum: int
+    array: "weakref.ref[Any]"
+    held: Any  # the array, until its first check
+    due_s: float = 0.0
+
+
+_copies: list[_Copy] = []
 
 
 class ByReference:
@@ -83,16 +106,58 @@ def _reduce_memmap(array: Any) -> Any:
 
 
 def _reduce_view(array: Any) -> Any:
-    """Reduce a plain view of a writable memmap, such as a column of a DataFrame, which most calls only read.
-
-    If the call may run on another host, it gets a read-only copy. Reading then works anywhere, and no write is lost.
-    """
+    """Reduce a plain view of a writable memmap. Its values are included if the call may be unable to map the file."""
     if not _is_by_reference(array):
         return None
+    path = writable_map_of(array).filename
+    mapping = None if _file_identity(path) is None else FileView(array).__reduce__()[1]
     is_alone = len(internal.node_cpus()) == 1 and not internal.node_info().relay and not internal.planned_pool_cpus()
-    if is_alone and _file_identity(writable_map_of(array).filename) is not None:
-        return FileView(array).__reduce__()
-    return sys.modules["numpy"].broadcast_to, (array.copy(), array.shape)
+    if is_alone and mapping:
+        return _map_again, mapping
+    return _view_loader(), (array.copy("A"), str(path or "a temporary file"), mapping)
+
+
+@functools.cache
+def _view_loader() -> Callable[..., Any]:
+    # A local function is pickled by value, so workers of earlier releases can load it. They use the values.
+    def load(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
+        from zmesh.util import _memmaps
+
+        return _memmaps.map_or_copy(values, path, mapping) if hasattr(_memmaps, "map_or_copy") else values
+
+    return load
+
+
+def map_or_copy(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
+    """Return an array that maps the file if this host shares it, and otherwise a copy that `written_copies` checks."""
+    if mapping and _file_identity(path) == mapping[1]:
+        return _map_again(*mapping)
+    array = values.copy("A")  # it owns its memory, so its views keep it alive
+    _copies.append(_Copy(path, _checksum(array), weakref.ref(array), array))
+    return array
+
+
+def written_copies() -> list[str]:
+    """Return a warning for each copy that the calls of this worker have changed since the last time."""
+    warnings = []
+    for copy in list(_copies):
+        array, copy.held, began_s = copy.array(), None, monotonic()
+        if array is None:
+            _copies.remove(copy)
+        elif began_s >= copy.due_s:
+            if _checksum(array) != copy.checksum:
+                _copies.remove(copy)
+                warnings.append(
+                    f"a call wrote to a view of the numpy.memmap of {copy.path} on a host that cannot share that file, "
+                    "so the file lacks the write. Return the results from the calls instead. If the array is only "
+                    "scratch space, pass a copy of it"
+                )
+            copy.due_s = began_s + (monotonic() - began_s) / CHECK_SHARE_MAX
+    return warnings
+
+
+def _checksum(array: Any) -> int:
+    return zlib.crc32(array.ravel("A").view("u1"))
 
 
 @functools.cache

@@ -13,12 +13,13 @@ from joblib.parallel import ParallelBackendBase
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._base.log import Log
 from zmesh._parallel.callables import edited_modules
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.worker import value_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
-from zmesh.util._memmaps import ByReference, FileView, writable_map_of
+from zmesh.util._memmaps import ByReference, FileView, writable_map_of, written_copies
 from zmesh.util._private_api import private_api
 
 with private_api("joblib", "1.6"):
@@ -37,6 +38,8 @@ _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
 _idle_executors: dict[tuple[Any, ...], tuple[Executor, tuple[Any, ...]]] = {}
 _lock = threading.Lock()
 _expiry: threading.Timer | None = None
+_warned: set[str] = set()
+_log = Log("zmesh.joblib")
 
 
 def register() -> None:
@@ -143,9 +146,12 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def retrieve_result_callback(self, out: "Future[Any]") -> Any:
         """Return the results of a finished batch."""
-        results, seconds = out.result()
+        results, seconds, *warnings = out.result()
+        for warning in set(warnings) - _warned:
+            _warned.add(warning)
+            _log.warning("zmesh: %s", warning)
         super().batch_completed(len(results), seconds)
-        return results
+        return list(results)
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
         """Do nothing. This duration includes queueing, so on a busy machine it would keep batches small."""
@@ -188,12 +194,12 @@ def _size(value: Any) -> int:
     return max(sys.getsizeof(value), *(getattr(one, "nbytes", 0) for one in (value, data)))
 
 
-def _run(batch: Any) -> tuple[list[Any], float]:
-    """Run a batch in a worker. Return the results, and the seconds that it took."""
+def _run(batch: Any) -> tuple[Any, ...]:
+    """Run a batch in a worker. Return the results and the seconds that it took, followed by any warnings."""
     started_s = monotonic()
     register()  # its calls may name the backend, too
     batch.items = [
         (function, tuple(map(value_of, args)), {name: value_of(one) for name, one in kwargs.items()})
         for function, args, kwargs in batch.items
     ]
-    return batch(), monotonic() - started_s
+    return batch(), monotonic() - started_s, *written_copies()

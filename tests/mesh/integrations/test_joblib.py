@@ -1,6 +1,5 @@
 """joblib and scikit-learn with the workers of the mesh: the same results as with loky, and aborts that stop work."""
 
-import contextlib
 import multiprocessing
 import os
 import pathlib
@@ -175,14 +174,31 @@ def test_writes_reach_a_memmap_inside_an_argument_or_a_closure(tmp_path):
 
 
 @pytest.mark.usefixtures("here")
-@pytest.mark.parametrize("nodes", [1, 2])
-def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_raise(tmp_path, nodes, monkeypatch):
-    output = np.memmap(tmp_path / "file", "i8", "w+", shape=3)
-    nested = {"view": np.asarray(output)}
-    monkeypatch.setattr("zmesh._api.internal.node_cpus", lambda: dict.fromkeys("ab"[:nodes], 1.0))
-    with pytest.raises(ValueError, match="read-only") if nodes > 1 else contextlib.nullcontext():
-        joblib.Parallel()(joblib.delayed(lambda given: assign(given["view"], 0, 7))(nested) for _ in range(2))
-    assert joblib.Parallel()([joblib.delayed(lambda given: given["view"][0])(nested)]) == [7 if nodes == 1 else 0]
+@pytest.mark.parametrize("place", ["one node", "shared", "other host", "deleted"])
+@pytest.mark.parametrize("view", [np.asarray, lambda array: np.asarray(array)[::-1], lambda array: np.asarray(array).T])
+def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_warn(
+    tmp_path, place, view, monkeypatch, caplog
+):
+    output = np.memmap(tmp_path / "file", "i8", "w+", shape=(3, 2))
+    output[:] = 1
+    nested = {"view": view(output)}
+    monkeypatch.setattr("zmesh._api.internal.node_cpus", lambda: dict.fromkeys("a" if place == "one node" else "ab", 1))
+    if place == "other host":
+        monkeypatch.setattr("zmesh.util._memmaps._boot_id", lambda: "another")
+    if place == "deleted":
+        (tmp_path / "file").unlink()
+
+    def write(given):
+        array = given.pop("view")
+        array[0, 0] = 7
+        return array[0, 0]
+
+    assert joblib.Parallel()(call(lambda given: given["view"].sum(), nested) for _ in range(2)) == [6, 6]
+    assert not caplog.text
+    for _ in range(2):
+        assert joblib.Parallel()([call(write, nested)]) == [7]
+    is_shared = place in ("one node", "shared")
+    assert (nested["view"][0, 0], caplog.text.count("lacks the write")) == ((7, 0) if is_shared else (1, 1))
 
 
 @pytest.mark.usefixtures("here")
