@@ -181,18 +181,20 @@ def test_pool_tries_the_next_machine_if_one_is_down(most, seconds):
     assert (cloud.machines[0], "eve" in cloud.machines) == ("dan", True)
 
 
-def test_hosts_that_die_together_are_replaced_although_they_were_most_of_the_mesh():
+@pytest.mark.parametrize(("most", "seconds"), [(4, 60.0), (2, 660.0)])
+def test_hosts_that_die_together_are_replaced_although_they_were_most_of_the_mesh(most, seconds):
     cloud = Provider(0, seeds=1)
-    cloud.ask("seed0", **POOL | {"least": 2, "most": 2})
+    cloud.ask("seed0", **POOL | {"least": 2, "most": most})
     assert cloud.until(lambda: len(cloud.hosts()) == 2, 60.0)
     cloud.run(5.0)
     for node in cloud.hosts():
         cloud.die(node)
-    assert cloud.until(lambda: len(cloud.hosts()) == 2, 90.0)
+    assert cloud.until(lambda: len(cloud.hosts()) == 2, seconds)
+    assert cloud.most <= most
 
 
 @pytest.mark.parametrize("outage_s", [45.0, 500.0])
-def test_network_outage_costs_a_full_pool_at_most_one_host(outage_s):
+def test_network_outage_costs_a_full_pool_no_host(outage_s):
     cloud = Provider(0, seeds=1)
     cloud.ask("seed0", **POOL | {"least": 5, "most": 5})
     assert cloud.until(lambda: len(cloud.hosts()) == 5, 60.0)
@@ -202,7 +204,7 @@ def test_network_outage_costs_a_full_pool_at_most_one_host(outage_s):
     cloud.run(outage_s)
     cloud.heal()
     cloud.run(60.0)
-    assert sum(node.alive for node in hosts) >= 4
+    assert (cloud.hosts(), cloud.stopped) == (hosts, [])
 
 
 def test_work_that_needs_no_gpu_starts_hosts_without_one():

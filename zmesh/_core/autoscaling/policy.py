@@ -22,7 +22,6 @@ from zmesh._wire.messages.pools import LEAVING, ORDERED, POOL_LABEL, STOPPING, U
 
 LATE_FACTOR = 3  # a host that has not joined within this multiple of `boot_s` is stopped
 DEAD_S = 600.0  # a host is stopped only after appearing dead this long, since it may just be partitioned
-DEAD_REPLACED_S = 30.0  # replaces DEAD_S for one host at a time, if a full pool needs to start another
 START_RETRY_S = 5  # another host is ordered this long after one whose start command failed; doubles with each such host
 USELESS_BACKOFF_MAX_S = 3600.0
 NUMBERS = 10**9  # a pool's first host number is the Unix time modulo this
@@ -191,8 +190,6 @@ def review(
     number, names = pool.number, [member.name for member in members]
     free = [machine for machine in pool.places if machine not in [host.machine for host in hosts]]
     room = min(max_hosts - len(hosts), len(free) if pool.places else max_hosts)
-    if wanted > 0 >= room:
-        hosts = _stop_one_dead(hosts, members, wall_s)
     for _ in range(min(wanted, room)):
         while f"{pool.name}-{number}" in names:
             number += 1
@@ -292,18 +289,6 @@ def _cancel(hosts: list[Host], most: int, alive: dict[NodeID, Member], wall_s: i
     ordered = [host for host in reversed(hosts) if host.state == ORDERED]
     cancelled = ordered[: max(0, len(ordered) + sum(_serves(host, alive) for host in hosts) - most)]
     return [_stopping(host, wall_s) if host in cancelled else host for host in hosts]
-
-
-def _stop_one_dead(hosts: list[Host], members: Sequence[Member], wall_s: int) -> list[Host]:
-    """Make room in a full pool by stopping the host that has been dead longest, unless another is coming or going.
-
-    Hosts that appear dead may only be unreachable. Then the replacement cannot join either, so the others are spared.
-    """
-    if any(host.state != UP for host in hosts):
-        return hosts
-    dead_s = {member.node: member.dead_s for member in members if member.dead_s > DEAD_REPLACED_S}
-    first = max((host for host in hosts if host.node in dead_s), key=lambda host: dead_s[host.node], default=None)
-    return [_stopping(host, wall_s) if host is first else host for host in hosts]
 
 
 def _count_coming(pool: Pool, hosts: list[Host], wall_s: int) -> int:
