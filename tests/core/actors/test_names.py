@@ -399,3 +399,17 @@ def test_name_is_freed_if_its_actor_exits_during_reregistration(seed: int) -> No
     net.pass_time(SETTLE_S)
     assert net.holders("a") == []
     assert net.lost == []
+
+
+@pytest.mark.parametrize("is_settled", [True, False])
+@pytest.mark.parametrize("index", range(3))
+def test_name_is_free_if_its_actor_is_gone_before_the_request_is_answered(index: int, is_settled: bool) -> None:
+    net = Net(3)
+    for node in () if is_settled else net.living:
+        net.names[node].met(net.now)
+    node = net.living[index]
+    request = net.take(node, "a")
+    net.names[node].actor_gone(actor_id(net.client(node), 1))
+    net.pass_time(SETTLE_S)
+    assert request in net.told
+    assert net.find("a") == [()] * 3

@@ -163,3 +163,35 @@ def test_exception_of_a_handler_during_unpickling_is_raised_by_get(on_alarm, mon
     on_alarm(expire)
     with pytest.raises(TimeoutError, match="too slow"):
         zmesh.get(ref)
+
+
+@pytest.mark.parametrize(
+    ("part", "method"),
+    [
+        ("submission", "new_actor"),
+        ("nested", "promote"),
+        ("actors", "ask_name"),
+        ("submission", "start_actor"),
+        ("nested", "claim_by_id"),
+        ("actors", "abandon"),
+        ("actors", "set_current_id"),
+    ],
+)
+def test_interrupted_creation_of_a_named_actor_leaks_neither_actor_nor_name(session, part, method, monkeypatch):
+    owner, named = getattr(session.core, part), Echo.options(name=method, get_if_exists=True)
+    original, before = getattr(owner, method), set(session.core.actors.known)
+
+    def interrupted(*args, **kwargs):
+        monkeypatch.undo()
+        signal.raise_signal(signal.SIGUSR1)
+        return original(*args, **kwargs)
+
+    monkeypatch.setattr(owner, method, interrupted)
+    handles = []
+    with pytest.raises(TimeoutError) as kept:  # a notebook keeps the traceback too
+        handles.extend(named.remote() for _ in range(2))
+    handles.clear()
+    until(lambda: not zmesh.status()["names"] and session.core.actors.known.keys() <= before)
+    assert zmesh.get(Echo.options(name=method).remote().same.remote(1), timeout=HANGS_S) == 1
+    assert kept.match("too slow")
+    until(lambda: not zmesh.status()["names"])

@@ -13,7 +13,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.rendezvous import hash64
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
+from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
 from zmesh._wire.messages.actors import (
     GROUPS,
     NAME_DROP,
@@ -219,6 +219,23 @@ class Names:
         entry, _ = self._ours.pop(actor, (None, b""))
         if entry is not None:
             self._drop(entry)
+        self._withdraw_requests(actor)
+
+    def _withdraw_requests(self, actor: ObjectID) -> None:
+        """End the pending requests for a dead actor's name, as if it had got the name and then died.
+
+        Its creator was interrupted while it waited. If the name's home grants the request, `answered` releases it.
+        """
+        owner = actor[:PEER_ID_BYTES]
+        if owner == node_peer(self._node):
+            return
+        asked = [key for key, one in self._asked.items() if (one.requester, one.message.actor) == (owner, actor)]
+        messages = [self._asked.pop(key).message for key in asked]
+        messages += [message for peer, message in self._waiting if (peer, message.actor) == (owner, actor)]
+        self._waiting = [(peer, message) for peer, message in self._waiting if message not in messages]
+        for message in messages:
+            found = message.namespace, message.name, actor, message.description
+            self._effects.append(Send(owner, NameReply(message.request, found)))
 
     def _drop(self, entry: Registration) -> None:
         self.ask(node_peer(self._node), NameRequest(0, NAME_DROP, entry.namespace, entry.name, entry.holder))

@@ -122,10 +122,21 @@ class Actors:
             entry, packed_description, created = self.detached.create(
                 spec, args, kwargs, called, packed_description, ordered=ordered, here=here
             )
-        else:
-            handle = self.prepare(spec, args, kwargs, name=name, ordered=ordered)
-            entry, packed_description, created = self.start_named(handle, called, packed_description)
-        return entry, description if created else _unpacked(packed_description), created
+            return entry, description if created else _unpacked(packed_description), created
+        payload, inputs = self.pack(spec, args, kwargs)
+        session = self._session
+
+        def new() -> Handle:
+            return session.core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
+
+        held: list[Entry] = []
+        try:
+            packed_description, created = self._start_named(new, called, packed_description, held)
+            description = description if created else _unpacked(packed_description)
+        except BaseException:
+            self._release(held)
+            raise
+        return held[0], description, created
 
     def prepare(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
         """Define a new actor without starting it, and return the object table entry of its handle."""
@@ -136,38 +147,58 @@ class Actors:
 
     def start_named(self, handle: Handle, called: tuple[str, str], description: bytes) -> tuple[Entry, bytes, bool]:
         """Start an actor unless its name is taken. Like `create_named`, but with a serialized description."""
-        session, core = self._session, self._session.core
-        oid = session.object_id(handle)
-        namespace, name = called
-        reason = "its name could not be registered"
+        held: list[Entry] = []
         try:
+            description, created = self._start_named(lambda: handle, called, description, held)
+        except BaseException:
+            self._release(held)
+            raise
+        return held[0], description, created
+
+    def _start_named(
+        self, new: Callable[[], Handle], called: tuple[str, str], description: bytes, held: list[Entry]
+    ) -> tuple[bytes, bool]:
+        """Return the description of the actor that has the name, and whether it is the one that `new` defines.
+
+        Args:
+            held: the references that the caller must release if this raises. Otherwise it ends up with the named
+                actor's entry alone. It changes only under the lock, so it is exact wherever a signal handler raises.
+        """
+        session, core = self._session, self._session.core
+        namespace, name = called
+        unstarted: Handle | None = None
+        try:
+            with session.reactor.lock:
+                handle = unstarted = new()
+                held.append(handle)
+            oid = session.object_id(handle)
             session.promote([handle])
             attempts = 0
             while True:
                 holder = self.ask_name(NAME_TAKE, namespace, name, oid, description)
                 assert holder is not None  # the name now belongs to this actor, or to one that registered it earlier
                 if holder.id == oid:
-                    handle.actor.called = name
                     with session.reactor.turn() as now:
+                        handle.actor.called, unstarted = name, None
                         core.submission.start_actor(handle, now)
-                    return handle, description, True
-                existing = self.claim(holder.id)
-                if existing is not None:
-                    reason = "another actor has its name"
-                    break
+                    return description, True
+                if self._claim(holder.id, held):
+                    with session.reactor.turn():
+                        unstarted = None
+                        core.actors.abandon(handle, "another actor has its name")
+                        core.references.drop(held.pop(0))
+                    return holder.description, False
                 self.await_name(name, attempts)
                 attempts += 1
         except BaseException:
-            self._abandon(handle, reason)
+            if unstarted is not None:
+                with session.reactor.turn():
+                    core.actors.abandon(unstarted, "its name could not be registered")
             raise
-        self._abandon(handle, reason)
-        return existing, holder.description, False
 
-    def _abandon(self, handle: Handle, reason: str) -> None:
-        core = self._session.core
-        with self._session.reactor.turn():
-            core.actors.abandon(handle, reason)
-            core.references.drop(handle)
+    def _release(self, held: list[Entry]) -> None:
+        self._session.reactor.dropped.extend(held)
+        self._session.reactor.nudge()
 
     def ask_name(
         self, kind: int, namespace: str, name: str, oid: bytes = b"", description: bytes = b""
@@ -183,30 +214,43 @@ class Actors:
 
     def claim(self, oid: bytes) -> Entry | None:
         """Add a reference to an actor or object by ID. Return its object table entry, or None if it is gone."""
+        held: list[Entry] = []
+        try:
+            return held[0] if self._claim(oid, held) else None
+        except BaseException:
+            self._release(held)
+            raise
+
+    def _claim(self, oid: bytes, held: list[Entry]) -> bool:
+        """Like `claim`, but append the entry to `held`, which the caller must release if this raises."""
         if actor_identity(oid) in self._killed:
-            return None
+            return False
         session, nested = self._session, self._session.core.nested
         with session.reactor.lock:
             entry, ticket = nested.claim_by_id(oid)
+            held.append(entry)
         session.wait([ticket], 1, None)
         with session.reactor.turn():
             if ticket.status == ERROR:
-                nested.unclaim(entry)
-                return None
+                nested.unclaim(held.pop())
+                return False
             session.core.actors.set_current_id(oid)
-        return entry
+        return True
 
     def find(self, namespace: str, name: str) -> tuple[Entry, Any] | None:
         """Look up a named actor. Return (object table entry, description), or None. The caller owns one reference."""
+        held: list[Entry] = []
 
-        def look_up() -> tuple[Entry, Any] | None:
+        def look_up() -> NameHolder | None:
             holder = self.ask_name(NAME_FIND, namespace, name)
-            if holder is None:
-                return None
-            existing = self.claim(holder.id)
-            return None if existing is None else (existing, _unpacked(holder.description))
+            return holder if holder is not None and self._claim(holder.id, held) else None
 
-        return look_up() or (look_up() if self.detached.await_move(namespace, name) else None)
+        try:
+            holder = look_up() or (look_up() if self.detached.await_move(namespace, name) else None)
+            return None if holder is None else (held[0], _unpacked(holder.description))
+        except BaseException:
+            self._release(held)
+            raise
 
     def await_name(self, name: str, attempts: int) -> None:
         """Sleep briefly before another attempt to register a name.
