@@ -122,3 +122,40 @@ deep = zmesh.remote(lambda: functools.reduce(lambda inner, _: [inner], range(100
 assert "setrecursionlimit() in the task" in text_of(lambda: zmesh.get(deep.remote()))
 assert "num_returns" in text_of(lambda: deep.options(num_returns=10**9))
 """)
+
+
+C_CHDIR = f"""
+import ctypes, os
+from zmesh._runtime.program import working_directory
+{INIT}
+task = zmesh.remote(lambda: __import__("os").getcwd())
+def move():
+    os.mkdir("below")
+    assert ctypes.CDLL(None).chdir(b"below") == 0
+"""
+
+
+def test_tasks_follow_a_change_of_directory_that_c_code_makes(run):
+    assert not run(f"""{C_CHDIR}
+refs, expected = [], []
+for _ in range(5):
+    refs.append(task.remote())
+    expected.append(os.getcwd())
+    move()
+assert zmesh.get(refs) == expected
+""")
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_change_of_directory_by_c_code_warns_only_if_tasks_of_a_burst_may_have_missed_it(run, has_waited):
+    errors = run(f"""{C_CHDIR}
+working_directory.INTERVAL_S = 1000
+refs = [task.remote() for _ in range(3)]
+if {has_waited}: zmesh.get(refs)
+move()
+zmesh.get(refs if {has_waited} else task.remote())
+assert zmesh.get(task.remote()) == os.getcwd()
+move()
+assert zmesh.get(task.remote()) == os.getcwd()
+""")
+    assert errors.count("without os.chdir") == (not has_waited)

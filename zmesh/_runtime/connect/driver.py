@@ -17,7 +17,7 @@ from zmesh._runtime.connect.shutdown import end_work, end_work_and_fetch
 from zmesh._runtime.connect.written_files import WrittenFiles
 from zmesh._runtime.host import descriptors, interrupts, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
-from zmesh._runtime.program import wrapped_functions
+from zmesh._runtime.program import working_directory, wrapped_functions
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session, unset_current
@@ -93,6 +93,7 @@ class DriverSession(Session):
         }
         if kind == "driver":
             wrapped_functions.wrap(change_detection.user_modules())
+            working_directory.watch()
         descriptors.raise_limit(descriptors.CLIENT_LIMIT)
         super().__init__(
             core,

@@ -2,7 +2,7 @@
 
 Assignments to `os.environ` are detected because they call `putenv` or `unsetenv`. The alternatives to wrapping are
 slower: reading the working directory for each task would delay submission, and an audit hook would be called for many
-unrelated events.
+unrelated events. working_directory.py notices what C code does.
 """
 
 import functools
@@ -13,7 +13,7 @@ import types
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from zmesh._runtime.program import notebook
+from zmesh._runtime.program import notebook, working_directory
 
 _FUNCTIONS = ((os, "chdir"), (os, "fchdir"), (os, "putenv"), (os, "unsetenv"), (importlib, "reload"))
 
@@ -42,6 +42,7 @@ def wrap(importers: Iterable[types.ModuleType] = ()) -> None:
 
 def restore() -> None:
     """Undo `wrap`, except for functions that other code has replaced since."""
+    working_directory.stop()
     while _replaced:
         namespace, name, original = _replaced.pop()
         if getattr(wrapper := namespace.get(name), "_zmesh_original", None) is original:
@@ -55,6 +56,8 @@ def _wrapper_of(original: Callable[..., Any], module: str) -> Callable[..., Any]
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
+        if original.__name__.endswith("chdir"):
+            working_directory.accept()
         notebook.invalidate()
         return result
 

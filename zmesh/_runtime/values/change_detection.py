@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from zmesh._base.pickling import Call
-from zmesh._runtime.program import notebook
+from zmesh._runtime.program import notebook, working_directory
 from zmesh._runtime.program.files import is_installed
 from zmesh._runtime.values.registrations import virtual_subclasses
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
@@ -174,7 +174,9 @@ class CapturedGlobals:
 
     def is_stale(self) -> bool:
         """Like `outdated`, but fast for a function that uses no variables."""
-        return (self.since.expired or sys.path != PROCESS.import_path) and self.outdated()
+        return (
+            working_directory.has_changed() or self.since.expired or sys.path != PROCESS.import_path
+        ) and self.outdated()
 
     def outdated(self, exactly: bool = False) -> bool:
         """Return whether the function must be pickled again. `exactly` lifts the time limit on comparing values."""
@@ -231,7 +233,7 @@ def changes() -> notebook.Cell:
     The token expires when a new notebook cell starts or the import path changes. In a session, it also expires when
     the working directory or an environment variable changes, or a module is reloaded; see program/wrapped_functions.py.
     """
-    if sys.path != PROCESS.import_path:
+    if working_directory.has_changed() or sys.path != PROCESS.import_path:
         PROCESS.import_path = list(sys.path)
         notebook.invalidate()
     return notebook.cell()
