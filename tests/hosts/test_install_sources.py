@@ -120,17 +120,28 @@ def test_install_is_refused_before_any_host_is_contacted(arguments, message, tmp
     assert message in str(CliRunner().invoke(up, ["--install", *arguments]).exception)
 
 
-@pytest.mark.parametrize(("recorded", "is_changed"), [("1.0", False), ("2.0", True)])
-def test_a_host_whose_packages_were_changed_is_not_called_up_to_date(
-    recorded, is_changed, tmp_path, monkeypatch, capsys
+@pytest.mark.parametrize(
+    ("recorded", "chosen", "is_built"),
+    [
+        ({"env": "1.0"}, "env", False),
+        ({"env": "2.0"}, "env-2", True),
+        ({"env": "2.0", "env-2": "1.0"}, "env-2", False),
+        ({"env-2": "1.0"}, "env-2", False),
+        ({"env-2": "2.0"}, "env", True),
+    ],
+)
+def test_an_environment_whose_packages_were_changed_is_built_again_beside_it(
+    recorded, chosen, is_built, tmp_path, monkeypatch, capsys
 ):
-    site = tmp_path / "env/lib/python3/site-packages"
-    site.mkdir(parents=True)
-    installed(site, "meter")
-    (tmp_path / "env" / build.READY_FILE).write_text(json.dumps({"versions": {"meter": recorded}}))
+    for name, version in recorded.items():
+        (site := tmp_path / name / "lib/python3/site-packages").mkdir(parents=True)
+        installed(site, "meter")
+        (tmp_path / name / build.READY_FILE).write_text(json.dumps({"versions": {"meter": version}}))
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("UV", "uv")
     monkeypatch.setattr(build, "_is_usable", lambda python: True)
-    build.main({"environment": "env", "archives": {}})
-    error = json.loads(capsys.readouterr().out).get("error", "")
-    assert error.startswith("meter changed in its environment") == is_changed
-    assert site.exists()
+    monkeypatch.setattr(build._Builder, "build", lambda builder: {"built": True})
+    build.main({"environment": "env", "archives": {}, "packages": []})
+    reply = json.loads(capsys.readouterr().out)
+    assert (reply["environment"], "built" in reply) == (chosen, is_built)
+    assert all((tmp_path / name / "lib").exists() for name in recorded)

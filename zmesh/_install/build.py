@@ -75,20 +75,33 @@ def locked() -> Iterator[None]:
 
 def main(request: dict[str, Any]) -> None:
     """Build the environment that the request describes, unless it exists."""
-    environment = Path(request["environment"]).absolute()
     with locked():
+        environment, reply = _choose(request["environment"])
         try:
             _receive(request["archives"])
-            if (environment / READY_FILE).exists() and _is_usable(environment / "bin/python"):
-                reply = json.loads((environment / READY_FILE).read_text())
-                _require_unchanged(environment, reply["versions"])
-            else:
-                reply = _Builder(environment, request).build()
+            reply = reply or _Builder(environment, request).build()
         except (BuildError, OSError, subprocess.TimeoutExpired) as error:
             reply = {"error": str(error)}
         if not (environment / READY_FILE).exists():
             shutil.rmtree(environment, ignore_errors=True)
-    print(json.dumps(reply))
+    print(json.dumps(reply | {"environment": environment.name}))
+
+
+def _choose(name: str) -> tuple[Path, dict[str, Any]]:
+    """Return an intact environment and the reply of its build, or else the directory in which to build, and {}.
+
+    An environment whose packages were changed is left alone, because a node may run in it.
+    """
+    changed = []
+    for environment in sorted(Path.cwd().glob(f"{name}*")):
+        if (environment / READY_FILE).exists() and _is_usable(environment / "bin/python"):
+            reply = json.loads((environment / READY_FILE).read_text())
+            present = {(normalize(package.name), package.version) for package in _installed(environment)}
+            if present.issuperset(reply["versions"].items()):
+                return environment, reply
+            changed.append(environment.name)
+    names = [name, *(f"{name}-{number + 2}" for number in range(len(changed)))]
+    return Path(next(one for one in names if one not in changed)).absolute(), {}
 
 
 def _is_usable(python: Path) -> bool:
@@ -102,16 +115,6 @@ def _is_usable(python: Path) -> bool:
 def _installed(environment: Path) -> list[importlib.metadata.Distribution]:
     path = glob.glob(f"{glob.escape(str(environment))}/lib/python*/site-packages")
     return list(importlib.metadata.distributions(path=path))
-
-
-def _require_unchanged(environment: Path, versions: dict[str, str]) -> None:
-    """Raise if a package was replaced or removed. The environment cannot be rebuilt while a node may run in it."""
-    present = {(normalize(package.name), package.version) for package in _installed(environment)}
-    if changed := sorted(name for name, _ in versions.items() - present):
-        raise BuildError(
-            f"{', '.join(changed)} changed in its environment after the installation. Stop its node, remove "
-            f"{environment} there, and repeat this command"
-        )
 
 
 def _receive(sizes: dict[str, int]) -> None:

@@ -122,10 +122,9 @@ class _Rollout:
         is_same_platform = self._provide_uv(host)
         wanted = self._inventory.same_platform if is_same_platform else self._inventory.other_platform
         identity = [_PYTHON, *([package["name"], package["version"], package["sources"]] for package in wanted)]
-        self._environments[host] = f"env-{wheels.digest([json.dumps(identity).encode()])}"
         request = {
             "source": inspect.getsource(build),
-            "environment": self._environments[host],
+            "environment": f"env-{wheels.digest([json.dumps(identity).encode()])}",
             "packages": wanted,
             "is_same_platform": is_same_platform,
             "variables": self._indexes.for_hosts(),
@@ -142,6 +141,7 @@ class _Rollout:
             if "error" in reply:
                 raise _HostError(reply["error"])
             if "needed" not in reply:
+                self._environments[host] = reply["environment"]
                 for note in _differences(wanted, reply["versions"]):
                     self._warn(host, note)
                 return
