@@ -1,12 +1,19 @@
 """`zmesh up --hosts` and `zmesh down --hosts`: start and stop nodes over SSH, printing one line per host."""
 
+import contextlib
+import json
+import os
+import shlex
 import sys
+from pathlib import Path
 from typing import Any
 
 import click
 
 from zmesh import hosts
 from zmesh.exceptions import ConfigError
+
+Options = dict[str, list[str]]  # the words of each option, by the name of its parameter
 
 
 def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, install: dict[str, Any] | None) -> None:
@@ -22,14 +29,19 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
             raise ConfigError(f"--{wrong} cannot be used with several --hosts: each host has its own address")
     if foreground:
         raise ConfigError("--foreground cannot be used with --hosts: it applies only to a node on this host")
-    key_file = context.params["key_file"]
     errors: dict[str, str] = {}
     if install is not None:
         from zmesh._install import rollout
 
         errors = rollout.install(names, name, install, _print_progress, _print_warning)
-    options = _forwarded_options("hosts", "name", "join", "install")
-    found = hosts._start(names, options, _print_result, name, key_file, join, errors)
+    saved, given = _read_saved(name), _given_options("hosts", "name", "join", "install")
+    options = _kept_options(names, saved, given, name) | given
+    _, key_file = options.get("key_file", (None, None))
+    found = hosts._start(names, _words(options), _print_result, name, key_file, join, errors)
+    # Only hosts with an installed environment keep their options, because scripts may rely on the defaults of others.
+    changed = [one.host for one in found if one.address and (install is not None or " is up" in one.text)]
+    if updates := {host: saved.get(host, {}) | options for host in changed if install is not None or host in saved}:
+        _write_saved(name, saved | updates)
     up = [one for one in found if one.address]
     if up and install is not None:
         up.sort(key=lambda result: (result.host in errors, names.index(result.host)))
@@ -44,7 +56,7 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
 
 def down_on(text: str, name: str) -> None:
     """Stop the node of each host, and exit with 1 if that failed for any."""
-    found = hosts.stop(hosts.parse(text), [*_forwarded_options("hosts", "name"), "--node", name], _print_result)
+    found = hosts.stop(hosts.parse(text), [*_words(_given_options("hosts", "name")), "--node", name], _print_result)
     sys.exit(any(one.failed for one in found))
 
 
@@ -60,18 +72,57 @@ def _print_result(result: hosts.HostResult) -> None:
     click.echo(f"{result.host}: {result.text.removeprefix('zmesh: ')}", err=result.failed)
 
 
-def _forwarded_options(*without: str) -> list[str]:
+def _given_options(*without: str) -> Options:
     """Rebuild the options that the user passed to the current command, except for those in `without`."""
     context = click.get_current_context()
-    words: list[str] = []
+    options: Options = {}
     for option in context.command.params:
         assert option.name is not None
         source, value = context.get_parameter_source(option.name), context.params.get(option.name)
         if option.name in without or source is None or source.name.startswith("DEFAULT"):
             continue
         flag = max(option.opts, key=len)
-        if isinstance(value, bool):
-            words.append(flag)
-        else:
-            words += [word for one in (value if isinstance(value, tuple) else (value,)) for word in (flag, str(one))]
-    return words
+        values = value if isinstance(value, tuple) else (value,)
+        options[option.name] = (
+            [flag] if isinstance(value, bool) else [word for one in values for word in (flag, str(one))]
+        )
+    return options
+
+
+def _words(options: Options) -> list[str]:
+    return [word for words in options.values() for word in words]
+
+
+def _kept_options(names: list[str], saved: dict[str, Options], given: Options, name: str) -> Options:
+    """Return the earlier options that all these hosts have in common and that were not given again, and report them."""
+    earlier = {host: {key: words for key, words in saved.get(host, {}).items() if key not in given} for host in names}
+    first = earlier[names[0]]
+    kept = {key: words for key, words in first.items() if all(one.get(key) == words for one in earlier.values())}
+    if kept:
+        _print_warning(
+            "", f"nodes start with {shlex.join(_words(kept))}, as before. To reset, delete {_saved_path(name)}"
+        )
+    for host, options in earlier.items():
+        if lost := _words({key: words for key, words in options.items() if key not in kept}):
+            _print_warning(host, f"if its node is not running, it starts without its earlier {shlex.join(lost)}")
+    return kept
+
+
+def _saved_path(name: str) -> Path:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Path(state, "zmesh", f"hosts-{name}.json")
+
+
+def _read_saved(name: str) -> dict[str, Options]:
+    with contextlib.suppress(OSError, ValueError):
+        return dict(json.loads(_saved_path(name).read_text()))
+    return {}
+
+
+def _write_saved(name: str, saved: dict[str, Options]) -> None:
+    path = _saved_path(name)
+    try:
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        path.write_text(json.dumps(saved))
+    except OSError as error:
+        _print_warning("", f"the options cannot be saved for the next start: {error}")

@@ -166,3 +166,25 @@ def test_an_address_in_zmesh_node_is_not_passed_on_as_a_name(tmp_path, monkeypat
     assert f" up --host auto --host 192.0.2.1 --name {name}" in calls
     assert f" down --node {name}" in calls
     assert "several --hosts" in str(CliRunner().invoke(up, ["--hosts", "g,h", "--host", "192.0.2.1"]).exception)
+
+
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_hosts_with_an_installed_environment_keep_their_options(tmp_path, monkeypatch, is_installed):
+    def start(*arguments):
+        (tmp_path / "calls").write_text("")
+        result = CliRunner().invoke(up, ["--hosts", *arguments])
+        assert result.exit_code == 0, result.output
+        return (tmp_path / "calls").read_text(), result.stderr
+
+    node = f'[ $1 != up ] || {{ echo "$@" >>{tmp_path}/calls; echo node default is up: address 192.0.2.1:27700.; }}'
+    install({"ssh": f'for last; do :; done; HOME={tmp_path} sh -c "$last"', "zmesh": node}, tmp_path, monkeypatch)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr("zmesh._install.rollout.install", lambda *arguments: {})
+    start("g,h", "--num-cpus", "1", "--label", "a=b", *["--install"] * is_installed)
+    calls, notes = start("g,h")
+    assert calls.count("--num-cpus 1") == calls.count("a=b") == 2 * is_installed == 2 * ("as before" in notes)
+    calls, _ = start("h", "--num-cpus", "2")
+    assert ("--num-cpus 1" in calls, "--num-cpus 2" in calls, "a=b" in calls) == (False, True, is_installed)
+    calls, notes = start("g,h")
+    assert "--num-cpus" not in calls
+    assert notes.count("without its earlier --num-cpus") == 2 * is_installed
