@@ -33,6 +33,9 @@ def leftovers(name: str) -> None:
         rows, problems = search.on_this_host(), list[str]()
     else:
         rows, problems = search.in_mesh()
+        names = ", ".join(sorted({node["NodeManagerHostname"] for node in zmesh.nodes() if node["Alive"]}))
+        notice = "Hosts whose nodes are stopped are not searched: run `zmesh leftovers` there"
+        click.echo(plain(f"zmesh: the mesh has the hosts {names}. {notice}"), err=True)
     for host, path, nbytes in rows:
         click.echo(plain(f"{size(nbytes):>9}  {host}:{path}"))
     if rows:

@@ -58,7 +58,7 @@ def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
         ("os.system('echo > /tmp/shell')", "/tmp/shell"),
         ("os.close((pair := tempfile.mkstemp())[0]); os.rename(pair[1], '/tmp/renamed')", "/tmp/renamed"),
         ("import ctypes; os.makedirs('/tmp/made'); ctypes.CDLL(None).creat(b'/tmp/made/a', 0o600)", "/tmp/made/a"),
-        ("import ctypes; ctypes.CDLL(None).creat(b'/tmp/model.pt', 0o600)", "/tmp/model.pt"),
+        ("import sqlite3; sqlite3.connect('/tmp/a.db').execute('create table t (a)')", "/tmp/a.db"),
     ],
 )
 def test_a_file_that_stays_outside_the_programs_directory_is_named(cluster, body, name):
@@ -89,6 +89,8 @@ save('/tmp/scratch'), os.unlink('/tmp/scratch'), save(os.devnull)
 save(os.path.expanduser('~/.hidden'))
 save({cluster.hosts.config_home!r} + '/shared'), os.listdir({cluster.hosts.config_home!r})
 sys.path.append({str(library)!r}); import cacher; cacher.load('model')
+import ctypes; ctypes.CDLL(None).creat(os.path.expanduser(b'~/of-another-program.csv'), 0o600)
+os.path.exists('nowhere'), os.path.exists('/no/where'), os.path.exists('.git')
 subprocess.run(['/bin/cat', '/etc/passwd'], capture_output=True)
 glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.walk('.')), glob.glob('/data/*')
 """
@@ -105,6 +107,9 @@ glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.w
         ("os.listdir()", "ignored.csv"),
         ("glob.glob(os.path.expanduser('~/inputs/*'))", "inputs/a"),
         ("glob.glob('../inputs/*')", "/tmp/inputs/a"),
+        ("os.path.exists('.cache/a')", ".cache/a"),
+        ("pathlib.Path('ignored.csv').is_file()", "ignored.csv"),
+        ("import configparser; configparser.ConfigParser().read(os.path.expanduser('~/inputs/a'))", "inputs/a"),
     ],
 )
 def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, name):
@@ -115,15 +120,39 @@ def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, na
     assert name in line.partition("did not find")[2]
 
 
+def test_files_that_a_task_has_deleted_or_is_about_to_write_are_not_reported_as_missing(cluster):
+    body = """
+os.path.exists('.out') or save('.out')
+os.unlink('a.txt'), shutil.rmtree('b'), os.listdir(), glob.glob('**', recursive=True), os.path.exists('b/c.txt')
+"""
+    assert "did not find" not in Project(cluster, {"a.txt": "", "b/c.txt": "", ".out": ""}).run(in_task(body))
+
+
+def test_the_time_zone_of_the_shell_applies_and_its_hash_seed_is_named(cluster):
+    code = in_task("assert time.localtime(0).tm_hour == 9")
+    (line,) = Project(cluster).run(code, env={"TZ": "JST-9", "PYTHONHASHSEED": "1"}).splitlines()
+    assert "environment variable PYTHONHASHSEED" in line
+
+
+@pytest.mark.parametrize("origin", ["dir_info", "archive_info"])
+def test_a_package_that_was_installed_from_a_directory_counts_as_the_users_code(cluster, origin):
+    site = pathlib.Path(cluster.hosts.config_home, origin, "site-packages")
+    write(site / "mine.py", "import os\ndef read(): return os.getenv('RATE')")
+    write(site / "mine-1.0.dist-info/direct_url.json", f'{{"{origin}": {{}}}}')
+    code = f"sys.path.append({str(site)!r})\nimport mine\nzmesh.get(on(1, mine.read).remote())"
+    assert ("variable RATE" in Project(cluster).run(code, env={"RATE": "5"})) == (origin == "dir_info")
+
+
 def test_the_observed_functions_behave_as_before(cluster):
     body = """
 import copy, inspect, io, pickle
 class Holder:
     opener, lister = open, os.listdir
-for function in open, os.listdir, os.replace, glob.iglob, pathlib.Path.glob:
+for function in open, os.stat, os.listdir, os.replace, glob.iglob, pathlib.Path.glob:
     assert pickle.loads(pickle.dumps(function)) is copy.deepcopy(function) is function
 assert io.open is open and os.scandir in os.supports_fd and "encoding" in inspect.signature(open).parameters
 assert Holder().lister(path="b") == ["c"] and Holder().opener(file="b/c").read() == "text"
+assert shutil.copy2('b/c', '/tmp/.copied') and os.stat in os.supports_follow_symlinks
 assert subprocess.Popen(args=(word for word in ["true"])).wait() == 0
 return open, os.listdir, os.environ["HOME"]
 """

@@ -78,6 +78,7 @@ def cluster():
 def leftovers(cluster):
     done = cluster.hosts.run(0, [ZMESH, "leftovers"], cwd="/")
     assert done.returncode == 0, done.stderr
+    assert "host-1, host-2. Hosts whose nodes are stopped are not searched" in done.stderr
     return {line.rpartition("/")[2]: line.split()[2].split(":") for line in done.stdout.splitlines()}
 
 
@@ -297,14 +298,26 @@ with zmesh.Executor(1, options={"resources": {"h1": 0.01}}) as executor:
     assert Project(cluster).run(code).count("params changed here between calls") == 1
 
 
-def test_a_file_that_is_edited_before_a_second_actor_of_a_class_gets_a_warning(cluster):
+def test_new_actors_and_pools_get_the_current_files(cluster):
     code = """
-Reader = on(1, type("Reader", (), {"read": lambda self: open("params").read()}))
-for text in "ab":
+def read(name):
+    return open(name).read()
+Reader = on(1, type("Reader", (), {"read": staticmethod(read)}))
+named = Reader.options(name="reader", get_if_exists=True)
+def in_pool(name):
+    with zmesh.Executor(1, options={"resources": {"h1": 0.01}}) as executor:
+        return executor.submit(read, name).result()
+for reader in in_pool, *(lambda name, cls=cls: zmesh.get(cls.remote().read.remote(name)) for cls in (Reader, named)):
+    for name, text in ("params", "a"), ("params", "b"), (f"new-{id(reader)}", "c"):
+        save(name, text)
+        assert reader(name) == text
+        while zmesh.util.list_named_actors():
+            time.sleep(0.01)
+for text, cls in ("1", Reader), ("2", named), ("1", Reader):
     save("params", text)
-    zmesh.get(Reader.remote().read.remote())
+    assert zmesh.get(cls.remote().read.remote("params")) == text
 """
-    assert Project(cluster).run(code).count("params changed here between calls") == 1
+    assert Project(cluster).run(code) == ""
 
 
 def test_equal_lines_that_several_hosts_append_get_a_warning(cluster):
@@ -392,6 +405,18 @@ for call in (
         sys.exit(f"no error in line {call.__code__.co_firstlineno}")
 """
     Project(cluster, {"settings.txt": "17", "recording.bin": "x" * 30_000_000}).run(code)
+
+
+def test_files_come_back_from_a_host_whose_node_was_restarted(cluster):
+    project = Project(cluster)
+    with project.start("zmesh.get(on(2, save).remote('early')); print(flush=True); input()") as process:
+        process.stdout.readline()
+        assert cluster.hosts.run(2, [ZMESH, "down"]).returncode == 0
+        cluster.up(2, 0, "--resources", '{"h2": 1}')
+        cluster.await_members(0, cluster.count)
+        _, err = process.communicate("\n", timeout=120)
+    assert project.files() == {"early": "task"}
+    assert "stay in" not in err
 
 
 @pytest.mark.parametrize("fault", ["down", "unplugged"])

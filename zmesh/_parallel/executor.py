@@ -31,7 +31,7 @@ from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
 from zmesh._parallel.placement import Placement, usable_cpus
 from zmesh._parallel.stub import SentAsStub
-from zmesh._parallel.worker import Worker, WorkerExit
+from zmesh._parallel.worker import WorkerExit
 from zmesh._parallel.worker_proxy import STALL_S, Call, WorkerProxy
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
@@ -135,8 +135,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return future
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
-        if (session := get_current()) is not None:
-            session.tasks.check_files_of(Worker)
+        if (spec := self._placement.first_spec) is not None and (session := get_current()) is not None:
+            session.tasks.check_sent_files(spec)
         return self._capturer.capture(function)
 
     def _add(self, call: Call) -> None:

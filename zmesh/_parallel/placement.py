@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._core.records import Spec
 from zmesh._options.tasks import ACCELERATOR, SHARE_OF_ACCELERATOR
 from zmesh._parallel.worker import Worker
 from zmesh.remote_function import remote
@@ -20,10 +21,13 @@ class Placement:
     Attributes:
         needs: The resources that one worker uses, or {} if the options tie the workers to certain hosts.
         is_automatic: The options leave the choice of hosts to this class.
+        first_spec: That of the first worker, which says what files it got.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         factory: Any = remote(Worker)
+        self._is_own = not options.get("name")  # a named actor may belong to another process
+        self.first_spec: Spec | None = None
         self._classes = {"": factory.options(**{"num_cpus": 0, "scheduling_strategy": "SPREAD", **options})}
         is_tied = any(options.get(name) for name in (*_STRATEGY_OPTIONS, "label_selector"))
         self.is_automatic = not is_tied and not any(options.get(name) for name in _PLACING_OPTIONS)
@@ -46,7 +50,9 @@ class Placement:
             self._classes[node] = self._classes[""].options(
                 scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)
             )
-        return self._classes[node].remote(*arguments)
+        worker = self._classes[node].remote(*arguments)
+        self.first_spec = self.first_spec or (worker._entry.actor.creation.spec if self._is_own else None)
+        return worker
 
 
 def needs_of(options: Mapping[str, Any]) -> dict[str, float]:

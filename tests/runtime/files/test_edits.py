@@ -40,3 +40,19 @@ def test_a_call_without_time_for_a_check_is_checked_at_exit(tmp_path, monkeypatc
     (tmp_path / "later").write_text("b")
     os.utime(tmp_path / "later", (time.time() + 1,) * 2)
     assert watched.at_exit() == ["edited"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_outdated"),
+    [("a.log", "b", False), ("a.out", "ab", False), ("a.out", "b", True), ("a.txt", "ab", True), ("new", "", True)],
+)
+def test_only_logs_change_without_making_a_package_outdated(tmp_path, name, text, is_outdated):
+    for path in (*(tmp_path / one for one in ("a.log", "a.out", "a.txt")), tmp_path):
+        path.is_dir() or path.write_text("a")
+        os.utime(path, (1, 1))
+    files, originals = archives.files_beside(str(tmp_path), []), Originals()
+    originals.add(files)
+    watched = edits.Edits(originals)
+    watched.add("digest", files, [str(tmp_path)])
+    (tmp_path / name).write_text(text)
+    assert watched.is_outdated("digest") == is_outdated

@@ -16,7 +16,9 @@ from zmesh._runtime.files import cache as caches
 from zmesh._runtime.files import copies, host_tasks, merge
 from zmesh._runtime.files.cache import Cache
 from zmesh._runtime.files.copies import Change, Kind
+from zmesh._runtime.files.layout import Layout
 from zmesh._runtime.files.originals import Originals
+from zmesh._runtime.files.sent import links_of
 from zmesh._runtime.worker.environments import unzip
 from zmesh.exceptions import MeshError
 
@@ -44,11 +46,13 @@ class Lab:
         selection = self.selection = archives.select_beside(str(self.root), [], previous=self.selection)
         self.originals.add(selection.files)
         digest, data = archives.pack(selection.files)
+        times, links = {file.name: file.changed_ns for file in selection.files}, links_of(str(self.root), selection)
+        layout = Layout(self.revision, directories=selection.directories, modified_ns=times, links=links)
         cache = Cache(str(self.top / host))
         package = cache.get(f"files-{digest}", lambda path: unzip(data, path))
 
         def update(path):
-            copies.update(path, package, link or str(self.root), self.revision, selection.directories, link=bool(link))
+            copies.update(path, package, link or str(self.root), layout, link=bool(link))
 
         projects = Cache(str(self.top / host / copies.PROJECTS))
         copy = projects.get(f"work-{'0' * 32}-{JOB}-project", update)
@@ -284,7 +288,7 @@ def test_a_renamed_file_is_moved_aside_unless_it_may_be_needed(tmp_path, monkeyp
     lab = Lab(tmp_path, {"inbox/1": "sent", "other": "sent"})
     if obstacle == "link":
         (lab.root / "inbox/1").unlink()
-        (lab.root / "inbox/1").symlink_to("../other")
+        (lab.root / "inbox/1").symlink_to(lab.root / "other")
     first, second = lab.send("a"), lab.send("b")
     (first / "inbox/1").rename(first / "done")
     if obstacle == "other version":
@@ -479,3 +483,60 @@ def test_an_update_removes_only_files_that_the_program_has_changed_or_deleted(tm
     for _ in range(2):
         assert tree(copy := lab.send("h")) == {"input.csv": "sent"}
         assert (copy / "out").is_dir()
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_a_copy_has_the_times_and_links_of_the_directory(tmp_path, seed):
+    def describe(path):
+        return path.is_symlink() and os.readlink(path), path.is_file() and (path.read_text(), path.stat().st_mtime_ns)
+
+    rng, files, folders = random.Random(seed), ["a", "d/b", "d/e/c", "z/f"], ["d", "d/e", "z"]
+    lab = Lab(tmp_path, {name: name for name in files})
+    for name in files:
+        os.utime(lab.root / name, (1, rng.uniform(1e9, 1.5e9)))
+    links = [lab.root / name for name in ("0", "m", "d/link", "z/link")]
+    for _ in range(3):
+        for link in links:
+            link.unlink(missing_ok=True)
+            if rng.random() < 0.6:
+                link.symlink_to(os.path.relpath(lab.root / rng.choice(files + folders), link.parent))
+        copy = lab.send("h")
+        for name in (*files, *(link.relative_to(lab.root) for link in links)):
+            assert describe(copy / name) == describe(lab.root / name)
+        assert not list(copies.changes(str(copy)))
+
+
+def test_a_write_through_a_link_reaches_its_target(tmp_path):
+    lab = Lab(tmp_path, {"a": "sent"})
+    (lab.root / "link").symlink_to("a")
+    copy = lab.send("h")
+    write(copy / "link", "task")
+    assert tree(copy) == lab.fetch() == {"a": "task"}
+    assert (lab.root / "link").is_symlink()
+
+
+@pytest.mark.parametrize("has_other_file", [False, True])
+def test_a_renamed_directory_stays_only_if_it_has_other_files(tmp_path, caplog, has_other_file):
+    lab = Lab(tmp_path, {"old/inner/a": "sent"})
+    copy = lab.send("h")
+    (copy / "old").rename(copy / "new")
+    if has_other_file:
+        write(lab.root / "old/later", "local")
+    assert lab.fetch()["new/inner/a"] == "sent"
+    assert list(lab.root.glob("old/*")) == [lab.root / "old/later"] * has_other_file
+    assert (lab.root / "old").exists() == has_other_file == ("deleted old, which stays" in caplog.text)
+
+
+@pytest.mark.parametrize("has_same_disk", [True, False])
+@pytest.mark.parametrize("has_run_tasks", [True, False])
+def test_files_of_a_restarted_node_are_fetched_through_its_successor(tmp_path, caplog, has_same_disk, has_run_tasks):
+    lab = Lab(tmp_path, {})
+    write((copy := lab.send("h")) / "a", "task")
+    if has_run_tasks:
+        lab.hosts[b"new"] = lab.hosts[b"h"]
+    if not has_same_disk:
+        shutil.rmtree(copy.parent)
+    lab.submit = lambda node, function, *args: None if node == b"h" else (node, function, args)
+    lab.nodes_by_host = lambda: {"h": b"new"}
+    assert lab.fetch() == ({"a": "task"} if has_same_disk else {})
+    assert ("no longer connected" in caplog.text) != has_same_disk

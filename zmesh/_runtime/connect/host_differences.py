@@ -92,8 +92,9 @@ def _warning(report: fx.CopyReported) -> str:
 
     listing = listings.Listing(*json.loads(report.detail))
     lacking = listings.lacked_by(listing, os.path.expanduser(path))
+    action = "" if listing.taken_ns else f" listed {os.path.join(path, listing.pattern)}, and"
     warning = (
-        f"a task on the host {host} listed {os.path.join(path, listing.pattern)}, and did not find {some(lacking)}. "
+        f"a task on the host {host}{action} did not find {some(lacking)}. "
         "Hidden, ignored and later files are not sent, nor those of a home directory or outside the program's. Pass "
         "their contents as arguments, or use a file system that all hosts share; see docs/guides/files.md"
     )

@@ -14,6 +14,8 @@ from zmesh._wire.ids import NodeID, node_peer
 from zmesh._wire.messages import PENDING
 from zmesh.exceptions import GetTimeoutError, MeshError, TaskError
 
+DISCONNECTED = "that host is no longer connected"
+STATUS_TIMEOUT_S = 5.0
 _WAIT_MIN_S = 0.5  # a result that is ready at its deadline may still have to be copied to this host
 
 
@@ -50,6 +52,14 @@ class PinnedTasks:
                 return request
         return None
 
+    def nodes_by_host(self) -> dict[str, NodeID]:
+        """Return a live node for each host name."""
+        with contextlib.suppress(MeshError):
+            members = self._session.status(STATUS_TIMEOUT_S, brief=True)["members"]
+            usable = [one for one in members if one["state"] == "alive" and one["total"] and not is_old(one)]
+            return {member.get("host", ""): bytes.fromhex(member["node"]) for member in usable}
+        return {}
+
     def result(self, request: ObjectRef[Any] | None, deadline: float) -> Any:
         """Wait for the result of `submit` until a monotonic deadline.
 
@@ -57,7 +67,7 @@ class PinnedTasks:
             MeshError: There is none. The message is a clause that can follow "because".
         """
         if request is None:
-            raise MeshError("that host is no longer connected")
+            raise MeshError(DISCONNECTED)
         try:
             self._session.wait([request._entry], 1, max(0.0, deadline - monotonic()))
             if request._entry.status != PENDING:

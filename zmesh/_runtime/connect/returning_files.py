@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._runtime.connect.pinned_tasks import PinnedTasks
+from zmesh._runtime.connect.pinned_tasks import DISCONNECTED, PinnedTasks
 from zmesh._runtime.connect.written_files import Host, some, warn
 from zmesh._runtime.files import host_tasks
 from zmesh._runtime.files.copies import Kind
@@ -80,9 +80,16 @@ def _copies_of(hosts: Mapping[NodeID, Host]) -> list[_Copy]:
 def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Copy], merge: Merge) -> None:
     began_s = monotonic()
     requests = {node: tasks.submit(node, host_tasks.list_changes, list(host.copies)) for node, host in hosts.items()}
+    # A node that was restarted, as by `zmesh up --install`, has left its copies to the new node of its host.
+    gone = [node for node, request in requests.items() if request is None]
+    living = tasks.nodes_by_host() if gone else {}
+    successors = {node: living[hosts[node].name] for node in gone if hosts[node].name in living}
+    for node, successor in successors.items():
+        requests[node] = tasks.submit(successor, host_tasks.list_changes, list(hosts[node].copies))
+    by_node = {node: [copy for copy in copies if copy.node == node] for node in hosts}
     seen: set[tuple[str, str]] = set()
     for node, host in sorted(hosts.items(), key=lambda item: item[1].name):
-        own = [copy for copy in copies if copy.node == node]
+        own = by_node[node]
         try:
             listed = tasks.result(requests[node], began_s + (TIMEOUT_S if host.has_written else BRIEF_TIMEOUT_S))
         except MeshError as error:
@@ -90,7 +97,10 @@ def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Co
                 copy.problem = str(error)
             continue
         for copy, (copy_id, changes) in zip(own, listed, strict=True):
-            root = host.copies[copy.path]
+            if node in successors and not copy_id:  # it is another machine of that name, or the copy has no record
+                copy.problem = DISCONNECTED
+                continue
+            root, copy.node = host.copies[copy.path], successors.get(node, node)
             for change in changes:
                 if (copy_id or f"{host.name}:{copy.path}", change.name) in seen:
                     continue  # nodes that share a cache use the same copy

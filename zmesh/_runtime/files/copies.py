@@ -14,12 +14,13 @@ import json
 import os
 import re
 import stat
-import time
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
+from zmesh._runtime.files.layout import Layout
 from zmesh._runtime.program import outdated_files
 
 WORK = "work-"  # starts the name of a copy in which tasks run
@@ -28,8 +29,9 @@ AUTOMATIC = "-project"  # ends the name of a copy that has a record
 PROJECTS = "projects"
 RECORD, MAKING = ".sent", ".making"  # appended to the path of a copy; see cache.py
 
-# The files of a copy are dated back, so that a write changes their time even on a file system with a coarse clock.
-_BACKDATE_NS = 3_000_000_000
+# A file keeps its time, unless that is so recent that a write may leave it unchanged. The second value is for file
+# systems with coarse times.
+_BACKDATE_NS, _COARSE_BACKDATE_NS = 20_000_000, 3_000_000_000
 _IGNORED = r"__pycache__|\.nfs[0-9a-f]{16,}"  # NFS gives the second name to a deleted file that is still open
 OWN_ENTRIES = rf"{WORK}[0-9a-f]+\b.*|unlocked|manifest"  # all else beside a copy was written through `..`
 _UNRECORDED = rf"{WORK}([0-9a-f]{{32}})-[0-9a-f]*(-linked)?"
@@ -60,7 +62,7 @@ class Change(NamedTuple):
     name: str  # relative to the copy
     kind: Kind
     metadata: Metadata = Metadata()
-    sent: str = ""  # the digest of the version that was sent, if any
+    sent: str = ""  # the digest of the version that was sent, if any; a deleted directory has none
     target: str = ""  # of a link
 
     @property
@@ -127,8 +129,8 @@ def metadata_of(status: os.stat_result) -> Metadata:
     return Metadata(status.st_size, status.st_mtime_ns, status.st_ino, status.st_mode)
 
 
-def digest_of(path: str) -> str:
-    """Identify the contents of a regular file, or the target of a link. Return "" for anything else."""
+def digest_of(path: str, nbytes: int = sys.maxsize) -> str:
+    """Identify the first `nbytes` of a regular file, or the target of a link. Return "" for anything else."""
     with contextlib.suppress(OSError):
         mode = os.lstat(path).st_mode
         if stat.S_ISLNK(mode):
@@ -136,8 +138,9 @@ def digest_of(path: str) -> str:
         if stat.S_ISREG(mode):
             digest = blake2b(digest_size=16)
             with open(path, "rb") as file:
-                while chunk := file.read(1 << 20):
+                while chunk := file.read(min(nbytes, 1 << 20)):
                     digest.update(chunk)
+                    nbytes -= len(chunk)
             return digest.hexdigest()
     return ""
 
@@ -202,6 +205,7 @@ def changes(copy: str) -> Iterator[Change]:
             digest, before = missing.pop(entry.name, ("", Metadata()))
             if entry.kind is Kind.DIRECTORY:
                 is_known = entry.name in directories
+                directories.discard(entry.name)
             elif digest:
                 # A file that was rewritten with equal contents counts, so that it competes with other hosts' versions.
                 is_known = entry.metadata.mtime_ns == before.mtime_ns and _is_unchanged(
@@ -212,6 +216,7 @@ def changes(copy: str) -> Iterator[Change]:
             if not is_known:
                 yield entry._replace(sent=digest)
         yield from (Change(name, Kind.DELETED, sent=digest) for name, (digest, _) in missing.items())
+        yield from (Change(name, Kind.DELETED) for name in directories)
 
 
 def _changes_without_record(copy: str, package: str) -> Iterator[Change]:
@@ -257,15 +262,13 @@ def create_empty(copy: str, root: str) -> None:
     write_record(copy, Record(os.urandom(8).hex(), root))
 
 
-def update(
-    copy: str, package: str, root: str, revision: int, directories: Iterable[str] = (), *, link: bool = False
-) -> list[tuple[str, str]]:
+def update(copy: str, package: str, root: str, layout: Layout, *, link: bool = False) -> list[tuple[str, str]]:
     """Create a copy or bring it up to date, unless it has this revision or a later one. The caller holds the lock.
 
     Args:
         package: The unpacked files of the program.
         root: The path of the program's directory.
-        directories: The empty directories, which packages do not contain.
+        layout: Its revision, and what packages do not contain: empty directories, times and links.
         link: Whether to link the other entries of this host's own directory at `root` into a new copy.
 
     Returns:
@@ -276,15 +279,17 @@ def update(
     else:
         os.mkdir(copy, 0o700)
         record = Record(os.urandom(8).hex(), root, is_linked=link)
-    if revision <= record.revision:
+    if layout.revision <= record.revision:
         return []
+    links = {} if record.is_linked else layout.links
     entries = list(_entries(package))
-    files = {entry.name: entry.metadata.mode for entry in entries if entry.kind is Kind.FILE}
-    wanted = {entry.name for entry in entries if entry.kind is Kind.DIRECTORY}
-    for name in directories:
-        wanted.update(itertools.accumulate(name.split(os.sep), os.path.join))
+    files = {_resolve(entry.name, links): entry for entry in entries if entry.kind is Kind.FILE}
+    folders = [*layout.directories, *(entry.name for entry in entries if entry.kind is Kind.DIRECTORY)]
+    wanted: set[str] = set()
+    for name in (*(_resolve(name, links) for name in folders), *map(os.path.dirname, (*files, *links))):
+        wanted.update(itertools.accumulate(name.split(os.sep), os.path.join) if name not in ("", os.curdir) else ())
 
-    for name in record.files.keys() - files.keys():
+    for name in record.files.keys() - files.keys() - links.keys():
         if _is_as_recorded(copy, name, record):
             os.unlink(os.path.join(copy, name))
         del record.files[name]
@@ -295,19 +300,35 @@ def update(
     record.directories = sorted(wanted)
 
     renamed: list[tuple[str, str]] = []
-    for name, mode in files.items():
-        if record.files.get(name, ("",))[0] != (digest := digest_of(os.path.join(package, name))):
+    for name, entry in files.items():
+        source = os.path.join(package, entry.name)
+        digest, (sent, before) = digest_of(source), record.files.get(name, ("", Metadata()))
+        if sent != digest or (
+            (before.mode ^ entry.metadata.mode) & stat.S_IXUSR and _is_as_recorded(copy, name, record)
+        ):
             renamed += _make_directories(copy, os.path.dirname(name), record)
-            renamed += _install(copy, package, name, digest, mode, record)
-        elif (record.files[name][1].mode ^ mode) & stat.S_IXUSR and _is_as_recorded(copy, name, record):
-            renamed += _install(copy, package, name, digest, mode, record)
+            renamed += _install(copy, source, name, digest, layout.modified_ns.get(entry.name, 0), record)
+    for name, target in links.items():
+        if record.files.get(name, ("",))[0] != f"-> {target}":
+            renamed += _make_directories(copy, os.path.dirname(name), record)
+            renamed += _install_link(copy, name, target, record)
     for name in record.directories:
         renamed += _make_directories(copy, name, record)
     if record.is_linked:
         outdated_files.link_other_entries(root, copy)
-    record.revision = revision
+    record.revision = layout.revision
     write_record(copy, record)
     return renamed
+
+
+def _resolve(name: str, links: Mapping[str, str]) -> str:
+    """Return the name that a name of the package has after following the links."""
+    if not links:
+        return name
+    real = ""
+    for part in name.split(os.sep):
+        real = os.path.normpath(os.path.join(real, links.get(os.path.normpath(os.path.join(real, part)), part)))
+    return real
 
 
 def _is_reached_directly(copy: str, name: str) -> bool:
@@ -347,7 +368,16 @@ def _make_directories(copy: str, name: str, record: Record) -> list[tuple[str, s
     return renamed
 
 
-def _install(copy: str, package: str, name: str, digest: str, mode: int, record: Record) -> list[tuple[str, str]]:
+def _install_link(copy: str, name: str, target: str, record: Record) -> list[tuple[str, str]]:
+    path, digest = os.path.join(copy, name), f"-> {target}"
+    renamed = [] if _is_as_recorded(copy, name, record) or digest_of(path) == digest else _make_way(copy, name, record)
+    with _replacing(copy, path) as temporary:
+        os.symlink(target, temporary)
+        record.files[name] = digest, metadata_of(os.lstat(temporary))
+    return renamed
+
+
+def _install(copy: str, source: str, name: str, digest: str, modified_ns: int, record: Record) -> list[tuple[str, str]]:
     """Copy one file of a package into a copy, and record it."""
     import importlib.util
     import shutil  # imported lazily to keep startup fast
@@ -356,9 +386,12 @@ def _install(copy: str, package: str, name: str, digest: str, mode: int, record:
     is_replaceable = _is_as_recorded(copy, name, record) or digest_of(path) == digest
     renamed = [] if is_replaceable else _make_way(copy, name, record)
     with _replacing(copy, path) as temporary:
-        shutil.copyfile(os.path.join(package, name), temporary)
-        os.chmod(temporary, mode & 0o777 | stat.S_IWUSR)
-        os.utime(temporary, ns=(time.time_ns() - _BACKDATE_NS,) * 2)
+        shutil.copyfile(source, temporary)
+        os.chmod(temporary, os.stat(source).st_mode & 0o777 | stat.S_IWUSR)
+        now_ns = os.stat(temporary).st_mtime_ns  # by the clock of the file system
+        margin_ns = _BACKDATE_NS if now_ns % 10**7 else _COARSE_BACKDATE_NS
+        is_kept = modified_ns and abs(now_ns - modified_ns) > margin_ns
+        os.utime(temporary, ns=(modified_ns if is_kept else now_ns - margin_ns,) * 2)
         record.files[name] = digest, metadata_of(os.lstat(temporary))
     if name.endswith(".py"):  # bytecode passes for current if the source has the same size, and the time to the second
         with contextlib.suppress(OSError):

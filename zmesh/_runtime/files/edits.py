@@ -1,7 +1,8 @@
 """Notices that a driver calls a function after editing files that were sent with that function's first call.
 
-Such files are not sent again, because a growing file would be packed and stored for every call. They are checked
-before a call, as long as checks have taken a small share of the time. At exit, the last unchecked call is made up for.
+Such files are sent again only for a new actor, because a growing file would be packed and stored for every call.
+They are checked before a call, as long as checks have taken a small share of the time. At exit, the last unchecked call
+is made up for.
 """
 
 import contextlib
@@ -13,7 +14,8 @@ from zmesh._options.archives import File
 from zmesh._runtime.files.originals import Originals
 
 TIME_FREE_S, TIME_SHARE_MAX = 0.01, 0.01  # checks may take the first, plus this share of the time that has passed
-_LOGS = (".log", ".out")  # these change all the time, and are not inputs
+_LOG = ".log"  # such files change all the time, and are not inputs
+_LOG_IF_APPENDED = ".out"  # such as nohup.out
 
 
 class Edits:
@@ -22,12 +24,19 @@ class Edits:
     def __init__(self, originals: Originals) -> None:
         self._originals = originals
         self._files: dict[str, list[File]] = {}  # by the digest of their package
+        self._folders: dict[str, dict[str, int]] = {}  # by digest, the modification times of its directories
         self._unchecked_ns: dict[str, int] = {}  # the time of each package's last call, unless it was checked
         self._next_check_s = 0.0
 
-    def add(self, digest: str, files: Sequence[File]) -> None:
-        """Record that these files are being sent."""
-        self._files[digest] = [file for file in files if not file.name.endswith(_LOGS)]
+    def add(self, digest: str, files: Sequence[File], folders: Sequence[str] = ()) -> None:
+        """Record that these files are being sent, and that others may appear in `folders`."""
+        self._files[digest] = [file for file in files if not file.name.endswith(_LOG)]
+        self._folders[digest] = {path: _modified_ns(path) for path in folders}
+
+    def is_outdated(self, digest: str) -> bool:
+        """Return whether a file of a package has been edited, or another may have been created."""
+        folders = self._folders.get(digest, {})
+        return any(_modified_ns(path) != ns for path, ns in folders.items()) or any(self._edited(digest, None))
 
     def before_call(self, digest: str) -> list[str]:
         """Return the names of a package's files that have been edited, if there is time to check."""
@@ -55,8 +64,16 @@ class Edits:
                 continue
             is_touched = (status.st_size, status.st_mtime_ns) != (file.nbytes, file.changed_ns)
             is_in_time = before_ns is None or status.st_mtime_ns <= before_ns
-            if is_touched and is_in_time and not (_is_output(status) or self._originals.has_same_contents(file)):
-                yield file.name
+            if is_touched and is_in_time and not _is_output(status):
+                may_grow = file.name.endswith(_LOG_IF_APPENDED)
+                if not self._originals.has_same_contents(file, may_grow=may_grow):
+                    yield file.name
+
+
+def _modified_ns(path: str) -> int:
+    with contextlib.suppress(OSError):
+        return os.stat(path).st_mtime_ns
+    return 0
 
 
 def _is_output(status: os.stat_result) -> bool:

@@ -16,6 +16,8 @@ class Layout(NamedTuple):
     directories: Sequence[str] = ()  # those without files
     omitted: Mapping[str, str] | None = None  # see `archives.Selection`
     incomplete: Sequence[str] = ()  # see `archives.Selection`
+    modified_ns: Mapping[str, int] = {}  # of the files
+    links: Mapping[str, str] = {}  # the targets of relative links within the directory, which a package has followed
 
     def is_shared(self, directory: str) -> bool:
         """Return whether a directory of this host is the driver's directory at the same path."""

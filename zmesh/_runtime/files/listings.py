@@ -26,6 +26,7 @@ class Listing(NamedTuple):
     pattern: str
     has_hidden: bool  # whether wildcards match hidden names
     names: list[str]
+    taken_ns: int = 0  # when a single name was looked up
 
 
 def _search(directory: str, pattern: str, has_hidden: bool) -> tuple[list[str], bool]:
@@ -73,4 +74,12 @@ def lacked_by(listing: Listing, directory: str) -> list[str]:
         return []
     theirs = set(listing.names)
     ours, _ = _search(directory, listing.pattern, listing.has_hidden)
-    return [os.path.join(directory, name) for name in ours if not (name in theirs or re.fullmatch(_OF_TOOLS, name))]
+    paths = [os.path.join(directory, name) for name in ours if not (name in theirs or re.fullmatch(_OF_TOOLS, name))]
+    return [path for path in paths if not (listing.taken_ns and _is_later(path, listing.taken_ns))]
+
+
+def _is_later(path: str, time_ns: int) -> bool:
+    with contextlib.suppress(OSError):
+        status = os.stat(path)
+        return min(status.st_mtime_ns, status.st_ctime_ns) > time_ns
+    return True

@@ -4,8 +4,8 @@ A file gets its own name if the hosts have only one new version of it, and the p
 file or still has the one that was sent, writable and untouched. Otherwise each new version is kept under a name that
 includes its host.
 Files are downloaded into a hidden directory first, and renamed when they are complete. A file that a task deleted
-is moved into another hidden directory, if it could have been replaced and no host has a new version. Nothing is
-deleted, and nothing is written outside the program's directory.
+is moved into another hidden directory, if it could have been replaced and no host has a new version. Only empty
+directories are deleted, and nothing is written outside the program's directory.
 """
 
 import contextlib
@@ -187,6 +187,12 @@ class Merge:
                 os.makedirs(os.path.dirname(target), exist_ok=True)
                 os.rename(path, target)
                 version.moved_to = directories[root]
+        for version in sorted(self._deletions, key=lambda one: one.change.name, reverse=True):
+            path = os.path.join(os.path.realpath(version.root), version.change.name)
+            is_wanted = os.path.join(version.root, version.change.name) in self._by_path
+            if not (version.change.sent or is_wanted) and os.path.realpath(path) == path:
+                with contextlib.suppress(OSError):  # only an empty directory is removed
+                    os.rmdir(path)
 
 
 class _OutsideError(OSError):

@@ -1,9 +1,10 @@
 """What a driver has sent of its directories, which it needs to send later revisions and to take files back."""
 
+import contextlib
 import os
 import pathlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from time import time_ns
 from typing import Any
 
@@ -33,6 +34,7 @@ class SentDirectories:
         self.originals = Originals()
         self.edits = Edits(self.originals)
         self._selections: dict[str, archives.Selection] = {}
+        self._links: dict[str, dict[str, str]] = {}
         self._revisions: dict[str, int] = {}
         self._stamps: dict[str, stamps.Stamp] = {}
         self._inputs: list[str] = []  # the paths on which the last selection depends
@@ -57,6 +59,11 @@ class SentDirectories:
             self._last = state if is_settled and before == self._inputs else None, options
         return options
 
+    def is_outdated(self, options: Mapping[str, Any]) -> bool:
+        """Return whether the files have changed since `options` was returned, even if they have changed back."""
+        _, latest = self._last
+        return options.get("layout") != latest.get("layout") or self.edits.is_outdated(options["program"][0])
+
     def _select(self, root: str, pack: Callable[[str, list[archives.File]], Package]) -> dict[str, Any]:
         modules = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         previous, cwd = self._selections.get(root), current_directory()
@@ -70,23 +77,54 @@ class SentDirectories:
         # Even an empty package is sent, because the files of tasks come back only from a copy.
         package = pack(root, selection.files)
         self.originals.add(selection.files)
-        self.edits.add(package.digest, selection.files)
-        if previous is None or (self.packages[root], previous.directories) != (package, selection.directories):
+        self.edits.add(package.digest, selection.files, _folders_of(root, selection))
+        links, previous_links = links_of(root, selection), self._links.get(root)
+        self._links[root] = links
+        is_same = previous is not None and (self.packages[root], previous.directories) == (
+            package,
+            selection.directories,
+        )
+        if not (is_same and links == previous_links):
             self._revisions[root] = self._revisions.get(root, 0) + 1
         self._selections[root], self.packages[root] = selection, package
         self._stamps |= {path: stamps.stamp(path) for path in {root, cwd} - self._stamps.keys()}
         stamped = {path: self._stamps[path] for path in (root, cwd)}
         sent = layout.Layout(
-            self._revisions[root], stamped, selection.directories, selection.omitted, selection.incomplete()
+            self._revisions[root],
+            stamped,
+            selection.directories,
+            selection.omitted,
+            selection.incomplete(),
+            {file.name: file.changed_ns for file in selection.files},
+            links,
         )
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
 
 
-def _inputs_of(root: str, selection: archives.Selection) -> list[str]:
-    """Return the selected files, the directories in which another may appear, and their ignore files."""
+def links_of(root: str, selection: archives.Selection) -> dict[str, str]:
+    """Return the selected links that lead to a file or directory inside `root`, without passing through another."""
+    real_root, links = os.path.realpath(root), {}
+    folders = (os.path.relpath(path, root) for path in _folders_of(root, selection))
+    for name in (*folders, *(file.name for file in selection.files)):
+        path = os.path.join(real_root, name)
+        with contextlib.suppress(OSError):  # it is not a link
+            target, parent, real = os.readlink(path), os.path.realpath(os.path.dirname(path)), os.path.realpath(path)
+            is_direct = os.path.normpath(target) == os.path.relpath(real, parent)
+            if is_direct and is_below(parent, real_root) and is_below(real, real_root):
+                links[os.path.relpath(os.path.join(parent, os.path.basename(name)), real_root)] = target
+    return links
+
+
+def _folders_of(root: str, selection: archives.Selection) -> list[str]:
+    """Return the directories in which another file may appear."""
     folders = {*selection.directories, *selection.emptied, *(os.path.dirname(file.name) for file in selection.files)}
     folders |= {str(parent) for folder in folders for parent in pathlib.PurePath(folder).parents}
-    paths = [os.path.join(root, folder) for folder in sorted({os.curdir, *folders})]
+    return [os.path.join(root, folder) for folder in sorted({os.curdir, *folders})]
+
+
+def _inputs_of(root: str, selection: archives.Selection) -> list[str]:
+    """Return the selected files, their directories, and the ignore files in those."""
+    paths = _folders_of(root, selection)
     rules = (os.path.join(path, name) for path in paths for name in (*IGNORE_FILES, RAYIGNORE))
     return [*paths, *filter(os.path.exists, rules), *(file.path for file in selection.files)]
 

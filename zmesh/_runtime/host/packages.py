@@ -54,6 +54,17 @@ def modules_of(path: str) -> tuple[str, ...]:
     return tuple(sorted(name.replace("/", ".") for name in public))
 
 
+def own_modules() -> list[str]:
+    """Return the top-level modules that pip or uv has installed from a directory or a repository, except zmesh's."""
+    paths = [
+        path
+        for name, (_, path) in installed().items()
+        if name != "zmesh" and re.search(r'"(dir|vcs)_info"', _read(os.path.join(path, "direct_url.json")))
+        if "conda" not in _read(os.path.join(path, "INSTALLER"))
+    ]
+    return sorted({module.partition(".")[0] for path in paths for module in modules_of(path)})
+
+
 def added_paths(path: str) -> list[str]:
     """Return the directories in the .pth files of the distribution with this metadata directory."""
     names = re.findall(r"^([^/,\n]+\.pth),", _read(os.path.join(path, "RECORD")), re.MULTILINE)

@@ -20,6 +20,9 @@ _PER_WORKER = tuple(map(os.fsencode, variables.PER_WORKER))  # these are not inh
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # a node makes these paths absolute in its own environment
 # These environment variables hold paths that are valid only on the driver's host, so other hosts do not inherit them.
 _PER_HOST = (*map(os.fsencode, variables.HOST_PATHS), *_NODE_PATHS)
+_FOR_ALL_HOSTS = (b"TZ",)  # these variables of the shell affect results, and are no secrets
+# Python reads these only when it starts, so a worker cannot adopt them. They affect results.
+OF_INTERPRETER = ("PYTHONHASHSEED", "PYTHONINTMAXSTRDIGITS", "PYTHONOPTIMIZE")
 _JAX_X64 = b"JAX_ENABLE_X64"  # unless this variable is set in a worker, JAX unpickles 64-bit arrays as 32-bit
 _WARNING = 30  # the default level of the root logger
 
@@ -38,7 +41,9 @@ def process_state() -> dict[str, Any]:
     arguments = [os.fsencode(str(argument)) for argument in getattr(sys, "argv", ())]
     return {
         "argv": arguments,
-        "environment": _changed_variables() | library_variables(),
+        "environment": {name: os.environb[name] for name in _FOR_ALL_HOSTS if name in os.environb}
+        | _changed_variables()
+        | library_variables(),
         "inherited": dict(_missing_in_node),
         "logging": logging_state(),
     }
@@ -63,7 +68,9 @@ def _changed_variables() -> dict[bytes, bytes | None]:
 
 def checksums() -> dict[bytes, int]:
     """Return a checksum of each of the driver's variables, by which workers on other hosts notice a difference."""
-    return {name: checksum(value) for name, value in os.environb.items() if name not in _PER_WORKER}
+    is_command = "zmesh_cli.main" in sys.modules  # its jobs start interpreters of their own
+    skipped = (*_PER_WORKER, *(map(os.fsencode, OF_INTERPRETER) if is_command else ()))
+    return {name: checksum(value) for name, value in os.environb.items() if name not in skipped}
 
 
 def checksum(value: bytes) -> int:

@@ -79,9 +79,9 @@ class Actors:
             SerializationError: an argument cannot be pickled.
             StoreFullError: large arguments do not fit into the object store.
         """
-        payload, inputs = self.pack(spec, args, kwargs)
         session, core = self._session, self._session.core
-        session.tasks.check_sent_files(spec)
+        spec = session.tasks.with_current_files(spec)
+        payload, inputs = self.pack(spec, args, kwargs)
         with session.reactor.turn() as now:
             handle = core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
             core.submission.start_actor(handle, now)
@@ -116,7 +116,7 @@ class Actors:
             SerializationError, StoreFullError: see `create`.
             MeshError: the node was lost.
         """
-        self._session.tasks.check_sent_files(spec)
+        spec = self._session.tasks.with_current_files(spec)
         packed_description = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
         if detached:
             entry, packed_description, created = self.detached.create(

@@ -4,6 +4,7 @@ A directory is packed again only if its files have changed. Identical content is
 driver keeps that object until exit, because workers that start later need it too.
 """
 
+import contextlib
 import os
 import sys
 import threading
@@ -17,12 +18,16 @@ from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
+from zmesh.exceptions import StoreFullError
 
 if TYPE_CHECKING:
     from zmesh._options.archives import File
     from zmesh._options.environments import Package
     from zmesh._runtime.files.sent import SentDirectories
     from zmesh._runtime.session.interface import SessionInterface
+
+# Packages are kept until exit. Once they take this much space, new actors get the files of their class's first one.
+PACKAGES_BYTES_MAX = 256 << 20
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
 _packing = threading.Lock()
@@ -58,6 +63,7 @@ class Environments:
         self._packages: dict[Any, tuple[list[File], Package]] = {}
         # Each stored package and the ref that keeps its zip data alive, by digest.
         self._shared: dict[str, tuple[Package, ObjectRef[Any]]] = {}
+        self._shared_bytes = 0
 
     @property
     def may_use_other_hosts(self) -> bool:
@@ -199,6 +205,14 @@ class Environments:
             self.sent = self.sent or SentDirectories()
             return options | self.sent.options(root, self._packed)
 
+    def newer_package(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return `program_package()` if the program's files have changed since it gave these options, or else {}."""
+        if self.sent is None or self._shared_bytes >= PACKAGES_BYTES_MAX or not self.sent.is_outdated(options):
+            return {}
+        with contextlib.suppress(StoreFullError):  # the caller warns of the edited files instead
+            return self.program_package()
+        return {}
+
     def _packed(self, key: Any, files: "list[File]") -> "Package":
         """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""
         from zmesh._options import archives
@@ -213,5 +227,6 @@ class Environments:
                 self._session.promote([ref._entry])
                 package = envs.Package(digest, ref.binary())
                 self._shared[digest] = (package, ref)
+                self._shared_bytes += len(data)
             self._packages[key] = (files, package)
         return package

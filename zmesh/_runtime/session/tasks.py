@@ -49,8 +49,8 @@ class Tasks:
         self.has_user_code = False
         # In a driver: called before each call that is sent with the program's files, with the digest of their package.
         self.check_files: Callable[[str], None] | None = None
-        # The latest spec of each actor class that has been sent with the program's files.
-        self._actor_specs: weakref.WeakValueDictionary[type, Spec] = weakref.WeakValueDictionary()
+        # For the spec of an actor class, its copy that has the latest files.
+        self._with_files: weakref.WeakKeyDictionary[Spec, Spec] = weakref.WeakKeyDictionary()
 
     def register(
         self,
@@ -127,8 +127,6 @@ class Tasks:
             if held:
                 self._held_classes[spec] = [ref._classes if isinstance(ref, ObjectRef) else {} for ref in captured.refs]
             spec.defined = captured.defined
-            if isinstance(function, tuple) and "program" in spec.options:
-                self._actor_specs[function[0]] = spec
             spec.modules = pickled.modules
             self._mark_recent(spec.index, spec)
         return spec, captured
@@ -191,10 +189,28 @@ class Tasks:
                 entry.refs += 1
             return [ObjectRef(entry, self._session) for entry in entries]
 
-    def check_files_of(self, cls: type) -> None:
-        """Check the files that were sent with an actor class, for a call that one of its actors will run."""
-        if self._actor_specs and (spec := self._actor_specs.get(cls)) is not None:
+    def with_current_files(self, base: Spec) -> Spec:
+        """Return the spec for a new actor of a class: a copy if the program's files have changed since it was made."""
+        if not self.check_files or "program" not in base.options or "working_dir" in base.options.get("env", ()):
+            return base
+        self._session.check_open()
+        spec = self._with_files.get(base, base)
+        if sent := self._session.environments.newer_package(spec.options):
+            fields = ("num_returns", "digest", "blob", "max_retries", "priority", "held", "fallbacks", "call_site")
+            options = {name: value for name, value in (base.options | sent).items() if value is not None}
+            with self._reactor.lock:
+                spec = self._core.new_spec(
+                    base.job, base.name, base.shape, options=options, **{name: getattr(base, name) for name in fields}
+                )
+                spec.stored_blob, spec.defined, spec.modules = base.stored_blob, base.defined, base.modules
+                if base.siblings is not None:
+                    spec.join(base.siblings)
+                self._with_files[base] = spec
+        else:
             self.check_sent_files(spec)
+        if spec is not base:
+            spec.held, self._held_classes[spec] = base.held, self._held_classes.get(base, [])
+        return spec
 
     def check_sent_files(self, spec: Spec) -> None:
         """Warn if the files that were sent with a function or class have been edited since."""

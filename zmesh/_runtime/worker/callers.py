@@ -11,6 +11,8 @@ from zmesh._runtime.program.files import is_installed
 _ITEMS_MAX = 100  # how much of a list, tuple or dict among the arguments is searched
 _HAS_VARARGS, _HAS_VARKEYWORDS = 0x04, 0x08  # flags of a code object; `inspect` is slow to import
 
+own_modules: set[str] = set()  # installed packages that count as the user's code; see `packages.own_modules`
+
 
 def module_of(frame: FrameType) -> str:
     """Return the top-level module or package whose code a frame runs."""
@@ -21,7 +23,7 @@ def library_frames(frame: FrameType | None) -> list[FrameType] | None:
     """Return the frames of libraries, from this one outwards, up to the user's code. None if zmesh has called them."""
     frames: list[FrameType] = []
     while frame is not None and (module := module_of(frame)) not in ("zmesh", "zmesh_cli"):
-        if not (module in sys.stdlib_module_names or is_installed(frame.f_code.co_filename)):
+        if module in own_modules or not (module in sys.stdlib_module_names or is_installed(frame.f_code.co_filename)):
             return frames
         frames.append(frame)
         frame = frame.f_back

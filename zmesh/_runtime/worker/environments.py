@@ -86,8 +86,9 @@ class Environment:
             self._watch_accesses(config)
 
     def _watch_accesses(self, config: dict[str, Any]) -> None:
-        from zmesh._runtime.worker import file_accesses, shell_variables  # workers on one host do not need these
+        from zmesh._runtime.worker import callers, file_accesses, shell_variables  # not needed on one host
 
+        callers.own_modules.update(config.get("own_modules", ()))
         accesses = self.accesses = file_accesses.FileAccesses(self.watcher)
         accesses.install()
         shell_variables.watch(
@@ -301,7 +302,7 @@ class Environment:
         directories = [name for name in layout.directories if not any(is_below(name, top) for top in own)]
 
         def update(path: str) -> None:
-            for old, new in copies.update(path, unpacked, root, layout.revision, directories, link=link):
+            for old, new in copies.update(path, unpacked, root, layout._replace(directories=directories), link=link):
                 problem = f"both the program and a task on {host} have written {old}"
                 print(f"zmesh: {problem}. Tasks now see the program's version, and the other is {new}", file=sys.stderr)
 

@@ -1,8 +1,8 @@
 """Notices the uses of files that may have another effect on this host than on the program's.
 
-Wrappers see what tasks write, list and run. A path counts only if the user's code has named it, so the caches of
-libraries do not. The worker cannot know what the program's host has, so it reports what it has found, and the driver
-compares (connect/host_differences.py). The wrappers are installed only on hosts other than the program's.
+Wrappers see what tasks write, list, run and fail to find. A path counts only if the user's code has named it, so the
+caches of libraries do not. The worker cannot know what the program's host has, so it reports what it has found, and the
+driver compares (connect/host_differences.py). The wrappers are installed only on hosts other than the program's.
 """
 
 import builtins
@@ -15,6 +15,7 @@ import pathlib
 import re
 import stat
 import subprocess
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -33,12 +34,21 @@ from zmesh._runtime.worker.observed_calls import observe
 from zmesh._wire.messages import CopyEvent
 
 CHECKED_MAX = 32  # how many directories, listings and commands a worker checks of each
+MISSING_MAX = 1000  # how many missing paths it reports
 PENDING_MAX = 100  # how many written paths are remembered until a task ends
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
 _SCRIPTS = (".py", ".sh", ".bash", ".R", ".jl", ".pl")
-# C libraries write these without Python's `open`. They are looked for at the top of the home and temporary directories.
-_NATIVE_FORMATS = r".*\.(pth?|safetensors|onnx|h5|hdf5|nc|parquet|feather|arrow|csv|db|sqlite3?|png|jpg|tiff?|mp4|wav)"
+# These libraries write such files without Python's `open`. A worker that has imported one looks for its files at the
+# top of the home and temporary directories.
+_NATIVE_FORMATS = {
+    "pt pth onnx": "torch onnxruntime",
+    "safetensors": "safetensors",
+    "h5 hdf5 nc": "h5py tables netCDF4",
+    "parquet feather arrow csv": "pyarrow polars duckdb",
+    "db sqlite sqlite3": "sqlite3 apsw duckdb",
+    "png jpg tif tiff mp4 wav": "cv2 av pyvips osgeo rasterio soundfile SimpleITK torchvision torchaudio",
+}
 
 announced: set[str] = set()  # the directories about whose files a library of zmesh warns itself
 
@@ -55,7 +65,7 @@ class FileAccesses:
     """
 
     def __init__(self, watcher: CopyWatcher) -> None:
-        self.has_news = False
+        self.has_news = True
         self.on_command: Callable[[str], None] = lambda text: None
         self._watcher = watcher
         self._pid = os.getpid()
@@ -66,11 +76,15 @@ class FileAccesses:
         self._searched: set[str] = set()  # those that tasks have created, in which compiled code may have written
         self._listings: set[tuple[str, str, bool]] = set()
         self._commands: set[str] = set()
+        self._looked_up: set[str] = set()  # the paths that tasks have not found
+        self._missing: deque[tuple[str, str, int]] = deque()  # those of running tasks: (path, original, when)
+        self._sent: dict[str, tuple[int, set[str]]] = {}  # for each copy, the time of its record and the paths in it
 
     def install(self) -> None:
         """Wrap the functions of the standard library that write, list and run."""
         builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
-        observe(builtins, "open", self._opened)
+        observe(builtins, "open", self._opened, on_missing=self._not_found)
+        observe(os, "stat", None, on_missing=self._not_found)
         vars(io)["open"] = builtins.open
         observe(os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self._written(frame, path))
         for name in ("rename", "replace"):
@@ -95,6 +109,8 @@ class FileAccesses:
     def check(self) -> None:
         """Report the files that are still there now that a task has ended, and all else that is queued. Thread-safe."""
         self.has_news = False
+        shell_variables.check_interpreter()
+        self._report_missing()
         pending, self._pending = self._pending, {}
         for path, since_ns in pending.copy().items():
             with contextlib.suppress(OSError):
@@ -110,10 +126,12 @@ class FileAccesses:
 
     def finish(self) -> None:
         """Make the last check, when the worker exits."""
-        for directory in _common_directories():
+        formats = [names for names, modules in _NATIVE_FORMATS.items() if sys.modules.keys() & modules.split()]
+        suffixes = tuple(f".{name}" for names in formats for name in names.split())
+        for directory in _common_directories() if suffixes else ():
             with contextlib.suppress(OSError), os.scandir(directory) as entries:
                 for _, entry in zip(range(ENTRIES_MAX), entries, strict=False):
-                    if re.fullmatch(_NATIVE_FORMATS, entry.name) and entry.stat().st_uid == os.getuid():
+                    if entry.name.endswith(suffixes) and entry.stat().st_uid == os.getuid():
                         self._expect(entry.path, self._began_ns)
         self.check()
 
@@ -206,7 +224,53 @@ class FileAccesses:
         if original and not (_is_temporary(directory) or (shared and is_below(directory, shared))):
             self._listings.add(key)
             if (listing := listings.take(directory, pattern, has_hidden=has_hidden)) is not None:
+                inside = (path for path in self._sent_paths(directory) if is_below(path, directory))
+                deleted = [os.path.relpath(path, directory) for path in inside if not os.path.lexists(path)]
+                listing.names.extend(deleted)
                 self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
+
+    def _sent_paths(self, path: str) -> set[str]:
+        """Return all that was sent to the copy that contains a path. If any of it is missing, a task has deleted it."""
+        copy = next((copy for copy, root in self._watcher.roots.items() if root and is_below(path, copy)), "")
+        if not copy:
+            return set()
+        recorded_ns = os.lstat(copy + copies.RECORD).st_mtime_ns
+        if self._sent.get(copy, (0,))[0] != recorded_ns:
+            record = copies.read_record(copy)
+            self._sent[copy] = recorded_ns, {os.path.join(copy, name) for name in (*record.files, *record.directories)}
+        return self._sent[copy][1]
+
+    # A path that was not found is a listing without matches.
+
+    def _not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
+        if len(self._looked_up) >= MISSING_MAX or mode.strip("rbt") or options.get("dir_fd") is not None:
+            return
+        given = os.fsdecode(options.get("file", path))
+        path = os.path.abspath(given)
+        shared = self._watcher.shared_root
+        if path in self._looked_up or (shared and is_below(path, shared)):
+            return
+        is_in_copy = any(is_below(path, copy) for copy in self._watcher.roots)  # a library's own `.env` counts there
+        if callers.is_named_by_user(frame, lambda text: _leads_to(text, path)) or (
+            is_in_copy and callers.library_frames(frame) is not None
+        ):
+            self._looked_up.add(path)
+            if path not in self._sent_paths(path) and (original := self._original_of(given)):
+                self._missing.append((path, original, time_ns()))
+                self.has_news = True
+
+    def _report_missing(self) -> None:
+        """Report what is still missing. A task that has created a path only wanted to know whether it was free."""
+        with contextlib.suppress(IndexError):
+            while True:
+                path, original, when_ns = self._missing.popleft()
+                parts: list[str] = []
+                while not os.path.lexists(path) and os.path.basename(path) == os.path.basename(original) != "":
+                    parts.insert(0, glob.escape(os.path.basename(path)))
+                    path, original = os.path.dirname(path), os.path.dirname(original)
+                if parts and original and not _is_temporary(path):
+                    listing = listings.Listing(stamps.read(path), os.sep.join(parts), True, [], when_ns)
+                    self._unsent.append((CopyEvent.LISTED, original, json.dumps(listing)))
 
     def _original_of(self, path: str) -> str:
         """Return the path that a task on the program's host would have used, or "" if there is no such thing."""

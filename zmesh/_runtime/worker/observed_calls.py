@@ -11,8 +11,10 @@ import types
 from collections.abc import Callable
 from typing import Any
 
+Observer = Callable[..., None]
 
-def notify(observer: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+
+def notify(observer: Observer, /, *args: Any, **kwargs: Any) -> None:
     """Call an observer. Ignore the errors that bad arguments or the system cause, but not a signal handler's."""
     try:
         observer(*args, **kwargs)
@@ -27,14 +29,22 @@ class _ObservedBuiltin:
 
     __name__: str
 
-    def __init__(self, original: Callable[..., Any], observer: Callable[..., None], module: str) -> None:
+    def __init__(
+        self, original: Callable[..., Any], module: str, observer: Observer | None, on_missing: Observer | None
+    ) -> None:
         functools.update_wrapper(self, original)
         self.__module__ = module
-        self._original, self._observer = original, observer
+        self._original, self._observer, self._on_missing = original, observer, on_missing
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        notify(self._observer, sys._getframe(1), *args, **kwargs)
-        return self._original(*args, **kwargs)
+        if self._observer is not None:
+            notify(self._observer, sys._getframe(1), *args, **kwargs)
+        try:
+            return self._original(*args, **kwargs)
+        except FileNotFoundError:
+            if self._on_missing is not None:
+                notify(self._on_missing, sys._getframe(1), *args, **kwargs)
+            raise
 
     def __reduce__(self) -> str:
         return self.__name__
@@ -43,22 +53,24 @@ class _ObservedBuiltin:
         return repr(self._original)
 
 
-def observe(owner: Any, name: str, observer: Callable[..., None]) -> None:
+def observe(owner: Any, name: str, observer: Observer | None, *, on_missing: Observer | None = None) -> None:
     """Replace a function of a module or class for good.
 
     Args:
         observer: Called first, with the caller's frame and the arguments. It need not check them; see `notify`.
+        on_missing: Called in the same way after a built-in function has raised FileNotFoundError.
     """
     original = getattr(owner, name)
 
     @functools.wraps(original)
     def function(*args: Any, **kwargs: Any) -> Any:
-        notify(observer, sys._getframe(1), *args, **kwargs)
+        if observer is not None:
+            notify(observer, sys._getframe(1), *args, **kwargs)
         return original(*args, **kwargs)
 
     is_builtin = not isinstance(original, types.FunctionType)
-    wrapper = _ObservedBuiltin(original, observer, owner.__name__) if is_builtin else function
-    for supported in (os.supports_fd, os.supports_dir_fd):
+    wrapper = _ObservedBuiltin(original, owner.__name__, observer, on_missing) if is_builtin else function
+    for supported in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
         if original in supported:
             supported.add(wrapper)
     setattr(owner, name, wrapper)

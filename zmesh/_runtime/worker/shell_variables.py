@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 from zmesh._options.variables import describes_host
-from zmesh._runtime.program.state import checksum
+from zmesh._runtime.program.state import OF_INTERPRETER, checksum
 from zmesh._runtime.worker.callers import is_named_by_user
 from zmesh._runtime.worker.observed_calls import notify
 
@@ -55,6 +55,12 @@ def ignore(names: Iterable[str | bytes]) -> None:
     """Stop watching variables that the program or a runtime environment has set for its tasks."""
     for name in names:
         _differing.pop(os.fsdecode(name), None)
+
+
+def check_interpreter() -> None:
+    """Report the variables that this interpreter has read when it started. Call this after a task."""
+    for name in _differing.keys() & OF_INTERPRETER:
+        _notice(name, os.environ)
 
 
 def check_command(text: str, variables: Mapping[str, str] | None) -> None:
