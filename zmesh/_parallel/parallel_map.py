@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 from zmesh._api import functions as api
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._base.validation import INT32_MAX, as_integer
-from zmesh._options.tasks import shape
+from zmesh._options.tasks import TaskOptions, shape
 from zmesh._parallel.progress_bar import with_progress
 from zmesh._runtime.session.backlogs import Backlog
 from zmesh._wire.constraints import UNIT
@@ -223,9 +223,8 @@ def _window(buffersize: int | None) -> int:
     return max(8, int(4 * sum(api.auto_init().backlogs.node_cpus().values())))
 
 
-def _needs(runner: Any) -> dict[str, float]:
-    """Return the resources of a chunk, or {} if its options tie it to certain hosts."""
-    options = runner._options
+def needs_of(options: TaskOptions) -> dict[str, float]:
+    """Return the resources that a call with these options reserves, or {} if they tie it to certain hosts."""
     if options.label_selector or not isinstance(options.scheduling_strategy, str | None):
         return {}
     return {name: amount / UNIT for name, amount in shape(options).items()}
@@ -299,7 +298,7 @@ def _results(
     cpus = session.backlogs.node_cpus()
     function_ref = api.put(plain)  # pickled once, not with each chunk
     function_ref._classes = {}  # later chunks get no class updates
-    chunks = _Chunks(inputs, sizer, _needs(runner))
+    chunks = _Chunks(inputs, sizer, needs_of(runner._options))
     if buffersize is None:
         session.backlogs.watch(chunks.backlogs)
     in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order

@@ -2,11 +2,13 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from zmesh._api import internal
 from zmesh._core.records import Spec
-from zmesh._options.tasks import ACCELERATOR, SHARE_OF_ACCELERATOR
+from zmesh._options.actors import as_task
+from zmesh._parallel.parallel_map import needs_of
 from zmesh._parallel.worker import Worker
 from zmesh.remote_function import remote
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -31,7 +33,8 @@ class Placement:
         self._classes = {"": factory.options(**{"num_cpus": 0, "scheduling_strategy": "SPREAD", **options})}
         is_tied = any(options.get(name) for name in (*_STRATEGY_OPTIONS, "label_selector"))
         self.is_automatic = not is_tied and not any(options.get(name) for name in _PLACING_OPTIONS)
-        self.needs = {} if is_tied else needs_of(options)
+        task = as_task(self._classes[""]._options)
+        self.needs = {} if is_tied else needs_of(replace(task, num_cpus=task.num_cpus or 1))  # it uses a CPU anyway
 
     def choose(self, cpus: Mapping[str, float], occupied: Iterable[str]) -> str:
         """Return the node for another worker, or "" to leave the choice to the scheduler.
@@ -53,14 +56,6 @@ class Placement:
         worker = self._classes[node].remote(*arguments)
         self.first_spec = self.first_spec or (worker._entry.actor.creation.spec if self._is_own else None)
         return worker
-
-
-def needs_of(options: Mapping[str, Any]) -> dict[str, float]:
-    """Return the resources that a call with these options uses. One that reserves no CPU still uses one."""
-    amounts = {"CPU": options.get("num_cpus") or 1, "GPU": options.get("num_gpus"), "memory": options.get("memory")}
-    if options.get("accelerator_type") is not None:
-        amounts[f"{ACCELERATOR}{options['accelerator_type']}"] = SHARE_OF_ACCELERATOR
-    return {name: amount for name, amount in {**amounts, **(options.get("resources") or {})}.items() if amount}
 
 
 def usable_cpus() -> dict[str, float]:
