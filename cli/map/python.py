@@ -169,7 +169,9 @@ def _local_modules() -> list[str]:
     are not excluded still reach remote hosts, because the current directory is copied to those hosts.
     """
     directory = os.getcwd()
-    files = (getattr(module, "__file__", None) or "" for name, module in sys.modules.copy().items() if "." not in name)
+    # In a clone of zmesh, that package is among them. Workers use their node's.
+    modules = (module for name, module in sys.modules.copy().items() if "." not in name and name != "zmesh")
+    files = (getattr(module, "__file__", None) or "" for module in modules)
     paths = (path.removesuffix("/__init__.py") for path in files if path.endswith(".py"))
     local, excluded = [path for path in paths if os.path.dirname(path) == directory], Exclusions(directory).excludes
     return [path for path in local if not any(excluded(file.name) for file in files_of(path, module=True))]
