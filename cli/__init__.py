@@ -12,8 +12,6 @@ def run() -> None:
 
         sys.exit(f"zmesh: {MESSAGE}")
     gc.disable()  # imports create many objects, and no garbage
-    if sys.argv[1:2] == ["map"]:
-        importlib.import_module(".map.direct", __name__).run_if_valid(sys.argv[2:])
     main = importlib.import_module(".main", __name__).main
     gc.freeze()
     gc.enable()

@@ -1,4 +1,4 @@
-"""Runs a command as a process: standard streams, error messages and exit codes. Does not import click."""
+"""Runs a command as a process: standard streams, error messages and exit codes."""
 
 import atexit
 import contextlib

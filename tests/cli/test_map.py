@@ -24,6 +24,7 @@ from cli.map.halt import HaltPolicy
 from cli.map.jobs.inherited import InheritedState
 from cli.map.jobs.process import Process
 from cli.map.jobs.task import PART_BYTES, TIMED_OUT, BatchJournal, JobEnvironment, Outcome, Task
+from cli.map.python import _local_modules
 from cli.map.reporting.progress import describe
 from cli.map.runner import HELD_BYTES, Job, Runner, RunOptions
 from tests.until import until
@@ -88,8 +89,8 @@ def test_a_shell_job_imports_nothing_heavy() -> None:
     imported = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
     assert result.stdout == "a\n"
     assert "zmesh._runtime.session.session" in imported
-    heavy = {"asyncio", "click", "cloudpickle", "concurrent", "logging", "numpy", "subprocess", "tempfile", "traceback"}
-    heavy |= {"ast", "dataclasses", "dis", "inspect", "linecache", "tokenize"}
+    heavy = {"asyncio", "cloudpickle", "concurrent", "logging", "numpy", "subprocess", "tempfile", "traceback"}
+    heavy |= {"dataclasses"}
     unneeded = {
         "zmesh._core.actors.directory",
         "zmesh._core.scheduling.workers",
@@ -988,3 +989,9 @@ def test_results_directory_keeps_the_output_of_every_pipe_job(tmp_path):
     zmesh("map", "-k", "--pipe", "-N1", "--results", "out", "cat", text="a\nb\n", cwd=tmp_path)
     saved = [(tmp_path / "out" / name).read_text() for name in ("1/stdout", "2/stdout", "stdout")]
     assert saved == ["a\n", "b\n", "b\n"]
+
+
+def test_zmesh_itself_is_not_sent_with_the_local_modules(monkeypatch: pytest.MonkeyPatch) -> None:
+    package = Path(sys.modules["zmesh"].__path__[0])
+    monkeypatch.chdir(package.parent)
+    assert str(package) not in _local_modules()

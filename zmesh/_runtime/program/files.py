@@ -59,7 +59,7 @@ def program_root() -> str:
     is also "" in the `zmesh` command, unless the working directory is on the import path.
     """
     cwd = current_directory()
-    if "zmesh_cli.main" in sys.modules or "zmesh_cli.map.direct" in sys.modules:
+    if "zmesh_cli.main" in sys.modules:
         return cwd if cwd in import_path() else ""
     main = sys.modules.get("__main__")
     script = os.path.abspath(getattr(main, "__file__", None) or "")
