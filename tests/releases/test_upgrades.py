@@ -54,18 +54,23 @@ def test_status_up_and_down_work_on_a_node_of_an_earlier_release(host, earlier):
     assert host.python(CURRENT, "-c", PROGRAM, "auto").stdout == "1\n"
 
 
+def is_turned_away(done, earlier):
+    """The first release has another handshake, so over the network neither side learns the other's version."""
+    return done.returncode != 0 if "b710b078" in str(earlier) else is_refused(done)
+
+
 def test_joining_a_mesh_of_an_earlier_release_names_both_versions(host, earlier):
     address = host.up(earlier, "old")
-    assert is_refused(host.zmesh(CURRENT, "up", "--name", "new", "--join", address))
-    assert is_refused(host.python(CURRENT, "-c", PROGRAM, address))
+    assert is_turned_away(host.zmesh(CURRENT, "up", "--name", "new", "--join", address), earlier)
+    assert is_turned_away(host.python(CURRENT, "-c", PROGRAM, address), earlier)
     assert len(host.status("old")["members"]) == 1
 
 
 def test_nodes_and_programs_of_an_earlier_release_are_told_both_versions(host, earlier):
     address = host.up(CURRENT, "default")
-    assert is_refused(host.zmesh(earlier, "up", "--name", "old", "--join", address))
+    assert is_turned_away(host.zmesh(earlier, "up", "--name", "old", "--join", address), earlier)
     assert is_refused(host.python(earlier, "-c", PROGRAM))
-    assert is_refused(host.python(earlier, "-c", PROGRAM, address))
+    assert is_turned_away(host.python(earlier, "-c", PROGRAM, address), earlier)
     assert len(host.status("default")["members"]) == 1
 
 

@@ -17,8 +17,8 @@ import zmq
 
 from tests.relay import Relay
 from tests.runtime.network.support import A, B, C, Peer, drain_for, new_keys, until
-from zmesh._runtime.network import first_release, mesh_sockets, tcp
 from zmesh._runtime.network import link_frames as parcels
+from zmesh._runtime.network import mesh_sockets, tcp
 from zmesh._runtime.network.bulk import Bulk
 from zmesh._runtime.network.curve import CurveKeys, check_library, secure_client
 from zmesh._runtime.network.local_sockets import new_context
@@ -511,9 +511,3 @@ def test_member_with_a_new_key_becomes_reachable_once_that_key_is_installed_loca
     a.sockets.set_keys([new, old] if keeps_old_key else [new])
     until(lambda: a.events_of("up"), a, b)
     until(lambda: b.sockets.publish(b"heartbeat") or a.events_of("gossip"), a, b)
-
-
-def test_reconnecting_to_a_seed_keeps_the_zmq_routing_id_prefix(peers):
-    a, b = peers(A, new_keys()), peers(B, new_keys())
-    a.sockets._dial_again(a.sockets._dial_seed(b.address, first_release.SEED_ID))
-    assert a.sockets._seeds[b.address].socket.routing_id.startswith(first_release.SEED_ID)

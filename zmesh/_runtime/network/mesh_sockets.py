@@ -23,7 +23,6 @@ import zmq
 from zmesh._core.effects import Address
 from zmesh._core.links.direct_links import LINK_NAME
 from zmesh._runtime.host.machine import why_unreachable
-from zmesh._runtime.network import first_release
 from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, secure_client, secure_server
 from zmesh._runtime.network.link_frames import (
     GOSSIP,
@@ -98,7 +97,6 @@ class Dialled:
         self.socket = socket
         self.fd: int = socket.getsockopt(zmq.FD)
         self.address = address
-        self.kind = ROUTING_ID  # the prefix of this connection's routing ID
         self.monitor = open_monitor(
             socket,
             more_events
@@ -203,7 +201,6 @@ class MeshSockets:
         # Maps the descriptor of each connection's monitor to (node, connection).
         self._monitored: dict[int, tuple[NodeID, Dialled]] = {}
         self._subscriptions: dict[int, Dialled] = {}  # {descriptor: subscription}
-        self._first_release_node = b""  # the most recent node that asked to join while running zmesh's first release
         self.changed = True  # whether the set of sockets has changed since the last call to `descriptors`
         # Read callbacks by descriptor. Each returns whether more messages may be waiting.
         self._readers: dict[int, Callable[[], bool]] = {}
@@ -278,9 +275,7 @@ class MeshSockets:
         self._lacks_descriptors = dialled is None
         return dialled
 
-    def _dial(
-        self, table: dict[Any, Dialled], key: Any, node: NodeID, address: Address, kind: bytes = ROUTING_ID
-    ) -> Dialled | None:
+    def _dial(self, table: dict[Any, Dialled], key: Any, node: NodeID, address: Address) -> Dialled | None:
         """Open a control connection. Return None if out of file descriptors; the next message then tries again."""
         host, port = address
         attempt = table[key].attempt + 1 if key in table else 0
@@ -289,24 +284,24 @@ class MeshSockets:
         if dialled is None:
             return None
         socket = dialled.socket
-        socket.routing_id = kind + self._me + os.urandom(DIAL_BYTES)
+        socket.routing_id = ROUTING_ID + self._me + os.urandom(DIAL_BYTES)
         socket.immediate = True
         socket.connect_timeout = CONNECT_MS
         # Disable the queue limit, because a full queue would drop messages. The link already limits the number of
         # unacknowledged messages.
         socket.sndhwm = 0
         table[key] = dialled
-        dialled.attempt, dialled.kind = attempt, kind
+        dialled.attempt = attempt
         with contextlib.suppress(zmq.ZMQError):  # with an unknown host name, the socket just never connects
             socket.connect(endpoint(host, port))
         self._monitored[dialled.monitor.getsockopt(zmq.FD)] = (node, dialled)
         self.changed = True
         return dialled
 
-    def _dial_seed(self, address: Address, kind: bytes) -> Dialled | None:
+    def _dial_seed(self, address: Address) -> Dialled | None:
         if len(self._seeds) >= SEEDS_MAX:
             self._hang_up(self._seeds, next(iter(self._seeds)))
-        return self._dial(self._seeds, address, b"", address, kind)
+        return self._dial(self._seeds, address, b"", address)
 
     def _hang_up(self, table: dict[Any, Dialled], key: Any) -> None:
         dialled = table.pop(key, None)
@@ -398,12 +393,7 @@ class MeshSockets:
         dialled = self._connection_to(node) if node in self._addresses else None
         if dialled is None:
             # The destination is a `--join` address or a node that is not a member, so connect by address.
-            kind = first_release.SEED_ID if node and node == self._first_release_node else ROUTING_ID
-            dialled = self._seeds.get(address)
-            # Reconnect if the routing ID prefix differs: the previous node at this address may have run another
-            # release.
-            if dialled is None or dialled.kind != kind:
-                dialled = self._dial_seed(address, kind)
+            dialled = self._seeds.get(address) or self._dial_seed(address)
         if dialled is not None and not self._send(dialled, (GOSSIP, frame)):
             dialled.pending_gossip = [*dialled.pending_gossip[-PENDING_GOSSIP_MAX + 1 :], frame]
 
@@ -522,13 +512,7 @@ class MeshSockets:
         kind, node = sender[:1], sender[1:]
         if kind != DIRECT_LINK_ID and len(node) == NODE_ID_BYTES + DIAL_BYTES:
             node = node[:NODE_ID_BYTES]
-        # zmesh's first release uses another routing ID prefix for join requests. Treat such a request as ordinary
-        # gossip, so that its sender receives a refusal that explains the version mismatch.
-        if kind == first_release.SEED_ID and rest[:1] == [GOSSIP]:
-            kind, self._first_release_node = ROUTING_ID, node
-        if kind == GUEST_ID and (refusal := first_release.refusal_of(sender, rest, self._me)) is not None:
-            self._reply(sender, (GOSSIP, refusal))
-        elif len(node) != NODE_ID_BYTES or kind not in _KINDS or not rest:
+        if len(node) != NODE_ID_BYTES or kind not in _KINDS or not rest:
             self._handlers.invalid(f"{len(frames)} frames from {sender[:20].hex()}")
         elif (ids := read_envelope(rest[0])) is not None and kind != DIRECT_LINK_ID:
             self._on_envelope(sender, *ids, rest)
@@ -650,7 +634,7 @@ class MeshSockets:
     def _dial_again(self, dialled: Dialled) -> None:
         """Reconnect to a seed with the next key, because the seed refused the previous key."""
         failures, pending_gossip = dialled.failures, dialled.pending_gossip
-        replacement = self._dial(self._seeds, dialled.address, b"", dialled.address, dialled.kind)
+        replacement = self._dial(self._seeds, dialled.address, b"", dialled.address)
         if replacement is not None:
             replacement.failures, replacement.pending_gossip = failures, pending_gossip
 

@@ -25,13 +25,11 @@ from zmesh._core.timers import Timers
 from zmesh._options.archives import digest_of
 from zmesh._runtime.host import machine, packages
 from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, check_library, curve_keys
-from zmesh._runtime.network.first_release import Probe
 from zmesh._runtime.network.guest_sockets import NO_RELAY, GuestSockets
 from zmesh._runtime.network.keyring import Keyring
 from zmesh._runtime.network.link_frames import BULK, LinkHandlers
 from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.network.mesh_sockets import MeshSockets
-from zmesh._runtime.network.tcp import endpoint
 from zmesh._runtime.node.fetched_copies import FetchedCopies
 from zmesh._runtime.node.log import log_line
 from zmesh._runtime.store.server import SegmentServer
@@ -39,11 +37,10 @@ from zmesh._version import __version__
 from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, Row
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages.nodes import IT_LEFT
-from zmesh._wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, different_release
+from zmesh._wire.versions import PROTOCOL_MAJOR
 from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 
 KEYRING_CHECK_INTERVAL_S = 2.0
-PROBE_S = 0.5
 # After a membership change, the node waits this long before it chooses again which mesh key to listen with. Choosing
 # scans all members, so the changes within this time are handled together.
 KEY_CHOICE_S = 0.05
@@ -88,7 +85,6 @@ class Mesh:
         self._me = node_peer(core.node)
         self.joined: bool | None = None  # None until a member has accepted or refused this node
         self.refused = ""
-        self._probe: Probe | None = None
         self._detoured: set[NodeID] = set()  # unreachable members for which a rerouting warning has been logged
         self._load_s = 0.0
         self._versions: dict[str, bool] = {}  # members' Python versions for which a mismatch warning has been logged
@@ -183,24 +179,11 @@ class Mesh:
         """Join the mesh, or start a new one. A remote client's node first finds a member to relay for it."""
         if not self.guest:
             self.membership.start(now, self._seeds)
-        if self._seeds:
-            self._timers.set(now + PROBE_S, self._probe_seeds)
 
     def replace_seeds(self, seeds: list[Address]) -> None:
         """Replace the addresses through which this node tries to join. An empty list starts a new mesh."""
         self._seeds = seeds
         self.membership.replace_seeds(seeds)
-
-    def _probe_seeds(self, now: float) -> None:
-        """While joining, check whether a `--join` address runs zmesh's first release, which ignores join requests."""
-        if self.joined is None and self._probe is None:
-            self._probe = Probe(self._context, {endpoint(*seed): seed for seed in self._seeds}, self._keys)
-        elif self.joined is None and self._probe is not None and self._probe.has_reply():
-            self.joined, self.refused = False, different_release(__version__, FIRST_VERSION)
-        if self.joined is None:
-            self._timers.set(now + PROBE_S, self._probe_seeds)
-        elif self._probe is not None:
-            self._probe.close()
 
     def _relay_found(self, relay: NodeID) -> None:
         first = self.membership.me.relay == NO_RELAY
@@ -528,8 +511,6 @@ class Mesh:
 
     def close(self) -> None:
         """Stop object transfer and close all sockets to other hosts."""
-        if self._probe is not None:
-            self._probe.close()
         self._bulk.close()
         self._sockets.close()
         self._authenticator.close()
