@@ -3,6 +3,7 @@
 import datetime as dt
 import itertools
 import operator
+import random
 from decimal import Decimal
 
 import pytest
@@ -82,6 +83,27 @@ def test_polars_agrees_with_arrow_on_two_columns(name):
     assert count >= 6
 
 
+def test_polars_agrees_with_arrow_on_random_patterns():
+    rng = random.Random(0)
+    texts = ["".join(rng.choices("aab/.é\n-1A", k=rng.randrange(7))) * rng.choice((1, 1, 9)) for _ in range(200)]
+    atoms = ["a", "b", "/", ".", "-", r"\.", "[^/]", "[a-z]", "[^a-z0-9.]", "[:A]", r"\w", "[a-]", "|", "^", "$"]
+
+    def part(depth):
+        if depth and rng.random() < 0.4:
+            inner = "".join(part(depth - 1) for _ in range(rng.randint(1, 2)))
+            return f"({rng.choice(['', '', '?:'])}{inner}){rng.choice(['', '', '?', '*'])}"
+        return rng.choices(atoms, [4] * 10 + [1] * 5)[0] + rng.choice(["", "", "*", "+", "?"])
+
+    expressions = []
+    for _ in range(400):
+        pattern = rng.choice(["", "^", "^"]) + "".join(part(1) for _ in range(rng.randrange(4))) + rng.choice(["", "$"])
+        replacement = "".join(rng.choices([r"\0", r"\1", r"\1", r"\2", "x", "1", "$1"], k=rng.randrange(3)))
+        expressions += [a.str.match_regex(pattern), a.str.replace_regex(pattern, replacement)]
+    table = pa.table({"a": [*texts, None]})
+    assert count_translated(table, expressions[::2]) > 200
+    assert count_translated(table, expressions[1::2]) > 60
+
+
 @pytest.mark.parametrize("name", COLUMNS)
 def test_aggregates_of_a_query_are_those_of_a_table(name):
     values = COLUMNS[name][1:] if name == "huge" else COLUMNS[name][:-1]
@@ -140,6 +162,36 @@ def test_a_query_that_fails_is_run_step_by_step(scan):
     for consume in (lambda: source.sum(a * 4), source.with_column("c", a * 4).take_all):
         with pytest.raises(OverflowError, match="cast to a wider type"):
             consume()
+
+
+@pytest.mark.parametrize("name", COLUMNS)
+def test_the_top_rows_of_a_scan_are_those_of_a_sort(name, scan, monkeypatch):
+    monkeypatch.setattr("zmesh.data._engine.sorting.SCAN_ROWS_PER_TOP_ROW", 1)
+    values = pa.concat_arrays([pa.nulls(2, COLUMNS[name].type), COLUMNS[name], COLUMNS[name]])
+    source = scan(a=values, b=range(len(values)))
+    for down in (False, True):
+        rows = source.sort("a", down).materialize().select_columns("b").take_all()
+        for count in (1, 3, len(values) - 3, len(values)):
+            (table,) = source.sort("a", down).limit(count).iter_batches(batch_size=count, batch_format="pyarrow")
+            assert table.select(["b"]).to_pylist() == rows[:count]
+
+
+@pytest.mark.parametrize(("cycle", "partial_rows"), [(19_000, 20_000), (1000, 1000), (10, 10)])
+def test_nearly_unique_keys_are_grouped_only_by_the_merge(cycle, partial_rows, scan, monkeypatch):
+    monkeypatch.setattr(grouping, "SAMPLED_ROWS_MIN", 1)
+    monkeypatch.setattr(grouping, "SAMPLE_ROWS", 1000)
+    groups = scan(a=[f"key{row % cycle}" for row in range(20_000)], b=range(20_000)).groupby("a").sum("b")
+    expected = {f"key{key}": sum(range(key, 20_000, cycle)) for key in range(cycle)}
+    assert [tuple(row.values()) for row in groups.take_all()] == sorted(expected.items())
+    assert f"aggregate: 1 task, {partial_rows:,} rows" in groups.stats()
+
+
+def test_the_files_of_a_task_are_aggregated_together(scan, tmp_path):
+    for name in "bc":
+        pq.write_table(pa.table({"a": [1, 2] * 100_000}), tmp_path / f"{name}.parquet")
+    groups = data.read_parquet(tmp_path).groupby("a").count()
+    assert [row["count()"] for row in groups.take_all()] == [200_000] * 2
+    assert "aggregate: 1 task, 2 rows" in groups.stats()
 
 
 def test_statistics_do_not_hide_nan(scan):

@@ -67,6 +67,7 @@ class GroupedData:
                 operation=Reduce(reads),
                 takes_frames=True,
                 reduces=not self._keys,
+                groups=bool(self._keys),
                 extend=partial(grouping.aggregate_query, self._keys, aggs),
             )
         elif not any(isinstance(one, aggregates.AggregateFn) for one in aggs):  # these get whole rows

@@ -107,12 +107,15 @@ class AggregateMerger:
         }
         self._count = self._part("count").cast(pl.Int64).sum()  # signed, as NumPy would wrap differences
         self._has_values = bool(totals[f"{prefix}count"].min())  # in every group
-        self._is_small_decimal = (
-            "overflow" in self._types
+        self._may_wrap = (
+            "sum" in self._types
             and self._types["sum"].is_decimal()
-            and not totals[f"{prefix}overflow"].any()
-            and _sum_fits(totals[f"{prefix}sum"])
+            and (
+                ("overflow" in self._types and totals[f"{prefix}overflow"].any())
+                or not _sum_fits(totals[f"{prefix}sum"])
+            )
         )
+        self._is_small_decimal = "overflow" in self._types and self._types["sum"].is_decimal() and not self._may_wrap
 
     def _part(self, name: str) -> Any:
         return pl.col(self._prefix + name)
@@ -123,7 +126,7 @@ class AggregateMerger:
         if kind == "count":
             return [self._count.alias(f"{self._prefix}value")]
         wanted = {"value": self._value()}
-        if kind == "sum" and self._types["sum"].is_decimal() and not self._is_small_decimal:
+        if kind == "sum" and self._may_wrap:
             wanted["wrapped"] = self._part("sum").to_physical().cast(pl.Float64).sum().abs() >= WRAPS_ABOVE
             if "overflow" in self._types:
                 wanted["wrapped"] |= self._part("overflow").any()

@@ -222,6 +222,8 @@ def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, 
             stream = source.gathered(stream)
         elif before is None and rows_max is None and not any(one.is_udf for one in steps):
             stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, task.block_bytes))
+        if step.groups:
+            stream = _coalesce_queries(stream, task.block_bytes)
         if step.fills:
             stream = missing_columns.fill(computed(stream), step, number)
         stream = step.run(stream, task)
@@ -248,6 +250,12 @@ def coalesce_tables(tables: Iterable[Table | Frame], enough: int) -> Iterator[Ta
             size += own
     if held:
         yield _merged(held)
+
+
+def _coalesce_queries(tables: Iterable[Any], enough: int) -> Iterator[Any]:
+    """Concatenate consecutive queries, such as those of several files. Tables would all be in memory at once."""
+    runs = itertools.groupby(tables, lambda table: isinstance(table, Query))
+    return itertools.chain.from_iterable(coalesce_tables(run, enough) if is_query else run for is_query, run in runs)
 
 
 def _merged(tables: list[Table | Frame]) -> Table | Frame:

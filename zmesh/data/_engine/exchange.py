@@ -23,7 +23,7 @@ from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, j
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.columns import distinct_rows
 from zmesh.data._engine.group_runs import GroupRun, group_runs
-from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_aggregates, partial_keys, sort_by_key
+from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_groups, partial_keys, sort_by_key
 from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
 from zmesh.data._engine.schemas import concat_tables, conform, unify_blocks
 from zmesh.data._engine.settings import RunSettings
@@ -410,10 +410,10 @@ def _key_range(load: Callable[..., Iterable[Any]], key: str, share: int, shares:
     return load(*(table.filter(mask.to_arrow()) for table, mask in zip(tables, masks, strict=True)))
 
 
-def _merged(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table, sorts: bool = True) -> Iterator[Table]:
+def _merged(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table, sorts: bool = True) -> Iterator[Any]:
     table = concat_tables(tables)
     check_orders([one.schema for one in (table, *tables) if len(one)], aggregates)
-    yield merge_aggregates(table, keys, aggregates, sorts=sorts)
+    yield merge_groups(table, keys, aggregates, sorts=sorts)
 
 
 def _aggregated(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table) -> Iterator[Table]:

@@ -203,6 +203,7 @@ def _size_hints(line: list[Chain], settings: RunSettings, allow_few_blocks: bool
     most = min(LARGE_PIECE_BYTES, settings.block_bytes)
     is_relational = allow_few_blocks and not any(step.is_udf for step in steps)
     are_large = any(step.whole for step in steps) or (allow_few_blocks and not steps)
+    are_large |= is_relational and any(step.groups for step in steps)
     batch = next((chain.min_rows for chain in line if chain.min_rows), 1)
     are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
     # A function that takes batches as they come must get the same ones, whether they are counted, taken or written.

@@ -4,14 +4,14 @@ Mergeable aggregations run in two phases, `aggregate_block` and `merge_aggregate
 need all rows of a group in `aggregate_groups`.
 """
 
-import math
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import aggregation, blocks, categories, kernels
+from zmesh.data._engine import aggregation, arrow_numpy, blocks, categories, kernels, key_runs, polars_types
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_rows
 from zmesh.data._engine.block_builder import build_column
@@ -23,6 +23,8 @@ from zmesh.exceptions import SchemaError
 Reorder = Callable[[Frame, int], Frame]  # takes groups and the number of their keys
 
 CODED_ROWS_MIN = 20_000  # fewer rows are grouped in less time than it takes to combine their keys
+SAMPLE_ROWS = 8192  # that show whether the keys of a scan are nearly unique
+SAMPLED_ROWS_MIN = 200_000  # for a shorter scan, a sample costs too much of what it may save
 MERGEABLE = ("count", "sum", "min", "max", "abs_max", "mean", "std")
 HOLISTIC: dict[str, Callable[[Any, Any], Any]] = {  # {kind: the result, from all values of a group}
     "quantile": lambda value, aggregate: value.quantile(aggregate.q, interpolation="linear"),
@@ -117,12 +119,34 @@ def aggregate_query(keys: Sequence[str], aggregates: Sequence[Any], query: Query
     if not keys:
         totals = rows.select(*wanted, rows=pl.len()).collect()
         return as_table(totals.drop("rows")) if totals["rows"][0] else pa.table({})
-    found = rows.group_by(frame.columns[: len(keys)]).agg(wanted).collect()
-    is_sorted = len(keys) == 1 and frame.dtypes[0].is_integer()  # that is quick, and speeds up the merge
-    groups = as_table(_in_order(found, 1) if is_sorted else found)
-    if not is_sorted and groups.nbytes > query.whole_bytes:  # a recomputed part must have the same groups
-        groups = as_table(_in_hash_order(found, len(keys)))
+    groups = _partial_groups(query, rows, frame.columns[: len(keys)], wanted)
     return groups.rename_columns([*partial_keys(keys), *groups.column_names[len(keys) :]])
+
+
+def _partial_groups(query: Query, rows: Any, keys: Sequence[str], wanted: list[Any]) -> Table:
+    """Return totals for the lazy rows of a query. If few rows share their keys, grouping them is left to the merge."""
+    if (
+        query.is_scan
+        and query.rows >= SAMPLED_ROWS_MIN
+        and _is_nearly_unique(rows.select(keys).head(SAMPLE_ROWS).collect(), query.rows)
+    ):
+        frame = rows.collect()  # the first rows are also unique if the keys repeat in a long cycle
+        sample = np.random.default_rng(0).choice(len(frame), min(len(frame), SAMPLE_ROWS), replace=False)
+        if _is_nearly_unique(frame.select(keys)[sample], len(frame)):
+            return as_table(key_runs.aggregate_rows(frame, keys, wanted))
+        rows = frame.lazy()
+    found = rows.group_by(keys).agg(wanted).collect()
+    if len(keys) == 1 and found.dtypes[0].is_integer():  # that is quick, and speeds up the merge
+        return as_table(_in_order(found, 1))
+    groups = as_table(found)
+    # A recomputed part must have the same groups.
+    return groups if groups.nbytes <= query.whole_bytes else as_table(_in_hash_order(found, len(keys)))
+
+
+def _is_nearly_unique(sample: Frame, rows: int) -> bool:
+    """Return whether a sample of keys suggests that a row shares them with less than one other row on average."""
+    repeats = len(sample) - key_runs.hashes(sample).n_unique()
+    return bool(2 * repeats * rows < len(sample) ** 2)  # the pairs of equal keys grow with the square of the rows
 
 
 def _totals(aggregates: Sequence[Any], frame: Frame, *, has_rows: bool) -> list[Any]:
@@ -151,41 +175,31 @@ def _key_columns(groups: Table, table: Table | Frame, keys: Sequence[str]) -> li
     return [kernels.restore(groups[number], table, name) for number, name in enumerate(keys)]
 
 
-def _integer_code(frame: Frame, keys: Sequence[str]) -> Any:
-    """Return one integer for each row that is ordered like its keys, or None unless they are integers that fit one."""
-    columns = [frame[name] for name in keys]
-    if len(frame) < CODED_ROWS_MIN or any(one.null_count() or not one.dtype.is_signed_integer() for one in columns):
-        return None
-    if len(columns) == 1:
-        return columns[0]
-    sizes = [one.max() - one.min() + 1 for one in columns]
-    if math.prod(sizes) >= 2**63:
-        return None
-    code = 0
-    for column, size in zip(columns, sizes, strict=True):
-        code = code * size + (column.cast(pl.Int64) - column.min())
-    return code
-
-
 def _grouped(frame: Frame, key_count: int, wanted: list[Any], *, order: Reorder | None = None) -> Frame:
     """Group by the first columns. Without keys, all rows are one group.
 
     Args:
         order: Orders the groups, unless integer keys sort them. By default they are in the order of their first rows.
     """
-    if key_count:
-        keys = frame.columns[:key_count]
-        code = _integer_code(frame, keys)
+    if not key_count:
+        return frame.group_by(pl.lit(0).alias("all"), maintain_order=True).agg(wanted).drop("all")
+    keys = frame.columns[:key_count]
+    columns, is_large = frame.select(keys), len(frame) >= CODED_ROWS_MIN
+    code = key_runs.integer_codes(columns) if is_large else None
+    if order is None:
         if code is None:
-            if order is None:
-                return frame.group_by(keys, maintain_order=True).agg(wanted)
-            # This engine adds the floats of a group in the order of their rows, so a result is reproducible.
-            return order(frame.lazy().group_by(keys).agg(wanted).collect(engine="in-memory"), key_count)
+            return frame.group_by(keys, maintain_order=True).agg(wanted)
         # polars needs no hash table for a key that it knows to be sorted.
         frame = frame.with_columns(code=code.set_sorted() if code.is_sorted() else code)
-        frame = frame.sort("code", maintain_order=True) if order is not None else frame
         return frame.group_by("code", maintain_order=True).agg(pl.first(*keys), *wanted).drop("code")
-    return frame.group_by(pl.lit(0).alias("all"), maintain_order=True).agg(wanted).drop("all")
+    if code is not None:
+        return key_runs.aggregate_runs(frame, keys, code, wanted, verifies=False)
+    if is_large and not any(kind.is_nested() or kind.is_float() or kind == pl.Null for kind in columns.dtypes):
+        groups = key_runs.aggregate_runs(frame, keys, key_runs.hashes(columns), wanted, verifies=True)
+        if groups is not None:
+            return groups if order is _in_hash_order else order(groups, key_count)
+    # This engine adds the floats of a group in the order of their rows, so a result is reproducible.
+    return order(frame.lazy().group_by(keys).agg(wanted).collect(engine="in-memory"), key_count)
 
 
 def _in_order(groups: Frame, key_count: int) -> Frame:
@@ -198,7 +212,7 @@ def _in_hash_order(groups: Frame, key_count: int) -> Frame:
     keys = groups.select(groups.columns[:key_count])
     if any(kind.is_nested() or kind == pl.Null for kind in keys.dtypes):
         return _in_order(groups, key_count)
-    return groups.rechunk()[keys.hash_rows(seed=1).arg_sort()]
+    return groups.rechunk()[key_runs.hashes(keys).arg_sort()]
 
 
 def check_orders(schemas: Sequence[pa.Schema], aggregates: Sequence[Any]) -> None:
@@ -209,7 +223,12 @@ def check_orders(schemas: Sequence[pa.Schema], aggregates: Sequence[Any]) -> Non
             raise SchemaError(f"{one.name} is ambiguous, because the blocks have different categories; cast the column")
 
 
-def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any], *, sorts: bool = True) -> Table:
+def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:
+    """Return `merge_groups` as a table that is sorted by key."""
+    return as_table(merge_groups(table, keys, aggregates, sorts=True))
+
+
+def merge_groups(table: Table, keys: Sequence[str], aggregates: Sequence[Any], *, sorts: bool) -> Table | Frame:
     """Merge the partial aggregates of all blocks into the results of all groups.
 
     Args:
@@ -230,7 +249,12 @@ def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any
         [one for merge in merges for one in merge.expressions()],
         order=_in_order if sorts else _in_hash_order,
     )
-    groups = as_table(pl.DataFrame([*found.get_columns()[: len(keys)], *(merge.result(found) for merge in merges)]))
+    found = pl.DataFrame([*found.get_columns()[: len(keys)], *(merge.result(found) for merge in merges)])
+    outputs = [*keys, *(one.name for one in aggregates)]
+    if len(found) >= CODED_ROWS_MIN and kernels.fits_frame(table) and all(map(polars_types.is_plain_name, outputs)):
+        # The next step may drop most groups before their strings are copied.
+        return pl.DataFrame([one.alias(name) for one, name in zip(found.get_columns(), outputs, strict=True)])
+    groups = as_table(found)
     columns = dict(zip(keys, _key_columns(groups, table, names), strict=True))
     columns |= zip((one.name for one in aggregates), groups.columns[len(keys) :], strict=True)
     for name, one in _extremes(aggregates).items():
@@ -243,6 +267,8 @@ def aggregate_groups(table: Table, keys: Sequence[str], aggregates: Sequence[Any
     if not (len(table) or (keys and table.num_columns)):
         return pa.table({})
     holistic = [one for one in aggregates if one.kind in HOLISTIC]
+    if keys and len(holistic) < len(aggregates):  # the rows are grouped several times, which is quick once sorted
+        table, _ = _sort_by_integers(table, keys) or (table, None)
     frame = _input_frame(table, keys, holistic)
     with_nan = columns_with_nan(frame)
     wanted = [_holistic_expression(one, frame[str(n)], with_nan).alias(str(n)) for n, one in enumerate(holistic)]
@@ -320,9 +346,24 @@ def sort_by_key(table: Table, keys: Sequence[str]) -> tuple[Table, list[int]]:
     """Return the rows by group, with the first row of each group and the end of the last."""
     if not keys or not len(table):
         return table, [0, len(table)] if len(table) else [0]
+    if (result := _sort_by_integers(table, keys)) is not None:
+        return result
     frame = kernels.key_frame(table, keys).with_columns(row=pl.int_range(pl.len(), dtype=pl.UInt32))
     found = _in_order(_grouped(frame, len(keys), [pl.col("row")]), len(keys))
     # Moved once: a take for each group would put the chunks of texts together each time.
     moved = table.take(found["row"].explode().to_arrow())
     ends = found["row"].list.len().cum_sum().to_list()
     return moved, [0, *ends]
+
+
+def _sort_by_integers(table: Table, keys: Sequence[str]) -> tuple[Table, list[int]] | None:
+    """Return `sort_by_key` for many rows with integer keys, and otherwise None."""
+    blocks.check_columns(table, keys)
+    if len(table) < CODED_ROWS_MIN or not all(pa.types.is_signed_integer(table[name].type) for name in keys):
+        return None
+    if (code := key_runs.integer_codes(kernels.key_frame(table, keys))) is None:
+        return None
+    codes = code.to_numpy()
+    order = key_runs.stable_order(codes)
+    starts = np.flatnonzero(np.diff(codes[order])) + 1
+    return table.take(arrow_numpy.array(order)), [0, *starts.tolist(), len(table)]

@@ -5,6 +5,7 @@ calls `as_table`. A frame that leaves a step has only names and types that polar
 """
 
 import base64
+import functools
 import itertools
 import math
 import re
@@ -36,6 +37,16 @@ def as_frame(table: Table | Frame) -> Frame:
 def as_table(frame: Table | Frame) -> Table:
     """Return a frame as a table, and a table as it is."""
     return frame if isinstance(frame, pa.Table) else blocks.canonicalize(frame.to_arrow())
+
+
+def empty_frame(lazy: Any) -> Frame:
+    """Return a frame with the columns of a lazy frame and no rows."""
+    return _empty_frame(tuple(lazy.collect_schema().items())).clone()
+
+
+@functools.lru_cache(maxsize=64)
+def _empty_frame(columns: tuple[tuple[str, Any], ...]) -> Frame:
+    return pl.DataFrame(schema=dict(columns))  # this is slow, and each file and step of a task needs it
 
 
 def key_frame(table: Table | Frame, names: Sequence[str], prefix: str = "key") -> Frame:
@@ -142,8 +153,8 @@ def partition_by_index(table: Table, indices: Any, parts: int) -> list[Table]:
     indices = indices.astype(np.min_scalar_type(parts))  # up to 16 bits numpy sorts by radix
     order = np.argsort(indices, kind="stable")
     ends = np.searchsorted(indices[order], np.arange(parts + 1))
-    moved = table.take(arrow_numpy.array(order))
-    return slices(moved, ends)
+    table = table.combine_chunks()  # else each `take` would; slices of one result would be copied to be stored
+    return [table.take(arrow_numpy.array(order[start:end])) for start, end in itertools.pairwise(ends)]
 
 
 def partition_by_hash(table: Table, keys: Sequence[Column], parts: int) -> list[Table]:

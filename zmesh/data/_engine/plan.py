@@ -312,7 +312,8 @@ def rename_node(node: Node, names: Mapping[str, str] | Sequence[str]) -> Apply:
 
 def top_rows_node(node: Node, order: Order, count: int) -> Apply:
     """Return the operator that keeps those rows of each table that come first in an order."""
-    step = Step(f"top({count})", partial(columns.top_rows, order, count), takes_frames=True)
+    function, extend = partial(columns.top_rows, order, count), partial(order.first_rows_of_scan, count)
+    step = Step(f"top({count})", function, takes_frames=True, extend=extend)
     return Apply(node, step, names=known_columns(node), operation=Operation(order.keys))
 
 

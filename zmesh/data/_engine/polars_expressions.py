@@ -38,7 +38,11 @@ _ARITHMETIC = {"+": operator.add, "-": operator.sub, "*": operator.mul}
 _EPOCH = datetime.datetime(1970, 1, 1)
 _TIME_PARTS = ("year", "quarter", "month", "day", "hour", "minute", "second")
 _TIME_UNITS = ("day", "hour", "minute", "second")  # polars abbreviates each to its first letter
-_PORTABLE_REGEX = re.compile(r"\^?([A-Za-z0-9 /:=_@,]|\.[*+]?)*\$?")  # means the same to RE2 and to Rust
+# Patterns that mean the same to RE2 and to Rust: characters, plain classes, and groups that are at most optional.
+_CLASS = r"\[\^?(?:a-z|A-Z|0-9|[A-Za-z0-9 /:=_@,.?#])++\]"
+_REPEATED = rf"(?:(?:[A-Za-z0-9 /:=_@,.-]|\\[.?+*()]|{_CLASS})[*+?]?)"
+_PORTABLE_REGEX = re.compile(rf"\^?(?:{_REPEATED}|\((?:\?:)?{_REPEATED}+\)\??)*\$?")
+_PORTABLE_REPLACEMENT = re.compile(r"(?:[A-Za-z0-9 /:=_@,.-]|\\[0-9])*")
 
 
 class _Term(NamedTuple):
@@ -215,6 +219,8 @@ def _call_method(function: Callable[..., Any], term: _Term, arguments: Sequence[
     if term.kind == pa.string() and function in (pc.utf8_length, pc.binary_length) and not arguments:
         text = term.expression.str
         return _Term((text.len_chars() if function is pc.utf8_length else text.len_bytes()).cast(pl.Int32), pa.int32())
+    if term.kind == pa.string() and function is pc.replace_substring_regex and len(arguments) == 2:
+        return _replace_prefix(term, *(_literal(one, pa.string()) for one in arguments))
     _require(term.kind == pa.string() and len(arguments) == 1)
     text, pattern = term.expression.str, _literal(arguments[0], pa.string())
     if function in (pc.starts_with, pc.ends_with):
@@ -222,6 +228,14 @@ def _call_method(function: Callable[..., Any], term: _Term, arguments: Sequence[
     is_literal = function is pc.match_substring
     _require(is_literal or (function is pc.match_substring_regex and _PORTABLE_REGEX.fullmatch(pattern)))
     return _Term(text.contains(pattern, literal=is_literal), pa.bool_())
+
+
+def _replace_prefix(term: _Term, pattern: str, replacement: str) -> _Term:
+    """Replace a pattern that matches only at the start. The engines differ in what follows an empty match."""
+    _require(pattern.startswith("^") and _PORTABLE_REGEX.fullmatch(pattern))
+    _require(_PORTABLE_REPLACEMENT.fullmatch(replacement))
+    _require(all(int(number) <= re.compile(pattern).groups for number in re.findall(r"\\(\d)", replacement)))
+    return _Term(term.expression.str.replace(pattern, re.sub(r"\\(\d)", r"${\1}", replacement)), term.kind)
 
 
 def _compare(compare: Callable[[Any, Any], Any], one: _Term, two: Any) -> Any:

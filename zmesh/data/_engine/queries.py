@@ -36,6 +36,7 @@ class Query:
         steps: The number of steps that were added to it.
         conditions: Expressions that the scan has applied already.
         whole_bytes: A smaller result of a reduction is certain to stay in one block, so its order does not matter.
+        is_scan: It keeps all rows of files, so a few rows or columns of it are cheap to read in advance.
     """
 
     lazy: Any
@@ -45,6 +46,7 @@ class Query:
     steps: int = 0
     conditions: Sequence[Any] = ()
     whole_bytes: int = 0
+    is_scan: bool = False
 
     @classmethod
     def of(cls, frame: Frame) -> "Query":
@@ -60,6 +62,7 @@ class Query:
             sum(one.rows for one in queries),
             sum(one.bytes for one in queries),
             max(one.steps for one in queries) + 1,
+            is_scan=all(one.is_scan for one in queries),
         )
 
     def __len__(self) -> int:
@@ -72,7 +75,7 @@ class Query:
     @functools.cached_property
     def empty(self) -> Frame:
         """A frame with the columns of the result and no rows."""
-        return pl.DataFrame(schema=self.lazy.collect_schema())
+        return kernels.empty_frame(self.lazy)
 
     @functools.cached_property
     def schema(self) -> pa.Schema:
@@ -94,6 +97,8 @@ class Query:
         extend: Callable[["Query"], Any],
         apply: Callable[[Iterable[Any]], Iterable[Any]],
         added_bytes: int = 0,
+        *,
+        keeps_rows: bool = False,
     ) -> Iterable[Any]:
         """Return the output of a further step: a longer query if possible, and otherwise tables.
 
@@ -112,7 +117,8 @@ class Query:
             record_fallback(name, _failure(error))
             result = apply(self.fallback())
         if isinstance(result, pl.LazyFrame):
-            return [Query(result, lambda: apply(self.fallback()), self.rows, self.bytes + added_bytes, self.steps + 1)]
+            size, steps, is_scan = self.bytes + added_bytes, self.steps + 1, self.is_scan and keeps_rows
+            return [Query(result, lambda: apply(self.fallback()), self.rows, size, steps, is_scan=is_scan)]
         if result is None:
             return apply(self.run())
         return [result] if isinstance(result, pa.Table) else result

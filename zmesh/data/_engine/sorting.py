@@ -11,7 +11,10 @@ from zmesh.data._engine import arrow_numpy, categories, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pl
+from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.data._engine.schemas import concat_tables
+
+SCAN_ROWS_PER_TOP_ROW = 100  # if a limit keeps more of a scan, reading its key twice saves nothing
 
 
 @dataclass(frozen=True)
@@ -68,6 +71,22 @@ class Order:
         frame = pl.DataFrame(keys).with_row_index("row").lazy()
         best = frame.sort([*(key.name for key in keys), "row"], descending=[*descending, False], nulls_last=True)
         return kernels.take(table, best.head(count).collect()["row"].sort())
+
+    def first_rows_of_scan(self, count: int, query: Query) -> Table:
+        """Return `first_rows` of a query. Its first key is read in advance, so that few other values are decoded."""
+        name, down, kinds = self.keys[0], self.descending[0], query.empty.schema
+        is_wide = query.is_scan and len(kinds) > 2 and count * SCAN_ROWS_PER_TOP_ROW <= query.rows
+        if not (is_wide and {*self.keys} <= {*kinds}):
+            raise UnsupportedError
+        if not (kinds[name].is_integer() or kinds[name].is_float() or kinds[name] in (pl.Date, pl.Datetime)):
+            raise UnsupportedError
+        key, rows = pl.col(name), query.lazy
+        values = rows.select(key.drop_nans() if kinds[name].is_float() else key).drop_nulls()
+        best = values.sort(name, descending=down).head(count).collect().to_series()
+        if len(best) == count:
+            last = pl.lit(best.to_physical()[-1], best.to_physical().dtype).cast(best.dtype)
+            rows = rows.filter(key >= last if down else key <= last)
+        return kernels.as_table(self.first_rows(count, rows.collect()))
 
     def sample(self, table: Table, first: int, count: int) -> KeyRows:
         """Return a random row from each of `count` equal ranges. `first` is the index of the table's first row."""

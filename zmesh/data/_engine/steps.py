@@ -55,6 +55,7 @@ class Step:
         verifies: It is not known yet whether any table has these; see `missing_columns`.
         extend: Adds the step to a lazy query; see `Query.then`.
         computes: The step evaluates expressions. Outside a query, Arrow does that.
+        groups: The step combines rows with equal keys, so it keeps less of one large input than of several small ones.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Step:
     verifies: bool = False
     extend: Callable[[Query], Any] | None = None
     computes: bool = False
+    groups: bool = False
 
     def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
         """Yield the output for tables, frames or queries, as a query if possible."""
@@ -89,7 +91,8 @@ class Step:
                 yield from apply([table])
             else:
                 query = table if isinstance(table, Query) else Query.of(table)
-                yield from replace(query, whole_bytes=task.max_bytes // 2).then(self.name, self.extend, apply)
+                query = replace(query, whole_bytes=task.max_bytes // 2)
+                yield from query.then(self.name, self.extend, apply, keeps_rows=self.keeps_rows)
 
     def apply(self, tables: Iterable[Table | Frame], task: TaskContext) -> Iterator[Table | Frame]:
         """Yield the output tables."""

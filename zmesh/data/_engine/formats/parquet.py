@@ -5,6 +5,7 @@ import logging
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial, reduce
 from typing import Any
@@ -316,7 +317,8 @@ class ParquetSource:
             values = kernels.as_frame(row.select([one.name for one in from_path]))
             scan = scan.with_columns([pl.lit(one[0], one.dtype).alias(one.name) for one in values]).select(target.names)
         rows = sum(footer.lengths[number] for number in numbers)
-        query = Query(scan, tables, rows, sum(own[number] for own in self._sizes(footer) for number in numbers))
+        size = sum(own[number] for own in self._sizes(footer) for number in numbers)
+        query = Query(scan, tables, rows, size, is_scan=True)
         if [(one.name, one.type) for one in query.schema] != [(one.name, one.type) for one in target]:
             return None
         pairs = [] if self.keep is None else polars_expressions.translate_conjuncts(self.keep, target)
@@ -327,7 +329,7 @@ class ParquetSource:
         def filtered() -> Iterator[Any]:  # the same rows as the scan, because a task resumes by their count
             return (where(reduce(operator.and_, parts), table, None) for table in tables())
 
-        return replace(query, lazy=scan.filter(*conditions), fallback=filtered, conditions=conditions)
+        return replace(query, lazy=scan.filter(*conditions), fallback=filtered, conditions=conditions, is_scan=False)
 
     def _scan(self, file: File, footer: Footer, groups: Sequence[int]) -> Any:
         """Return a lazy frame of row groups, which polars reads in half the time. None if it might give other types."""
@@ -344,11 +346,10 @@ class ParquetSource:
             return None
         names = [name for name in self.columns or stored.names if name in stored.names]
         types = dict(zip(stored.names, stored.types, strict=True))
-        scan = pl.scan_parquet(file.path, glob=False, hive_partitioning=False)
-        scan = scan.slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1])).select(names)
         try:
-            scan = _with_strings(scan)
-            if kernels.as_table(pl.DataFrame(schema=scan.collect_schema())).schema.types == [*map(types.get, names)]:
+            scan = _scan_file(file.path, names).slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1]))
+            scan = _with_strings(scan.select(names))
+            if kernels.as_table(kernels.empty_frame(scan)).schema.types == [*map(types.get, names)]:
                 return scan
         except pl.exceptions.PolarsError:
             pass
@@ -437,6 +438,16 @@ def _read_groups_separately(
                 raise located from None
             record_skipped(file.path, None, located)
     return concat_tables(tables)
+
+
+def _scan_file(path: str, names: Sequence[str]) -> Any:
+    """Return a scan that decodes these columns straight to strings if they are categories. A cast takes longer."""
+    scan = partial(pl.scan_parquet, path, glob=False, hive_partitioning=False)
+    schema = dict((plain := scan()).collect_schema())
+    if strings := {name: pl.String for name in names if schema.get(name) == pl.Categorical}:
+        with suppress(AttributeError, TypeError):  # the option is marked as unstable, so other versions may lack it
+            return scan(schema=schema | strings, cast_options=pl.ScanCastOptions(categorical_to_string="allow"))
+    return plain
 
 
 def _with_strings(scan: Any) -> Any:
