@@ -230,6 +230,12 @@ def test_timestamps_and_categories_are_scanned_by_polars_and_keep_their_types(sc
         ]
 
 
+@pytest.mark.parametrize("zone", ["+05:30", "Nowhere/Town"])
+def test_categories_are_read_beside_a_column_that_polars_cannot_read(scan, zone):
+    source = scan(at=pa.array([0], pa.timestamp("ms", zone)), kind=pa.array(["x"]).dictionary_encode())
+    assert source.groupby("kind").count().take_all() == [{"kind": "x", "count()": 1}]
+
+
 def test_stats_say_what_did_not_run_in_polars(scan):
     rows = scan(a=["x"], b=[1]).with_column("c", a.str.upper()).materialize()
     assert "not in polars: with_column(c), because col('a').str.upper() has no exact translation" in rows.stats()

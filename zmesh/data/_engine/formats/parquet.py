@@ -346,8 +346,12 @@ class ParquetSource:
             return None
         names = [name for name in self.columns or stored.names if name in stored.names]
         types = dict(zip(stored.names, stored.types, strict=True))
+        fields = footer.columns.schema
+        decoded = [one.name for one in fields if one.name in types and pa.types.is_dictionary(one.type)]
+        if decoded and not all(_is_for_polars(self._decoded(one)) for one in fields):
+            decoded = []  # polars would need a type for the other columns too
         try:
-            scan = _scan_file(file.path, names).slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1]))
+            scan = _scan_file(file.path, decoded).slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1]))
             scan = _with_strings(scan.select(names))
             if kernels.as_table(kernels.empty_frame(scan)).schema.types == [*map(types.get, names)]:
                 return scan
@@ -440,14 +444,15 @@ def _read_groups_separately(
     return concat_tables(tables)
 
 
-def _scan_file(path: str, names: Sequence[str]) -> Any:
-    """Return a scan that decodes these columns straight to strings if they are categories. A cast takes longer."""
+def _scan_file(path: str, decoded: Sequence[str]) -> Any:
+    """Return a scan that reads these columns of categories straight as strings, if possible. A cast takes longer."""
     scan = partial(pl.scan_parquet, path, glob=False, hive_partitioning=False)
-    schema = dict((plain := scan()).collect_schema())
-    if strings := {name: pl.String for name in names if schema.get(name) == pl.Categorical}:
-        with suppress(AttributeError, TypeError):  # the option is marked as unstable, so other versions may lack it
-            return scan(schema=schema | strings, cast_options=pl.ScanCastOptions(categorical_to_string="allow"))
-    return plain
+    if decoded:
+        with suppress(AttributeError, TypeError, *failures()):  # the option is unstable, so other versions may lack it
+            schema = dict(scan().collect_schema())
+            schema |= {name: pl.String for name in decoded if schema.get(name) == pl.Categorical}
+            return scan(schema=schema, cast_options=pl.ScanCastOptions(categorical_to_string="allow"))
+    return scan()
 
 
 def _with_strings(scan: Any) -> Any:
