@@ -71,7 +71,7 @@ def aggregate_runs(frame: Frame, keys: Sequence[str], codes: Any, wanted: list[A
         if not columns[repeats].equals(columns[repeats - 1]):
             return None
     # polars aggregates a known run faster than it hashes its rows, unless the run has just a few.
-    uses_runs = np.count_nonzero(is_first[:-1] & ~is_first[1:]) * RUN_ROWS_MIN <= len(frame)
+    uses_runs = int(np.count_nonzero(is_first[:-1] & ~is_first[1:])) * RUN_ROWS_MIN <= len(frame)
     return columns.filter(pl.Series(is_first)).hstack(_by_code(frame, values, wanted, uses_runs=uses_runs))
 
 

@@ -202,6 +202,7 @@ class ParquetSource:
         """Return the wanted columns of a file, if polars reads them as `ParquetReader` does."""
         fields = [self._decoded(one) for one in columns.schema if self.columns is None or one.name in self.columns]
         unfit = [one for one in fields if one.name in columns.int96 or not _is_for_polars(one)]
+        unfit += filter(_has_partial_hour_offset, columns.schema)
         for one in unfit[:1]:
             record_fallback(
                 "read_parquet", f"the column {one.name!r} is {'INT96' if one.name in columns.int96 else one.type}"
@@ -355,7 +356,7 @@ class ParquetSource:
             scan = _with_strings(scan.select(names))
             if kernels.as_table(kernels.empty_frame(scan)).schema.types == [*map(types.get, names)]:
                 return scan
-        except pl.exceptions.PolarsError:
+        except failures():
             pass
         record_fallback("read_parquet", "polars would give other types")  # as for dates that were written from date64
         return None
@@ -475,6 +476,12 @@ def _is_for_polars(field: pa.Field) -> bool:
     is_time = pa.types.is_timestamp(field.type) and polars_types.is_native(field.type)
     is_known = not isinstance(field.type, pa.BaseExtensionType) and field.type in POLARS_TYPES
     return polars_types.is_plain_name(field.name) and (is_known or is_time or pa.types.is_decimal128(field.type))
+
+
+def _has_partial_hour_offset(field: pa.Field) -> bool:
+    """Return whether a column has a zone such as +05:30, on which polars panics even if the column is not read."""
+    zone = getattr(field.type, "tz", None) or ""
+    return zone.startswith(("+", "-")) and not zone.endswith("00")
 
 
 def _has_bounds(field: pa.Field, target: pa.Schema | None) -> bool:
