@@ -74,7 +74,7 @@ WRITERS = write_with_nan, write_without_statistics, write_with_polars, write_wit
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 24))])
-def test_a_filter_finds_its_rows(seed, tmp_path):
+def test_a_filter_and_a_sort_find_their_rows(seed, tmp_path):
     rng = random.Random(seed)
     count = (64, 24_000)[seed // len(WRITERS) % 2]  # polars reads only large files
     columns = {"id": range(count)}
@@ -90,3 +90,7 @@ def test_a_filter_finds_its_rows(seed, tmp_path):
         kept = source.filter(expr=compare(col(name), value))
         assert sorted(row["id"] for row in kept.select_columns("id").take_all()) == expected, (name, compare)
         assert kept.count() == len(expected)
+    for name, is_descending in (("x", False), ("x", True), ("at", True)):
+        ids = [row for row in reversed(range(count)) if columns[name][row] in VALUES[name]]
+        ids.sort(key=columns[name].__getitem__, reverse=is_descending)
+        assert [row["id"] for row in source.sort([name, "id"], [is_descending, True]).take(5)] == ids[:5]
