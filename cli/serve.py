@@ -15,12 +15,12 @@ from .serve_config import import_yaml, parse_file
 if TYPE_CHECKING:
     from zmesh.serve.schema import RunTarget
 
-_FILES = (".yaml", ".yml", ".json")
-_ADDRESS = "Address to listen on. Default: 127.0.0.1. Other addresses can be reached from other hosts."
-_NAME = click.option(
+_CONFIG_SUFFIXES = (".yaml", ".yml", ".json")
+_HOST_HELP = "Address to listen on. Default: 127.0.0.1. Other addresses can be reached from other hosts."
+_NAME_OPTION = click.option(
     "--name", default="default", show_default=True, metavar="NAME", help="Name of the application given as MODULE:APP."
 )
-_PREFIX = click.option(
+_PREFIX_OPTION = click.option(
     "--route-prefix",
     default="/",
     show_default=True,
@@ -40,7 +40,7 @@ def serve() -> None:
 @serve.command(short_help="Run an application until Ctrl-C.")
 @click.argument("target", metavar="MODULE:APP|FILE.yaml")
 @click.argument("arguments", nargs=-1, metavar="[NAME=VALUE]...")
-@click.option("--host", default=None, metavar="ADDR", help=_ADDRESS)
+@click.option("--host", default=None, metavar="ADDR", help=_HOST_HELP)
 @click.option(
     "--port",
     type=click.IntRange(0, 65535),
@@ -48,8 +48,8 @@ def serve() -> None:
     metavar="PORT",
     help="Port to listen on, or 0 for any free port. Default: 8000.",
 )
-@_NAME
-@_PREFIX
+@_NAME_OPTION
+@_PREFIX_OPTION
 @click.option(
     "--num-replicas",
     type=click.IntRange(1),
@@ -77,15 +77,15 @@ def run(
     try:
         zmesh.serve.wait()
     finally:
-        for one in names:
-            zmesh.serve.delete(one)
+        for app_name in names:
+            zmesh.serve.delete(app_name)
 
 
 @serve.command(short_help="Deploy applications to the running node and exit.")
 @click.argument("target", metavar="FILE.yaml|MODULE:APP")
 @click.argument("arguments", nargs=-1, metavar="[NAME=VALUE]...")
-@_NAME
-@_PREFIX
+@_NAME_OPTION
+@_PREFIX_OPTION
 def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str) -> None:
     """Deploy applications to the node started by `zmesh up`, and exit.
 
@@ -100,15 +100,15 @@ def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str
         api.init("auto")
     except NotRunningError as error:
         raise ConfigError(f"deploying requires a running node: start one with `zmesh up` ({error})") from None
-    ended: list[str] = []
-    if target.lower().endswith(_FILES):
+    deleted: list[str] = []
+    if target.lower().endswith(_CONFIG_SUFFIXES):
         applications = _load_config(target, {})
-        ended, names = run_only(applications), [one.name for one in applications]
+        deleted, names = run_only(applications), [app_name.name for app_name in applications]
     else:
         names = _start(target, arguments, {}, name=name, prefix=route_prefix, replicas=None)
     click.echo(f"{', '.join(names)} at {zmesh.serve.address()}. Stop with: zmesh serve shutdown")
-    for one in ended:
-        click.echo(f"{one} was deleted because it is not in {target}")
+    for application in deleted:
+        click.echo(f"{application} was deleted because it is not in {target}")
 
 
 def _start(
@@ -118,12 +118,12 @@ def _start(
     import zmesh.serve
     from zmesh.serve import schema
 
-    if target.lower().endswith(_FILES):
+    if target.lower().endswith(_CONFIG_SUFFIXES):
         applications = _load_config(target, http)
         zmesh.serve.run_many(applications)
-        return [one.name for one in applications]
+        return [application.name for application in applications]
     sys.path.insert(0, os.getcwd())
-    app = schema.load(target, dict(_pair(one) for one in arguments))
+    app = schema.load(target, dict(_parse_argument(argument) for argument in arguments))
     if replicas is not None:
         app.deployment = app.deployment.options(num_replicas=replicas)
     zmesh.serve.start(http or None)
@@ -136,8 +136,12 @@ def _load_config(path: str, http: dict[str, Any]) -> list["RunTarget"]:
     import zmesh.serve
     from zmesh.serve import schema
 
-    given = click.get_current_context().params
-    if given["arguments"] or given.get("num_replicas") or (given["name"], given["route_prefix"]) != ("default", "/"):
+    params = click.get_current_context().params
+    if (
+        params["arguments"]
+        or params.get("num_replicas")
+        or (params["name"], params["route_prefix"]) != ("default", "/")
+    ):
         click.echo(
             f"NAME=VALUE, --name, --route-prefix and --num-replicas have no effect; set them in {path}", err=True
         )
@@ -147,7 +151,7 @@ def _load_config(path: str, http: dict[str, Any]) -> list["RunTarget"]:
     return applications
 
 
-def _pair(text: str) -> tuple[str, Any]:
+def _parse_argument(text: str) -> tuple[str, Any]:
     name, equals, value = text.partition("=")
     if not equals:
         raise ConfigError(f"application arguments must have the form NAME=VALUE; got {text!r}")

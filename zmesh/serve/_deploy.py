@@ -20,7 +20,7 @@ from zmesh._options.archives import files_of
 from zmesh.exceptions import ActorDiedError, ActorError, ConfigError, MeshError
 from zmesh.serve._controller import bootstrap, rolling_update
 from zmesh.serve._controller.bootstrap import AppSpec
-from zmesh.serve._module_apps import choose_app as choose_app  # pickles look for it here
+from zmesh.serve._module_apps import choose_app as choose_app  # the pickles that `pack` makes import it here
 from zmesh.serve._module_apps import pack
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._system_actors import find_listener, this_host
@@ -29,11 +29,13 @@ from zmesh.serve.deployment import DeploymentPlan, has_app_factory
 from zmesh.serve.exceptions import RayServeException
 
 _log = logging.getLogger("zmesh.serve")
-_logged: set[tuple[str, str]] = set()  # (application, the reason why its replicas were replaced)
-_ABORT_TIMEOUT_S = 5.0  # a controller that has not replied by then has not started
-_OPEN_FILES_TIMEOUT_S = 5.0  # how long a start is checked for a lack of open files, and how long that may last
+_logged_reasons: set[tuple[str, str]] = set()  # (application, reason for replacing its replicas), logged before
+_ABORT_TIMEOUT_S = 5.0  # a controller that does not reply within this time is assumed not to have started
+# For this many seconds, a starting process is checked for a shortage of file descriptors on the node. A shortage that
+# then lasts equally long is reported.
+_OPEN_FILES_TIMEOUT_S = 5.0
 _OUTDATED_TIMEOUT_S = 10.0  # a replica that has not checked its files by then counts as outdated
-_NEED_NEW_REPLICAS = (  # options that a replica reads when it starts
+_STARTUP_OPTIONS = (  # options that a replica reads when it starts
     "ray_actor_options",
     "max_ongoing_requests",
     "max_queued_requests",
@@ -47,10 +49,11 @@ _NEED_NEW_REPLICAS = (  # options that a replica reads when it starts
 
 
 class _NoFilesError(ConfigError):
-    """The node's limit of open files is too low for the processes of serve."""
+    """The node's limit on open files is too low for Serve's processes."""
 
 
 def run_inline(name: str, plans: list[DeploymentPlan]) -> None:
+    """Construct an application's deployments in this process, replacing an inline application of the same name."""
     from zmesh.serve._server.user_callable import UserCallable
 
     inline.remove(name)
@@ -60,35 +63,49 @@ def run_inline(name: str, plans: list[DeploymentPlan]) -> None:
             event_loop.run(servable.init)
         inline.register(name, plan.options.name, servable)
         if plan.options.user_config is not None:
-            outcome = servable.function("reconfigure")[0](plan.options.user_config)
-            if inspect.iscoroutine(outcome):
-                event_loop.run(outcome)
+            result = servable.function("reconfigure")[0](plan.options.user_config)
+            if inspect.iscoroutine(result):
+                event_loop.run(result)
 
 
 def run_in_replicas(
     name: str, prefix: str | None, plans: list[DeploymentPlan], source: dict[str, Any], replaced: Collection[str]
 ) -> None:
+    """Deploy an application to replica processes, and wait until it serves requests.
+
+    Args:
+        prefix: The route prefix, or None if the application does not serve HTTP.
+        plans: Its deployments, with the ingress first.
+        source: See `Application.source`.
+        replaced: Applications that may still hold the route prefix, because they are about to be deleted or moved.
+    """
     if prefix is not None:
         require_http_packages()
     listener = get_or_create_listener(None)
-    known = api.get(listener.lookup.remote(name, prefix, [*replaced]))
-    # FastAPI evaluates annotations in each replica. A factory may import it only there.
+    running = api.get(listener.lookup.remote(name, prefix, [*replaced]))
+    # FastAPI evaluates string annotations in each replica, so the names in them must be sent along. An app factory
+    # may use FastAPI even though this process has not imported it.
     with internal.sending_annotations("fastapi" in sys.modules or any(has_app_factory(plan.target) for plan in plans)):
         packed = [pack(plan) for plan in plans]
-    needed = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
-    deployments = [(blob, refs, names) for (blob, refs, _), names in zip(packed, needed, strict=True)]
+    preloads = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
+    deployments = [(part.blob, part.refs, modules) for part, modules in zip(packed, preloads, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
-    digest = _digest([comparable for *_, comparable in packed], plans)
-    if known is not None:
-        level, reason = _why_replace(known, digest, options, prefix, source)
+    digest = _digest([part.comparable for part in packed], plans)
+    if running is not None:
+        level, reason = _why_replace(running, digest, options, prefix, source)
         if not reason:
-            _wait_for_update(known["controller"].update.remote(options, prefix))
+            _wait_for_update(running["controller"].update.remote(options, prefix))
             return
-        _log.log(logging.INFO if (name, reason) in _logged else level, "replacing the replicas of %r: %s", name, reason)
-        _logged.add((name, reason))
+        _log.log(
+            logging.INFO if (name, reason) in _logged_reasons else level,
+            "replacing the replicas of %r: %s",
+            name,
+            reason,
+        )
+        _logged_reasons.add((name, reason))
     created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
     here = this_host()
-    scarce = frozenset() if known is None else rolling_update.scarce_resources(options.values())
+    scarce = frozenset() if running is None else rolling_update.scarce_resources(options.values())
     needs_ports = prefix is not None and http.location not in ("HeadOnly", "Disabled", "NoServer")
     spec = AppSpec(
         name,
@@ -130,6 +147,7 @@ def run_in_replicas(
 
 
 def _wait_for_update(ref: Any) -> None:
+    """Wait for a controller's call, and raise its error as a RuntimeError too."""
     try:
         api.get(ref)
     except Exception as error:
@@ -138,19 +156,20 @@ def _wait_for_update(ref: Any) -> None:
 
 
 def _why_replace(
-    known: dict[str, Any],
+    running: dict[str, Any],
     digest: str,
     options: dict[str, DeploymentOptions],
     prefix: str | None,
     source: dict[str, Any],
 ) -> tuple[int, str]:
-    """Return a log level and the reason why a running application needs new replicas. It is "" if it needs none.
+    """Return a log level and the reason why a running application needs new replicas, or "" if it does not.
 
-    A program that repeats its call can only want new replicas, for a reason that may be invisible here, such as new
-    weights in a bucket. A command, which has a `source`, declares a state and leaves unchanged applications alone.
+    A program that repeats an identical `serve.run` must want new replicas, for a reason that zmesh cannot see, such as
+    new weights in a bucket. `zmesh serve deploy`, which sets `source`, is declarative instead: it leaves an unchanged
+    application running.
     """
-    old_prefix, old_options = known["config"][1]
-    if known["digest"] != digest or (old_prefix is None) != (prefix is None):
+    old_prefix, old_options = running["config"][1]
+    if running["digest"] != digest or (old_prefix is None) != (prefix is None):
         return logging.INFO, "its code, its arguments, its version or an option that replicas start with has changed"
     for name, new in options.items():
         if _removes_setting(old_options[name].user_config, new.user_config):
@@ -170,16 +189,16 @@ def _why_replace(
         )
     if not source and internal.has_ray_semantics():
         return logging.INFO, "serve.run always does so with ray_semantics"
-    if _has_outdated_replica(known):
+    if _has_outdated_replica(running):
         return logging.WARNING, "a module or file that they loaded has changed, or they did not check that in time"
     return logging.INFO, ""
 
 
-def _has_outdated_replica(known: dict[str, Any]) -> bool:
+def _has_outdated_replica(running: dict[str, Any]) -> bool:
     """Return whether the files of a replica have changed since it started."""
     calls = [
         replica.is_outdated.remote()
-        for deployment in known["deployments"].values()
+        for deployment in running["deployments"].values()
         for _, replica in deployment["replicas"].values()
         if hasattr(replica, "is_outdated")  # not in earlier releases
     ]
@@ -193,14 +212,21 @@ def _has_outdated_replica(known: dict[str, Any]) -> bool:
 
 
 def _fit_on_any_host(deployments: Collection[DeploymentOptions]) -> bool:
-    """Return whether every host could run a replica of each deployment. Otherwise all must be ready to try."""
-    if any(one.ray_actor_options.get(name) for one in deployments for name in ("accelerator_type", "label_selector")):
+    """Return whether every host could run a replica of each deployment.
+
+    If not, every host needs a controller, because the leader finds a suitable host only by trying to start a replica.
+    """
+    if any(
+        options.ray_actor_options.get(name)
+        for options in deployments
+        for name in ("accelerator_type", "label_selector")
+    ):
         return False
     totals = [node["Resources"] for node in cluster.nodes() if node["Alive"]]
     return all(
         total.get(name, 0) >= amount
-        for one in deployments
-        for name, amount in one.resources.items()
+        for options in deployments
+        for name, amount in options.resources.items()
         for total in totals
     )
 
@@ -211,21 +237,21 @@ def _wait_for_processes(ref: Any) -> None:
     Raises:
         ConfigError: The node has too few file descriptors left to start them, and no other work will free any.
     """
-    before, deadline = "", time.monotonic() + _OPEN_FILES_TIMEOUT_S
+    previous_shortage, deadline = "", time.monotonic() + _OPEN_FILES_TIMEOUT_S
     while not api.wait([ref], timeout=1.0)[0]:
         demands = cluster.status()["demands"]
-        why = next((one["waits_for"] for one in demands if "open files" in one["waits_for"]), "")
-        if why and not before:
+        shortage = next((demand["waits_for"] for demand in demands if "open files" in demand["waits_for"]), "")
+        if shortage and not previous_shortage:
             deadline = time.monotonic() + _OPEN_FILES_TIMEOUT_S
-        before = why
+        previous_shortage = shortage
         if time.monotonic() < deadline:
             continue
-        if why and not any(one["attached"] for one in demands):  # no task runs that could end
+        if shortage and not any(demand["attached"] for demand in demands):  # no running task will free any
             raise _NoFilesError(
-                f"Serve needs one process for the port, one per application and one per replica, but {why}"
+                f"Serve needs one process for the port, one per application and one per replica, but {shortage}"
             )
-        if why:
-            _log.warning("replicas may have to wait until other work finishes: %s", why)
+        if shortage:
+            _log.warning("replicas may have to wait until other work finishes: %s", shortage)
         break
     api.get(ref)
 
@@ -235,28 +261,32 @@ def _also_runtime_error(error: Exception) -> Exception:
     cls = type(error)
     if not isinstance(error, RuntimeError):
         with contextlib.suppress(TypeError):  # a built-in or final class
-            names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__slots__": ()}
-            object.__setattr__(error, "__class__", type(cls.__name__, (cls, RuntimeError), names))
+            namespace = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__slots__": ()}
+            object.__setattr__(error, "__class__", type(cls.__name__, (cls, RuntimeError), namespace))
     return error
 
 
 def _warn_if_too_large(plans: list[DeploymentPlan]) -> None:
     """Warn if the replicas do not fit into the mesh. This is not an error, because the mesh may grow."""
-    wanted: dict[str, float] = {}  # {resource: amount}
-    for one in (plan.options for plan in plans):
-        for name, amount in one.resources.items():
-            wanted[name] = wanted.get(name, 0) + amount * one.first_replicas
-        most = one.max_replicas_per_node
-        if most is not None and one.first_replicas > most * sum(node["Alive"] for node in cluster.nodes()):
+    needed: dict[str, float] = {}  # {resource: amount}
+    for options in (plan.options for plan in plans):
+        for name, amount in options.resources.items():
+            needed[name] = needed.get(name, 0) + amount * options.first_replicas
+        per_node_max = options.max_replicas_per_node
+        if per_node_max is not None and options.first_replicas > per_node_max * sum(
+            node["Alive"] for node in cluster.nodes()
+        ):
             _log.warning(
                 "%s cannot start all its replicas until more hosts join, because max_replicas_per_node is %d",
-                one.name,
-                most,
+                options.name,
+                per_node_max,
             )
-    for name, amount in wanted.items():
-        there = cluster.cluster_resources().get(name, 0)
-        if there < amount:
-            _log.warning("the replicas need %g %s, but the mesh has %g; waiting for more hosts", amount, name, there)
+    for name, amount in needed.items():
+        available = cluster.cluster_resources().get(name, 0)
+        if available < amount:
+            _log.warning(
+                "the replicas need %g %s, but the mesh has %g; waiting for more hosts", amount, name, available
+            )
 
 
 def _abort_start(controller: Any) -> None:
@@ -272,31 +302,38 @@ def _abort_start(controller: Any) -> None:
 
 def _referenced_globals(target: Any) -> list[Any]:
     """Return the values of the global variables that a class or function refers to."""
-    functions = [one for one in (target, *getattr(target, "__dict__", {}).values()) if inspect.isfunction(one)]
-    return [one.__globals__[name] for one in functions for name in one.__code__.co_names if name in one.__globals__]
+    functions = [member for member in (target, *getattr(target, "__dict__", {}).values()) if inspect.isfunction(member)]
+    return [
+        function.__globals__[name]
+        for function in functions
+        for name in function.__code__.co_names
+        if name in function.__globals__
+    ]
 
 
 def _digest(blobs: list[bytes], plans: list[DeploymentPlan]) -> str:
     """Return a digest of everything that requires new replicas when it changes: code, arguments and some options."""
-    data = hashlib.sha256()
+    digest = hashlib.sha256()
     for blob in blobs:
-        data.update(blob)
+        digest.update(blob)
     for plan in plans:
-        data.update(repr([plan.options.name, *(getattr(plan.options, one) for one in _NEED_NEW_REPLICAS)]).encode())
+        digest.update(
+            repr([plan.options.name, *(getattr(plan.options, option) for option in _STARTUP_OPTIONS)]).encode()
+        )
         if plan.version is not None:
-            data.update(repr(plan.version).encode())
+            digest.update(repr(plan.version).encode())
         environment = plan.options.ray_actor_options.get("runtime_env") or {}
         if environment.get("working_dir") is not None:
-            data.update(repr(files_of(environment["working_dir"], module=False)).encode())
+            digest.update(repr(files_of(environment["working_dir"], module=False)).encode())
         if str(lock := environment.get("uv") or environment.get("pip")).endswith("uv.lock"):
-            data.update(repr(files_of(os.fspath(lock or ""), module=True)).encode())
-    known = tuple(sysconfig.get_paths()[one] for one in ("stdlib", "platstdlib", "purelib", "platlib"))
-    own = os.path.dirname(os.path.dirname(__file__))
-    for module in sorted(filter(None, (getattr(one, "__file__", None) for one in sys.modules.copy().values()))):
-        if not module.startswith((*known, own)) and "site-packages" not in module:
-            with contextlib.suppress(OSError), open(module, "rb") as file:
-                data.update(hashlib.sha256(file.read()).digest())
-    return data.hexdigest()
+            digest.update(repr(files_of(os.fspath(lock or ""), module=True)).encode())
+    library_dirs = tuple(sysconfig.get_paths()[kind] for kind in ("stdlib", "platstdlib", "purelib", "platlib"))
+    zmesh_dir = os.path.dirname(os.path.dirname(__file__))
+    for path in sorted(filter(None, (getattr(loaded, "__file__", None) for loaded in sys.modules.copy().values()))):
+        if not path.startswith((*library_dirs, zmesh_dir)) and "site-packages" not in path:
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                digest.update(hashlib.sha256(file.read()).digest())
+    return digest.hexdigest()
 
 
 def require_http_packages() -> None:
@@ -306,16 +343,16 @@ def require_http_packages() -> None:
 
 def get_or_create_listener(http: HTTPOptions | None) -> Any:
     """Return this host's listener, creating it if necessary. Without `http`, it gets `_inherited_options()`."""
-    found = find_listener()
-    if found is None:
-        found = bootstrap.ensure_listener(http or _inherited_options(), this_host())
+    listener = find_listener()
+    if listener is None:
+        listener = bootstrap.ensure_listener(http or _inherited_options(), this_host())
         try:
-            _wait_for_processes(found.settings.remote())
+            _wait_for_processes(listener.settings.remote())
         except _NoFilesError:
-            actor.kill(found)  # else `status` and `shutdown` would wait for it
+            actor.kill(listener)  # otherwise `status` and `shutdown` would wait for it
             raise
-    api.get(found.join_applications.remote())
-    return found
+    api.get(listener.join_applications.remote())
+    return listener
 
 
 def _inherited_options() -> HTTPOptions:

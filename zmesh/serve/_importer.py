@@ -15,7 +15,7 @@ class Importer:
     """Prepares the imports for one config file."""
 
     def __init__(self) -> None:
-        # {top-level package of an import path: (its latest environment, the user's modules imported with that)}
+        # {top-level package: (the environment with which it was last imported, the user modules that this loaded)}
         self._imported: dict[str, tuple[dict[str, Any], set[str]]] = {}
 
     @contextlib.contextmanager
@@ -31,8 +31,8 @@ class Importer:
         checked = environments.check(runtime_env)
         environment = {key: checked[key] for key in ("env_vars", "working_dir", "py_modules") if checked.get(key)}
         package = re.split(r"[.:]", import_path)[0]
-        earlier, modules = self._imported.get(package, (environment, set()))
-        while earlier != environment and modules:
+        previous_environment, modules = self._imported.get(package, (environment, set()))
+        while previous_environment != environment and modules:
             sys.modules.pop(modules.pop(), None)
         sys.path[:0] = map(os.path.dirname, environment.get("py_modules", ()))
         if "working_dir" in environment:

@@ -4,7 +4,8 @@ A copy has its own state, middleware arguments and dependency objects, while the
 originals. But only a copy has what the driver changed after the import. So the driver sends an outline of the app along
 with its usual pickle, and the replica serves the module's app if that has the same outline. Otherwise it serves the
 copy, with a warning if functions use the originals. There is no copy if the app is unpicklable, or belongs to a class
-that the replica imports. Then a difference gets a warning, or is an error if a guard would be missing.
+that the replica imports. In that case a difference is logged as a warning. It is an error if the module's app lacks a
+*guard*: a middleware, dependency or dependency override, any of which may enforce access control.
 """
 
 import contextlib
@@ -34,30 +35,34 @@ _GUARDS = ("the middleware ", "the dependency ", "the override ")
 _NOT_SETTINGS = ("routes", "state", "user_middleware", "dependency_overrides", "middleware_stack", "openapi_schema")
 _NEVER_COPIED = (type, types.FunctionType, types.ModuleType, tuple, frozenset, bytes, enum.Enum, logging.Logger)
 
-Outline = tuple[tuple[str, str], ...]  # (a part of an app, its fingerprint)
+Outline = tuple[tuple[str, str], ...]  # (description, fingerprint) of each part of an app
 Arguments = tuple[Any, tuple[Any, ...], dict[str, Any]]  # a deployment's target, args and kwargs
 
 
 class _Origin(NamedTuple):
     """What the driver knows about an app. It is sent as a plain tuple, which earlier releases can load."""
 
-    names: tuple[tuple[str, str], ...]  # (module, variable) that hold it, in the order of their import
+    names: tuple[tuple[str, str], ...]  # (module, variable) for each global that holds the app, in import order
     outline: Outline
-    shared: tuple[str, ...]  # the variables of modules that a copy duplicates
-    has_runtime_env: bool  # so a replica's import may be meant to differ
+    shared: tuple[str, ...]  # module globals whose objects a copy of the app would duplicate
+    has_runtime_env: bool  # if so, a replica's import may differ on purpose
 
 
-def pack(plan: DeploymentPlan) -> tuple[bytes, list[Any], bytes]:
-    """Serialize a deployment's target and arguments.
+class PackedDeployment(NamedTuple):
+    """A deployment's target and arguments in serialized form. Only its fields are sent to other processes."""
 
-    Returns:
-        The bytes for replicas, the refs in them, and bytes that are equal for an equal deployment.
-    """
+    blob: bytes  # what replicas deserialize
+    refs: list[Any]  # the ObjectRefs inside the blob
+    comparable: bytes  # equal for equal deployments, which the blob need not be
+
+
+def pack(plan: DeploymentPlan) -> PackedDeployment:
+    """Serialize a deployment's target and arguments."""
     with _pickling:
         app, name = _app_of(plan.target), plan.options.name
         if app is None:
             blob, refs = _serialize(plan)
-            return blob, refs, internal.comparable(blob)
+            return PackedDeployment(blob, refs, internal.comparable(blob))
         names, fingerprint = _variables_holding(app), Fingerprinter(app_classes())
         try:
             blob, refs = _serialize(plan)
@@ -69,12 +74,12 @@ def pack(plan: DeploymentPlan) -> tuple[bytes, list[Any], bytes]:
     shared, comparable = _shared_variables(fingerprint.visited), internal.comparable(blob)
     if not names:
         _warn_shared(f"the app of {name}", "it is not a variable of an importable module", shared)
-        return blob, refs, comparable
+        return PackedDeployment(blob, refs, comparable)
     origin = names, outline, shared, bool(plan.options.ray_actor_options.get("runtime_env"))
     # Earlier releases lack `choose_app`, so they call `{}.get`, which returns the arguments unchanged.
     choose = Call(getattr, Call(importlib.import_module, "zmesh.serve._deploy"), "choose_app", {}.get)
     chosen = Call(operator.call, choose, origin, Call(internal.deserialize, blob))
-    return internal.serialize(chosen, name)[0], refs, comparable
+    return PackedDeployment(internal.serialize(chosen, name)[0], refs, comparable)
 
 
 def _serialize(plan: DeploymentPlan) -> tuple[bytes, list[Any]]:
@@ -97,6 +102,7 @@ def _app_of(target: Any) -> Any:
 
 
 def _serialize_by_reference(plan: DeploymentPlan, module: str, variable: str) -> tuple[bytes, list[Any]]:
+    """Serialize a deployment with an import of `module.variable` in place of its unpicklable app."""
     reference, target = Call(getattr, Call(importlib.import_module, module), variable), plan.target
     if not inspect.isclass(target):
         return internal.serialize((reference, plan.args, plan.kwargs), plan.options.name)
@@ -190,21 +196,21 @@ def choose_app(sent: tuple[Any, ...], arguments: Arguments) -> Arguments:
         ConfigError: The module's app lacks a guard that the driver's has, and there is no copy.
     """
     origin, (target, args, kwargs) = _Origin(*sent), arguments
-    received, own = _app_of(target), None
+    received, imported = _app_of(target), None
     label = ".".join(origin.names[0])
     changed = missing = ["its import"]
-    for module, variable in origin.names:  # a later module may complete the app
+    for module, variable in origin.names:  # importing a later module may add the missing parts
         with contextlib.suppress(Exception):
-            own = getattr(importlib.import_module(module), variable)
-            outline = _outline(own, Fingerprinter(app_classes()))
-            expected, found = Counter(origin.outline), Counter(outline)
-            changed = [part for part, _ in (expected - found) + (found - expected)]
+            imported = getattr(importlib.import_module(module), variable)
+            outline = _outline(imported, Fingerprinter(app_classes()))
+            expected, actual = Counter(origin.outline), Counter(outline)
+            changed = [part for part, _ in (expected - actual) + (actual - expected)]
             missing = [*Counter(part for part, _ in origin.outline) - Counter(part for part, _ in outline)]
         if not missing:
             break
     if changed:
         reason = f"it differs between the deploying program and a fresh import, in {[*missing, *changed][0]}"
-        if received is not own and (received is not None or own is None):
+        if received is not imported and (received is not None or imported is None):
             _warn_shared(label, reason, origin.shared)
             return arguments
         if (guards := [part for part in missing if part.startswith(_GUARDS)]) and not origin.has_runtime_env:
@@ -213,8 +219,8 @@ def choose_app(sent: tuple[Any, ...], arguments: Arguments) -> Arguments:
             )
         _log.warning("serving %s as its module defines it, although %s", label, reason)
     if not inspect.isclass(target):
-        return own, args, kwargs
-    setattr(target, INGRESS, own)
+        return imported, args, kwargs
+    setattr(target, INGRESS, imported)
     return arguments
 
 

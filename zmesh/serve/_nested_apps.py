@@ -7,11 +7,11 @@ import types
 from collections.abc import Iterator
 from typing import Any
 
-WRAPPER_DEPTH_MAX = 4  # references between a wrapper and an app, other than those named `app`
+WRAPPER_DEPTH_MAX = 4  # references followed from a wrapper to its app; attributes named `app` do not count
 
 
 def app_classes() -> tuple[type, ...]:
-    """Return the base classes of apps and routers. This imports nothing, so it is empty if there can be none."""
+    """Return the base classes of apps and routers. The result is empty if Starlette has not been imported."""
     names = {"starlette.applications": "Starlette", "starlette.routing": "Router"}
     return tuple(getattr(sys.modules[module], name) for module, name in names.items() if module in sys.modules)
 
@@ -24,11 +24,11 @@ def is_router(app: Any) -> bool:
 def nested_apps(app: Any) -> list[Any]:
     """Return each app and router once, outermost first. An app's own router is listed too."""
     classes = app_classes()
-    found = list(_wrapped_by(app, classes)) if classes else []
-    for outer in found:
+    apps = list(_wrapped_by(app, classes)) if classes else []
+    for outer in apps:
         for inner in _children(outer):
-            found += [new for new in _wrapped_by(inner, classes) if not any(new is old for old in found)]
-    return found
+            apps += [new for new in _wrapped_by(inner, classes) if not any(new is old for old in apps)]
+    return apps
 
 
 def _children(app: Any) -> Iterator[Any]:
@@ -44,14 +44,14 @@ def _children(app: Any) -> Iterator[Any]:
 
 
 def _wrapped_by(wrapper: Any, classes: tuple[type, ...]) -> Iterator[Any]:
-    """Yield the apps that any object refers to, or the object itself if it is one."""
+    """Yield the apps and routers that a wrapper of any type refers to, or the wrapper itself if it is one."""
     queue, seen = [(wrapper, 0)], {id(wrapper)}
     for value, depth in queue:
         if issubclass(type(value), classes):
             yield value
         elif depth < WRAPPER_DEPTH_MAX and not issubclass(type(value), type | types.ModuleType):
-            steps = [(inspect.getattr_static(value, "app", None), depth)]
-            for inner, inner_depth in steps + [(referent, depth + 1) for referent in _referents(value)]:
+            app_attribute = [(inspect.getattr_static(value, "app", None), depth)]
+            for inner, inner_depth in app_attribute + [(referent, depth + 1) for referent in _referents(value)]:
                 if id(inner) not in seen and gc.is_tracked(inner):
                     seen.add(id(inner))
                     queue.append((inner, inner_depth))

@@ -1,4 +1,4 @@
-"""Deployments that have no replica because of a failure, and the response of `/-/healthz` that follows from them."""
+"""Deployments that have no replica because of a failure, and the resulting response to `/-/healthz`."""
 
 import enum
 
@@ -8,9 +8,9 @@ from zmesh.serve._routing.app_table import AppTable
 class Outage(enum.StrEnum):
     """The kinds of outage, most severe first. A deployment's status message begins with one, followed by the cause."""
 
-    BROKEN = "no replica has started with the current options"  # so requests fail instead of waiting
-    FAILING = "cannot start a replica"
-    RESTARTING = ""
+    BROKEN = "no replica has started with the current options"  # requests fail instead of waiting
+    FAILING = "cannot start a replica"  # one has started before, so requests wait while the controller retries
+    RESTARTING = ""  # matches any other message
 
 
 def outage_of(messages: list[str]) -> Outage:

@@ -18,13 +18,13 @@ internal.preload_in_node(PRELOAD_MODULES)
 
 
 def this_host() -> str:
-    """Return the ID of this process's node, or for a guest, the ID of the member that it connects through."""
+    """Return the ID of this process's node, or for a remote client, that of the node it connects through."""
     node = internal.node_info()
     return node.relay or node.id
 
 
 def listener_name(host: str) -> str:
-    """Return the actor name of a host's listener."""
+    """Return the actor name of a host's listener. Hosts with other releases look it up by this name."""
     return f"door-{host}"
 
 

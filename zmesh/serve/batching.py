@@ -31,6 +31,8 @@ T = TypeVar("T")
 class PerInstance:
     """A decorated function or method that has separate state for each instance of its class.
 
+    It is pickled with the user's class and may be loaded by another release, so its attribute names must not change.
+
     Args:
         function: The decorated function.
         factory: Creates the state, a callable, from the function. A method is bound first.
@@ -45,7 +47,7 @@ class PerInstance:
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         if instance is None:
             return self
-        key = f"{self._name}_{id(self)}"  # an override, or a wrapper, has the same name
+        key = f"{self._name}_{id(self)}"  # the name alone would clash with an override or a wrapper
         state = instance.__dict__.get(key)
         if state is None:
             state = instance.__dict__[key] = self._factory(self._function.__get__(instance, owner))
@@ -53,6 +55,7 @@ class PerInstance:
 
     @functools.cached_property
     def _alone(self) -> Any:
+        """The state of a plain function, which has no instance to store it in."""
         return self._factory(self._function)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -76,16 +79,16 @@ class _Call(NamedTuple):
 
     Attributes:
         result: A future, or a queue if the function is a generator.
-        since: The event loop's time when the call was made.
-        kind: Only calls of the same kind share a batch.
+        queued_at: The event loop's time when the call was made.
+        batch_key: The model ID and the parameters that were passed. Only calls with equal keys share a batch.
         caller: The caller's context, which holds the requested model ID.
     """
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
     result: Any
-    since: float
-    kind: tuple[Any, ...]
+    queued_at: float
+    batch_key: tuple[Any, ...]
     caller: contextvars.Context
 
 
@@ -112,25 +115,25 @@ class Batcher:
         self._is_async = self._streams or inspect.iscoroutinefunction(function)
         self._waiting: deque[_Call] = deque()
         self._running = 0
-        self._timer: asyncio.Handle | None = None  # calls `_begin`
+        self._timer: asyncio.Handle | None = None  # the scheduled call of `_start_batches`
         self._quiet = 0  # loop iterations since a call arrived or a batch finished
-        self._last_size = 0  # calls in the last batch
+        self._last_size = 0  # number of calls in the previous batch
         self._tasks: set[asyncio.Task[None]] = set()
 
     def set_max_batch_size(self, size: int) -> None:
         """Set the maximum number of calls in a batch, at least 1."""
-        _check(size, self._wait_s, self._concurrency)
+        _check_options(size, self._wait_s, self._concurrency)
         self._size_max = size
 
     def set_batch_wait_timeout_s(self, seconds: float) -> None:
         """Set how many seconds a partial batch waits for more calls."""
-        _check(self._size_max, seconds, self._concurrency)
+        _check_options(self._size_max, seconds, self._concurrency)
         self._wait_s = seconds
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Return an awaitable of the result. A synchronous function called from a thread returns the result itself."""
         if self._streams:
-            return self._items(args, kwargs)
+            return self._stream(args, kwargs)
         call = self._call(args, kwargs)
         if self._is_async or event_loop.in_event_loop():
             return call
@@ -138,86 +141,87 @@ class Batcher:
 
     async def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result = asyncio.get_running_loop().create_future()
-        self._add(args, kwargs, result)
+        self._enqueue(args, kwargs, result)
         return await result
 
-    async def _items(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncIterator[Any]:
+    async def _stream(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncIterator[Any]:
+        # Each entry is (True, item), (False, None) at the end of the stream, or (False, exception).
         results: asyncio.Queue[tuple[bool, Any]] = asyncio.Queue()
-        self._add(args, kwargs, results)
+        self._enqueue(args, kwargs, results)
         while True:
-            more, item = await results.get()
-            if more:
+            has_item, item = await results.get()
+            if has_item:
                 yield item
             elif item is None:
                 return
             else:
                 raise item
 
-    def _add(self, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
+    def _enqueue(self, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
         loop = asyncio.get_running_loop()
-        kind = (context.request.get().model_id, len(args), *sorted(kwargs))
-        self._waiting.append(_Call(args, kwargs, result, loop.time(), kind, contextvars.copy_context()))
-        self._begin_soon()
+        batch_key = (context.request.get().model_id, len(args), *sorted(kwargs))
+        self._waiting.append(_Call(args, kwargs, result, loop.time(), batch_key, contextvars.copy_context()))
+        self._schedule_batches()
 
-    def _begin_soon(self) -> None:
-        """Try to start a batch in the next loop iteration, so that it includes the calls of this one."""
+    def _schedule_batches(self) -> None:
+        """Try to start a batch in the next loop iteration, so that it includes all calls made in this iteration."""
         self._quiet = 0
         if isinstance(self._timer, asyncio.TimerHandle):  # the partial batch may be full now
             self._timer.cancel()
             self._timer = None
         if self._timer is None and self._waiting and self._running < self._concurrency:
-            self._timer = asyncio.get_running_loop().call_soon(self._begin)
+            self._timer = asyncio.get_running_loop().call_soon(self._start_batches)
 
-    def _begin(self) -> None:
+    def _start_batches(self) -> None:
         """Start batches while calls are waiting and the concurrency limit allows it."""
         self._timer = None
         loop = asyncio.get_running_loop()
         while self._waiting and self._running < self._concurrency:
-            batch, full = self._next()
+            batch, is_full = self._next_batch()
             if not batch:
                 continue
-            if not full and self._quiet < IDLE_ITERATIONS and max(len(batch), self._last_size) > 1:
+            if not is_full and self._quiet < IDLE_ITERATIONS and max(len(batch), self._last_size) > 1:
                 self._quiet += 1
-                self._timer = loop.call_soon(self._begin)
+                self._timer = loop.call_soon(self._start_batches)
                 return
-            late = batch[0].since + self._wait_s - loop.time()
-            if not full and late > 0:
-                self._timer = loop.call_later(late, self._begin)
+            remaining_s = batch[0].queued_at + self._wait_s - loop.time()
+            if not is_full and remaining_s > 0:
+                self._timer = loop.call_later(remaining_s, self._start_batches)
                 return
-            taken = {one.result for one in batch}
-            self._waiting = deque(one for one in self._waiting if one.result not in taken)
+            taken = {call.result for call in batch}
+            self._waiting = deque(call for call in self._waiting if call.result not in taken)
             self._running += 1
             self._last_size = len(batch)
-            task = loop.create_task(self._run(batch), context=batch[0].caller)
+            task = loop.create_task(self._run_batch(batch), context=batch[0].caller)
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    def _next(self) -> tuple[list[_Call], bool]:
+    def _next_batch(self) -> tuple[list[_Call], bool]:
         """Return the calls of the next batch, and whether it is full."""
-        self._waiting = deque(one for one in self._waiting if self._streams or not one.result.done())
+        self._waiting = deque(waiting for waiting in self._waiting if self._streams or not waiting.result.done())
         batch: list[_Call] = []
-        for one in self._waiting:
-            if batch and one.kind != batch[0].kind:
+        for candidate in self._waiting:
+            if batch and candidate.batch_key != batch[0].batch_key:
                 continue
             size = len(batch) + 1
             if self._size_of is not None:
                 try:
-                    size = self._size_of([[*call.args, *call.kwargs.values()][0] for call in (*batch, one)])
+                    size = self._size_of([[*call.args, *call.kwargs.values()][0] for call in (*batch, candidate)])
                 except Exception as error:
-                    self._waiting = deque(call for call in self._waiting if call is not one)
-                    _fail(one.result, error)
+                    self._waiting = deque(call for call in self._waiting if call is not candidate)
+                    _fail(candidate.result, error)
                     continue
             if batch and size > self._size_max:
                 return batch, True
-            batch.append(one)
+            batch.append(candidate)
             if size >= self._size_max:
                 return batch, True
         return batch, False
 
-    async def _run(self, batch: list[_Call]) -> None:
-        args = [list(column) for column in zip(*(one.args for one in batch), strict=True)]
-        kwargs = {name: [one.kwargs[name] for one in batch] for name in batch[0].kwargs}
-        results = [one.result for one in batch]
+    async def _run_batch(self, batch: list[_Call]) -> None:
+        args = [list(column) for column in zip(*(call.args for call in batch), strict=True)]
+        kwargs = {name: [call.kwargs[name] for call in batch] for name in batch[0].kwargs}
+        results = [call.result for call in batch]
         try:
             if self._streams:
                 await self._distribute(self._function(*args, **kwargs), results)
@@ -239,28 +243,31 @@ class Batcher:
                 _fail(result, error)
         finally:
             self._running -= 1
-            self._begin_soon()
+            self._schedule_batches()
 
-    async def _distribute(self, steps: AsyncIterator[Any], results: list["asyncio.Queue[tuple[bool, Any]]"]) -> None:
+    async def _distribute(
+        self, generator: AsyncIterator[Any], results: list["asyncio.Queue[tuple[bool, Any]]"]
+    ) -> None:
+        """Pass each element of the lists that a batched generator yields to its caller's queue."""
         ended = [False] * len(results)
-        async for values in steps:
+        async for values in generator:
             self._check_length(values, len(results))
-            for number, value in enumerate(values):
-                if ended[number]:
+            for index, value in enumerate(values):
+                if ended[index]:
                     continue
-                ended[number] = value is StopIteration or isinstance(value, StopIteration | StopAsyncIteration)
-                results[number].put_nowait((not ended[number], None if ended[number] else value))
-        for number, result in enumerate(results):
-            if not ended[number]:
+                ended[index] = value is StopIteration or isinstance(value, StopIteration | StopAsyncIteration)
+                results[index].put_nowait((not ended[index], None if ended[index] else value))
+        for index, result in enumerate(results):
+            if not ended[index]:
                 result.put_nowait((False, None))
 
-    def _check_length(self, values: Any, wanted: int) -> None:
+    def _check_length(self, values: Any, expected: int) -> None:
         name = getattr(self._function, "__qualname__", "the function")
         if not hasattr(values, "__len__"):
             raise RayServeException(f"@serve.batch: {name} must return a list; got {type(values).__name__}")
-        if len(values) != wanted:
+        if len(values) != expected:
             raise RayServeException(
-                f"@serve.batch: {name} must return one result per call; got {len(values)} results for {wanted} calls"
+                f"@serve.batch: {name} must return one result per call; got {len(values)} results for {expected} calls"
             )
 
 
@@ -272,10 +279,10 @@ def _fail(result: Any, error: Exception) -> None:
 
 
 class _Factory:
-    """Creates the Batcher of a function. It is a class so that it can be pickled."""
+    """Creates the Batcher of a function. Other releases unpickle it, so its name and attributes must not change."""
 
     def __init__(self, size_max: int, wait_s: float, concurrency: int, size_of: Callable[..., int] | None) -> None:
-        _check(size_max, wait_s, concurrency)
+        _check_options(size_max, wait_s, concurrency)
         self.size_max = size_max
         self._rest = (wait_s, concurrency, size_of)
 
@@ -283,7 +290,7 @@ class _Factory:
         return Batcher(function, self.size_max, *self._rest)
 
 
-def _check(size: Any, wait_s: Any, concurrency: Any) -> None:
+def _check_options(size: Any, wait_s: Any, concurrency: Any) -> None:
     check_integer("max_batch_size", size)
     check_integer("max_concurrent_batches", concurrency)
     check_seconds("batch_wait_timeout_s", wait_s)
@@ -354,12 +361,12 @@ def batch(
         8
     """
     factory = _Factory(max_batch_size, batch_wait_timeout_s, max_concurrent_batches, batch_size_fn)
-    return PerInstance(function, factory) if function is not None else lambda given: PerInstance(given, factory)
+    return PerInstance(function, factory) if function is not None else lambda decorated: PerInstance(decorated, factory)
 
 
 def batch_size_of(target: Any) -> int:
     """Return the largest `max_batch_size` among the methods of a class, or 0 if none is batched."""
     factories = [
-        getattr(one, "_factory", None) for owner in getattr(target, "__mro__", ()) for one in vars(owner).values()
+        getattr(member, "_factory", None) for owner in getattr(target, "__mro__", ()) for member in vars(owner).values()
     ]
-    return max((one.size_max for one in factories if isinstance(one, _Factory)), default=0)
+    return max((factory.size_max for factory in factories if isinstance(factory, _Factory)), default=0)

@@ -47,7 +47,7 @@ _UNSUPPORTED = {  # {unsupported Ray option: the alternative}
     "request_router_config": "requests always go to the least busy replica",
 }
 
-_NUMBER = re.compile(r"\b(int|float)\b")  # matches the annotation of a numeric option
+_NUMERIC_ANNOTATION = re.compile(r"\b(int|float)\b")  # matches the annotation of a numeric option
 
 Options = TypeVar("Options")
 
@@ -100,10 +100,10 @@ class AutoscalingConfig:
 
     def copy(self, *, update: Mapping[str, Any] | None = None) -> "AutoscalingConfig":
         """Return a copy with the attributes in `update` changed. They are validated when a deployment receives it."""
-        other = copy.copy(self)
+        updated = copy.copy(self)
         for name, value in (update or {}).items():
-            setattr(other, name, value)
-        return other
+            setattr(updated, name, value)
+        return updated
 
     model_copy = copy  # Ray's class is a pydantic model, which has both names
 
@@ -158,7 +158,7 @@ class HTTPOptions:
     def __post_init__(self) -> None:
         check_integer("port", self.port, 0, PORT_MAX)
         if isinstance(self.token, str):
-            self.token = self.token.rstrip("\r\n")  # as read from a file; no header can contain a line ending
+            self.token = self.token.rstrip("\r\n")  # it may come from a file; headers cannot hold line breaks
         if self.token is not None and not (isinstance(self.token, str) and self.token):
             shown = type(self.token).__name__ if self.token else repr(self.token)
             raise ConfigError(f"token must be a non-empty string, or None to disable authentication; got {shown}")
@@ -172,7 +172,7 @@ class HTTPOptions:
         if self.ssl_ca_certs and not self.ssl_certfile:
             raise ConfigError("ssl_ca_certs requires ssl_certfile, because only HTTPS can check client certificates")
         if self.forwarded_allow_ips:
-            self.forwarded_allow_ips = _proxies(self.forwarded_allow_ips)
+            self.forwarded_allow_ips = _parse_proxies(self.forwarded_allow_ips)
 
     def ssl_context(self) -> "ssl.SSLContext | None":
         """Load the certificate and key on this host. Return None if HTTPS is not configured.
@@ -194,19 +194,19 @@ class HTTPOptions:
                 raise ConfigError(
                     f"cannot read {name}={path!r}: {error.strerror}. The file must exist on every host"
                 ) from None
-        made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         try:
             # Without a password OpenSSL would ask for one at the terminal, which replicas do not have.
-            made.load_cert_chain(self.ssl_certfile, self.ssl_keyfile, self.ssl_keyfile_password or "")
+            context.load_cert_chain(self.ssl_certfile, self.ssl_keyfile, self.ssl_keyfile_password or "")
             if self.ssl_ca_certs:
-                made.load_verify_locations(self.ssl_ca_certs)
-                made.verify_mode = ssl.CERT_REQUIRED
+                context.load_verify_locations(self.ssl_ca_certs)
+                context.verify_mode = ssl.CERT_REQUIRED
         except ssl.SSLError as error:
             raise ConfigError(
                 f"cannot load {files}: {error}. Provide the certificate and key in PEM format, and set "
                 "ssl_keyfile_password if the key is encrypted"
             ) from None
-        return made
+        return context
 
 
 @dataclass(slots=True)
@@ -230,9 +230,9 @@ class LoggingConfig:
     def __post_init__(self) -> None:
         if self.encoding not in ("TEXT", "JSON"):
             raise ConfigError(f"encoding must be 'TEXT' or 'JSON'; got {self.encoding!r}")
-        known = logging.getLevelNamesMapping()
-        if self.log_level not in known and self.log_level not in known.values():
-            raise ConfigError(f"log_level must be one of {', '.join(known)}; got {self.log_level!r}")
+        levels = logging.getLevelNamesMapping()
+        if self.log_level not in levels and self.log_level not in levels.values():
+            raise ConfigError(f"log_level must be one of {', '.join(levels)}; got {self.log_level!r}")
 
 
 @dataclass(slots=True)
@@ -292,11 +292,13 @@ class DeploymentOptions:
         if not isinstance(self.name, str) or "#" in self.name:
             raise ConfigError(f"name must be a string without '#'; got {self.name!r}")
         if self.num_replicas == "auto":
-            given: Any = self.autoscaling_config or {}
-            if isinstance(given, AutoscalingConfig):
-                values = [(one.name, getattr(given, one.name), one.default) for one in fields(given)]
-                given = {name: value for name, value, default in values if value != default}
-            self.autoscaling_config = parse(AutoscalingConfig, {**AUTO, **given}, "autoscaling_config")
+            overrides: Any = self.autoscaling_config or {}
+            if isinstance(overrides, AutoscalingConfig):
+                values = [
+                    (option.name, getattr(overrides, option.name), option.default) for option in fields(overrides)
+                ]
+                overrides = {name: value for name, value, default in values if value != default}
+            self.autoscaling_config = parse(AutoscalingConfig, {**AUTO, **overrides}, "autoscaling_config")
             self.num_replicas = None
         if isinstance(self.autoscaling_config, Mapping):
             self.autoscaling_config = parse(AutoscalingConfig, self.autoscaling_config, "autoscaling_config")
@@ -313,9 +315,9 @@ class DeploymentOptions:
                 check_integer(name, getattr(self, name), 1)
         check_integer("max_queued_requests", self.max_queued_requests, -1)
         check_integer("max_constructor_retry_count", self.max_constructor_retry_count, 1)
-        part = self.rolling_update_percentage
-        if part is not None and not (isinstance(part, int | float) and 0 < part <= 1):
-            raise ConfigError(f"rolling_update_percentage must be greater than 0 and at most 1; got {part!r}")
+        fraction = self.rolling_update_percentage
+        if fraction is not None and not (isinstance(fraction, int | float) and 0 < fraction <= 1):
+            raise ConfigError(f"rolling_update_percentage must be greater than 0 and at most 1; got {fraction!r}")
         for name in ("health_check_period_s", "health_check_timeout_s"):
             check_seconds(name, getattr(self, name), above=0)
         for name in ("graceful_shutdown_timeout_s", "graceful_shutdown_wait_loop_s"):
@@ -323,7 +325,7 @@ class DeploymentOptions:
         for name in ("ray_actor_options", "backpressure_config"):
             if not isinstance(getattr(self, name), Mapping | None):
                 raise ConfigError(f"{name} must be a dict; got {getattr(self, name)!r}")
-            setattr(self, name, {key: one for key, one in (getattr(self, name) or {}).items() if one is not None})
+            setattr(self, name, {key: value for key, value in (getattr(self, name) or {}).items() if value is not None})
         check_seconds("retry_after_s", self.backpressure_config.get("retry_after_s", 1))
         status = self.backpressure_config.get("status_code", 503)
         unknown = [name for name in self.backpressure_config if name not in ("status_code", "retry_after_s")]
@@ -339,19 +341,19 @@ class DeploymentOptions:
             )
         actor_options.parse(self.ray_actor_options)
         if self.placement_group_bundles is not None:
-            self._check_group()
+            self._check_placement_group()
         elif self.placement_group_strategy is not None:
             raise ConfigError("placement_group_strategy requires placement_group_bundles")
 
-    def _check_group(self) -> None:
+    def _check_placement_group(self) -> None:
         """Validate the bundles, and check that a replica fits into the first one."""
         from zmesh.util.placement_group import PlacementGroup, validate_bundles
         from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         try:
             bundles = validate_bundles(self.placement_group_bundles, self.placement_group_strategy or "PACK")
-            first = PlacementGroupSchedulingStrategy(PlacementGroup(b"", bundles), 0)
-            actor_options.parse({"num_cpus": 0, **self.ray_actor_options, "scheduling_strategy": first})
+            in_first_bundle = PlacementGroupSchedulingStrategy(PlacementGroup(b"", bundles), 0)
+            actor_options.parse({"num_cpus": 0, **self.ray_actor_options, "scheduling_strategy": in_first_bundle})
         except ConfigError as error:
             raise ConfigError(f"invalid placement group for a replica: {error}") from None
         self.placement_group_bundles = bundles
@@ -360,10 +362,10 @@ class DeploymentOptions:
     def resources(self) -> dict[str, float]:
         """The resources that one replica reserves, including its placement group."""
         if bundles := self.placement_group_bundles:
-            return {name: sum(one.get(name, 0) for one in bundles) for bundle in bundles for name in bundle}
-        given = self.ray_actor_options
-        held = {"CPU": given.get("num_cpus"), "GPU": given.get("num_gpus"), "memory": given.get("memory")}
-        return {name: amount for name, amount in {**held, **given.get("resources", {})}.items() if amount}
+            return {name: sum(other.get(name, 0) for other in bundles) for bundle in bundles for name in bundle}
+        options = self.ray_actor_options
+        reserved = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
+        return {name: amount for name, amount in {**reserved, **options.get("resources", {})}.items() if amount}
 
     @property
     def is_scaled(self) -> bool:
@@ -391,38 +393,42 @@ def parse(kind: type[Options], given: Mapping[str, Any], what: str, base: Option
     Raises:
         ConfigError: An option is unknown or has an invalid value.
     """
-    known = [one.name for one in fields(kind)]  # type: ignore[arg-type]
+    valid_names = [option.name for option in fields(kind)]  # type: ignore[arg-type]
     if not isinstance(given, Mapping):
-        raise ConfigError(f"{what} must be a dict; got {given!r}. Valid options: {', '.join(known)}")
+        raise ConfigError(f"{what} must be a dict; got {given!r}. Valid options: {', '.join(valid_names)}")
     given = {_RENAMED.get(name, name): value for name, value in given.items()}
     values = dict(given)
     for name in given:
-        if name in known:
+        if name in valid_names:
             continue
         if name not in _IGNORED and name not in _UNSUPPORTED:
-            shown = re.sub(r"([:= ]).+", r"\1***", str(name))  # in YAML, `{token:SECRET}` has only a key
-            raise ConfigError(f"{what} has no option {shown!r}; valid options: {', '.join(known)}")
+            shown = re.sub(r"([:= ]).+", r"\1***", str(name))  # YAML parses the typo `{token:SECRET}` as a key
+            raise ConfigError(f"{what} has no option {shown!r}; valid options: {', '.join(valid_names)}")
         if values.pop(name) is None:
             continue
         if name in _UNSUPPORTED:
             raise ConfigError(f"{what}: {name} is not supported; {_UNSUPPORTED[name]}")
         _warn_ignored(name, _IGNORED[name])
-    for one in fields(kind):  # type: ignore[arg-type]
-        if isinstance(values.get(one.name), str) and _NUMBER.search(str(one.type)):
-            values[one.name] = _number(values[one.name])
+    for option in fields(kind):  # type: ignore[arg-type]
+        if isinstance(values.get(option.name), str) and _NUMERIC_ANNOTATION.search(str(option.type)):
+            values[option.name] = _parse_number(values[option.name])
     try:
         return replace(base, **values) if base is not None else kind(**values)  # type: ignore[type-var]
     except TypeError as error:
         raise ConfigError(f"{what}: {error}") from None
 
 
-@functools.cache  # once in a process
+@functools.cache  # warn only once per process
 def _warn_ignored(name: str, reason: str) -> None:
     logging.getLogger("zmesh.serve").warning("%s has no effect: %s", name, reason)
 
 
 def _is_same_value(old: Any, new: Any) -> bool:
-    """Compare two values of an option. A `user_config` may hold arrays or objects without `==`, and 1 is not True."""
+    """Return whether an option is unchanged.
+
+    `==` is not enough: a `user_config` may hold arrays or objects that do not define it, and a change of type (from 1
+    to True) or of key order must count as a change.
+    """
     if isinstance(old, dict) and isinstance(new, dict):
         return _is_same_value(list(old.items()), list(new.items()))
     if isinstance(old, list | tuple) and type(old) is type(new):
@@ -440,22 +446,22 @@ def _removes_setting(old: Any, new: Any) -> bool:
     return old is not None and new is None
 
 
-def _proxies(given: Any) -> list[str]:
+def _parse_proxies(value: Any) -> list[str]:
     """Return the addresses and networks in `forwarded_allow_ips`."""
     import ipaddress
 
-    named = [str(one).strip() for one in (given if isinstance(given, list | tuple) else str(given).split(","))]
+    entries = [str(entry).strip() for entry in (value if isinstance(value, list | tuple) else str(value).split(","))]
     try:
-        for one in named if named != ["*"] else ():
-            ipaddress.ip_network(one)
+        for entry in entries if entries != ["*"] else ():
+            ipaddress.ip_network(entry)
     except ValueError as error:
         raise ConfigError(
             f"forwarded_allow_ips must hold IP addresses, networks such as 10.1.0.0/16, or '*': {error}"
         ) from None
-    return named
+    return entries
 
 
-def _number(text: str) -> float | str:
+def _parse_number(text: str) -> float | str:
     """Convert a string, such as a command-line argument, to a number. Return it unchanged if it is not one."""
     for kind in (int, float):
         with contextlib.suppress(ValueError):
@@ -465,7 +471,7 @@ def _number(text: str) -> float | str:
 
 def check_seconds(name: str, value: Any, above: float | None = None) -> None:
     """Raise ConfigError unless `value` is a non-negative number, and greater than `above` if that is given."""
-    right = isinstance(value, int | float) and not isinstance(value, bool)
-    if not right or value < 0 or (above is not None and value <= above):
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    if not is_number or value < 0 or (above is not None and value <= above):
         expected = "a non-negative number" if above is None else f"a number greater than {above}"
         raise ConfigError(f"{name} must be {expected}; got {value!r}")

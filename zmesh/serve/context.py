@@ -38,7 +38,7 @@ class ReplicaRank(int):
         return super().__new__(cls, rank)
 
 
-_FIRST = ReplicaRank(0)
+_FIRST_RANK = ReplicaRank(0)
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class ReplicaContext:
     app_name: str
     deployment: str
     replica_tag: str
-    rank: ReplicaRank = _FIRST
+    rank: ReplicaRank = _FIRST_RANK
     world_size: int = 1
     servable_object: Any = None
 
@@ -85,12 +85,12 @@ class RequestContext(NamedTuple):
 @dataclass(slots=True)
 class _ProcessState:
     replica: ReplicaContext | None = None
-    controller: Any = None  # the replica's controller, which knows its version before any listener does
+    controller: Any = None  # of this replica; it knows the version's replicas before any listener lists them
 
 
 current = _ProcessState()
-_NONE = RequestContext()
-request: ContextVar[RequestContext] = ContextVar("request", default=_NONE)
+_NO_REQUEST = RequestContext()
+request: ContextVar[RequestContext] = ContextVar("request", default=_NO_REQUEST)
 
 
 def get_replica_context() -> ReplicaContext:

@@ -23,9 +23,9 @@ from zmesh.util._private_api import private_api
 if TYPE_CHECKING:
     from zmesh.serve._types import DeploymentKeywords, IngressDecorator
 
-ASGI_ONGOING = 1000  # a bare ASGI app is practically unlimited, as under any other server
+ASGI_ONGOING = 1000  # default max_ongoing_requests of a bare ASGI app; other servers do not limit it either
 INGRESS = "__serve_ingress__"  # class attribute that holds the ASGI app or its factory
-BUILD = "__serve_build_asgi_app__"  # a method that serves as that factory
+BUILD = "__serve_build_asgi_app__"  # name of the optional method that creates the ASGI app
 
 
 class Deployment:
@@ -34,8 +34,8 @@ class Deployment:
     Create one with `@serve.deployment`, and call `bind` to supply the constructor's arguments.
     """
 
-    __zmesh_added__ = ("_version",)  # see _memo/keys.py
-    _version: str | None = None  # not in DeploymentOptions, which controllers of earlier releases unpickle
+    __zmesh_added__ = ("_version",)  # left out of memo keys while it is unset; see _memo/keys.py
+    _version: str | None = None  # kept out of DeploymentOptions, because controllers of earlier releases unpickle that
 
     def __init__(self, target: Callable[..., Any], options: DeploymentOptions) -> None:
         self._target = target
@@ -130,7 +130,7 @@ class DeploymentPlan:
         options: Its options, with a name that is unique in the application and with `max_ongoing_requests` set.
         target: The class, function or ASGI app.
         args, kwargs: Constructor arguments, with handles in place of applications.
-        version: The option of that name.
+        version: The deployment's `version` option.
     """
 
     options: DeploymentOptions
@@ -174,7 +174,7 @@ def deployment(target: Any = None, **options: Any) -> Any:
     if isinstance(target, str):
         return deployment(**{"name": target, **options})
     if target is None:
-        return lambda given: deployment_of(given, options)
+        return lambda decorated: deployment_of(decorated, options)
     return deployment_of(target, options)
 
 
@@ -190,7 +190,11 @@ def deployment_of(target: Any, given: Mapping[str, Any]) -> Deployment:
 
 
 class _ArgumentHolder:
-    """Base of an ingress that has no class. Deployments bound to it are started, for `serve.get_deployment_handle`."""
+    """Base class of an ingress that was declared without a class.
+
+    It accepts any constructor arguments, so that deployments can be bound to it. They are started with it, and its app
+    reaches them through `serve.get_deployment_handle`.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.args, self.kwargs = args, kwargs
@@ -229,11 +233,15 @@ def is_asgi(target: Any) -> bool:
     if inspect.isclass(target):
         return False
     try:
-        taken = inspect.signature(target).parameters.values()
+        parameters = inspect.signature(target).parameters.values()
     except (TypeError, ValueError):
         return False
-    needed = [one for one in taken if one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD]
-    return len(needed) == 3 and needed[0].name == "scope"
+    required = [
+        parameter
+        for parameter in parameters
+        if parameter.default is parameter.empty and parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+    ]
+    return len(required) == 3 and required[0].name == "scope"
 
 
 def has_app_factory(target: Any) -> bool:
@@ -281,24 +289,24 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Deploy
     names: dict[int, str] = {}  # {id of an application: name of its deployment}
     plans: list[DeploymentPlan] = []
 
-    def add(one: Application) -> DeploymentHandle:
-        if id(one) not in names:
-            wanted = name = one.deployment.name
+    def add(part: Application) -> DeploymentHandle:
+        if id(part) not in names:
+            base_name = name = part.deployment.name
             count = 0
             while name in names.values():
                 count += 1
-                name = f"{wanted}_{count}"
-            names[id(one)] = name
-            target, options = one.deployment.func_or_class, one.deployment._options
+                name = f"{base_name}_{count}"
+            names[id(part)] = name
+            target, options = part.deployment.func_or_class, part.deployment._options
             options = replace(options, logging_config=options.logging_config or logging)
-            ongoing = options.max_ongoing_requests or max(
+            ongoing_max = options.max_ongoing_requests or max(
                 ASGI_ONGOING if is_asgi(target) else ONGOING, 2 * batch_size_of(target)
             )
-            plan = DeploymentPlan(replace(options, name=name, max_ongoing_requests=ongoing), target, (), {})
-            plan.version = one.deployment._version
+            plan = DeploymentPlan(replace(options, name=name, max_ongoing_requests=ongoing_max), target, (), {})
+            plan.version = part.deployment._version
             plans.append(plan)
-            plan.args, plan.kwargs = _replaced((one.args, one.kwargs), add)
-        return DeploymentHandle(names[id(one)], app_name)
+            plan.args, plan.kwargs = _map_applications((part.args, part.kwargs), add)
+        return DeploymentHandle(names[id(part)], app_name)
 
     add(app)
     return plans
@@ -306,16 +314,16 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Deploy
 
 def parts_of(app: Application) -> list[Application]:
     """Return an application and all applications bound into it, each once."""
-    found: dict[int, Application] = {}  # {its id: application}
+    parts: dict[int, Application] = {}  # {id of an application: the application}
 
-    def add(one: Application) -> Application:
-        if id(one) not in found:
-            found[id(one)] = one
-            _replaced((one.args, one.kwargs), add)
-        return one
+    def add(part: Application) -> Application:
+        if id(part) not in parts:
+            parts[id(part)] = part
+            _map_applications((part.args, part.kwargs), add)
+        return part
 
     add(app)
-    return [*found.values()]
+    return [*parts.values()]
 
 
 def _copy_application(app: Application) -> Application:
@@ -324,29 +332,29 @@ def _copy_application(app: Application) -> Application:
 
     def copy_of(part: Application) -> Application:
         if id(part) not in copies:
-            copies[id(part)] = Application(part.deployment, *_replaced((part.args, part.kwargs), copy_of))
+            copies[id(part)] = Application(part.deployment, *_map_applications((part.args, part.kwargs), copy_of))
             copies[id(part)].source = part.source
         return copies[id(part)]
 
     return copy_of(app)
 
 
-def _replaced(value: Any, by: Callable[[Application], Any]) -> Any:
-    """Replace each application in nested arguments with `by(application)`. Values without any are not copied."""
+def _map_applications(value: Any, convert: Callable[[Application], Any]) -> Any:
+    """Replace each application in nested arguments with `convert(application)`. Other values are not copied."""
     if isinstance(value, Application):
-        return by(value)
+        return convert(value)
     if type(value) in (list, tuple):
-        parts = [_replaced(one, by) for one in value]
+        parts = [_map_applications(item, convert) for item in value]
         return value if all(map(operator.is_, parts, value)) else type(value)(parts)
     if type(value) is dict:
-        before = [*value.values()]
-        parts = _replaced(before, by)
-        return value if parts is before else dict(zip(value, parts, strict=True))
+        originals = [*value.values()]
+        parts = _map_applications(originals, convert)
+        return value if parts is originals else dict(zip(value, parts, strict=True))
     if is_dataclass(value) and not isinstance(value, type):
-        held = {one.name: getattr(value, one.name, None) for one in fields(value)}
-        made = _replaced(held, by)
-        if made is not held:
+        attributes = {field.name: getattr(value, field.name, None) for field in fields(value)}
+        converted = _map_applications(attributes, convert)
+        if converted is not attributes:
             value = copy.copy(value)
-            for name, one in made.items():
-                object.__setattr__(value, name, one)  # it may be frozen
+            for name, member in converted.items():
+                object.__setattr__(value, name, member)  # it may be frozen
     return value

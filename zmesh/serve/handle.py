@@ -83,7 +83,7 @@ class DeploymentHandle:
         self.app_name = app_name
         self._options = options or HandleOptions()
         self._host = host
-        # Requests with the same key go to the same replica.
+        # The affinity key: requests with the same non-empty key go to the same replica.
         self._sticky = self._options.multiplexed_model_id or self._options.session_id
         self._cached_pool: ReplicaPool | None = None
 
@@ -111,17 +111,17 @@ class DeploymentHandle:
             ConfigError: An option is unknown, or both `hedge` and `stream` are set.
         """
         given = {name: value for name, value in given.items() if name not in _IGNORED}
-        known = [one.name for one in fields(HandleOptions)]
+        valid_names = [option.name for option in fields(HandleOptions)]
         for name in given:
-            if name not in known:
-                raise ConfigError(f"a handle has no option {name!r}; valid options: {', '.join(known)}")
+            if name not in valid_names:
+                raise ConfigError(f"a handle has no option {name!r}; valid options: {', '.join(valid_names)}")
         return DeploymentHandle(self.deployment_name, self.app_name, replace(self._options, **given), self._host)
 
     def __getattr__(self, name: str) -> Self:
         if name.startswith("__"):
             raise AttributeError(name)
-        made = self.__dict__[name] = self.options(method_name=name)
-        return made
+        method_handle = self.__dict__[name] = self.options(method_name=name)
+        return method_handle
 
     def __call__(self, *args: object, **kwargs: object) -> NoReturn:
         """Raise TypeError, because requests are sent with `remote`."""
@@ -152,22 +152,22 @@ class DeploymentHandle:
             return DeploymentResponseGenerator(items)  # type: ignore[return-value]  # see StreamingHandle
         if inline_replica is not None:
             return DeploymentResponse(_call_inline(inline_replica, options.method_name, args, kwargs, request_context))
-        has_values = DeploymentResponse not in map(type, (*args, *kwargs.values()))
-        if self._cached_pool is not None and has_values and not options.hedge:
+        is_resolved = DeploymentResponse not in map(type, (*args, *kwargs.values()))
+        if self._cached_pool is not None and is_resolved and not options.hedge:
             send = self._sender(args, kwargs, request_context)
-            sent = self._cached_pool.call_nowait(send, self._sticky, idempotent=request_context.repeatable or None)
-            if sent is not None:
-                return DeploymentResponse(sent)
+            pending = self._cached_pool.call_nowait(send, self._sticky, idempotent=request_context.repeatable or None)
+            if pending is not None:
+                return DeploymentResponse(pending)
         return DeploymentResponse(self._call(*_snapshot(args, kwargs), request_context))
 
     async def _pool(self) -> ReplicaPool:
         """Return the replica pool, which the handle caches while the deployment exists."""
-        known = self._cached_pool
-        if known is None or known.unavailable_reason or known.loop is not asyncio.get_running_loop():
-            known = self._cached_pool = await (await router.get_router(self._host)).pool(
+        pool = self._cached_pool
+        if pool is None or pool.unavailable_reason or pool.loop is not asyncio.get_running_loop():
+            pool = self._cached_pool = await (await router.get_router(self._host)).pool(
                 self.app_name, self.deployment_name
             )
-        return known
+        return pool
 
     async def _call(self, args: Any, kwargs: Any, request_context: RequestContext) -> Any:
         args, kwargs = await resolve_arguments(args, kwargs)
@@ -220,9 +220,9 @@ def _snapshot(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[list[Any],
         try:
             return api.put(value)
         except SerializationError:
-            return value  # the response raises this error
+            return value  # sending it fails again, and the response then raises the error
 
-    return [stored(one) for one in args], {name: stored(one) for name, one in kwargs.items()}
+    return [stored(arg) for arg in args], {name: stored(arg) for name, arg in kwargs.items()}
 
 
 def _call_inline(
@@ -232,8 +232,8 @@ def _call_inline(
     function, is_async = replica.function(method)
     if is_async or event_loop.in_event_loop():
         return _call_inline_later(replica, method, args, kwargs, request_context)
-    args = [one.result() if isinstance(one, DeploymentResponse) else one for one in args]
-    kwargs = {name: one.result() if isinstance(one, DeploymentResponse) else one for name, one in kwargs.items()}
+    args = [arg.result() if isinstance(arg, DeploymentResponse) else arg for arg in args]
+    kwargs = {name: arg.result() if isinstance(arg, DeploymentResponse) else arg for name, arg in kwargs.items()}
     token = context.request.set(request_context)
     try:
         return _completed(function(*args, **kwargs), None)
@@ -269,10 +269,11 @@ async def _completed(value: Any, error: Exception | None) -> Any:
 async def resolve_arguments(args: Any, kwargs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the arguments with each DeploymentResponse replaced by its value."""
 
-    async def value_of(one: Any) -> Any:  # shielded: others may still need it if this request is cancelled
-        return await asyncio.shield(one._value()) if isinstance(one, DeploymentResponse) else one
+    async def value_of(arg: Any) -> Any:
+        # The response is shielded, because others may still need it if this request is cancelled.
+        return await asyncio.shield(arg._value()) if isinstance(arg, DeploymentResponse) else arg
 
-    return tuple([await value_of(one) for one in args]), {name: await value_of(one) for name, one in kwargs.items()}
+    return tuple([await value_of(arg) for arg in args]), {name: await value_of(arg) for name, arg in kwargs.items()}
 
 
 class DeploymentResponse:
@@ -339,7 +340,7 @@ class DeploymentResponse:
         try:
             return (yield from task.__await__())
         except asyncio.CancelledError as error:
-            if task.cancelled() and not _is_cancelled():
+            if task.cancelled() and not _is_current_task_cancelling():
                 raise _public_error(error) from None
             raise
 
@@ -357,10 +358,10 @@ class DeploymentResponse:
     def __reduce__(self) -> Any:
         raise TypeError("a DeploymentResponse cannot be pickled; pass it as a top-level argument, or pass its result")
 
-    __getstate__ = __reduce__  # so that an error does not blame a part of it
+    __getstate__ = __reduce__  # so that a serialization error names the response, not one of its attributes
 
 
-def _is_cancelled() -> bool:
+def _is_current_task_cancelling() -> bool:
     task = asyncio.current_task()
     return task is not None and bool(task.cancelling())
 

@@ -13,8 +13,12 @@ class _ReplicaMetric(metrics.Metric):
         replica = current.replica
         if replica is None:
             return super()._all_tags(tags)
-        own = {"deployment": replica.deployment, "replica": replica.replica_tag, "application": replica.app_name}
-        return own | super()._all_tags(tags)
+        replica_tags = {
+            "deployment": replica.deployment,
+            "replica": replica.replica_tag,
+            "application": replica.app_name,
+        }
+        return replica_tags | super()._all_tags(tags)
 
 
 class Counter(_ReplicaMetric, metrics.Counter):

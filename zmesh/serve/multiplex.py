@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from zmesh.serve._types import ModelLoader, MultiplexDecorator
 
 T = TypeVar("T")
-_loading: ContextVar["ModelCache | None"] = ContextVar("loading", default=None)  # the cache whose load is running
+_loading: ContextVar["ModelCache | None"] = ContextVar("loading", default=None)  # the cache for which this task loads
 
 
 class ModelCache:
@@ -36,20 +36,23 @@ class ModelCache:
             )
         while model_id not in self._models:
             if self._make_room():
-                self._models[model_id] = asyncio.ensure_future(self._loaded(model_id))
+                self._models[model_id] = asyncio.ensure_future(self._load_model(model_id))
             else:
                 await asyncio.wait(self._models.values(), return_when=asyncio.FIRST_COMPLETED)
         self._models.move_to_end(model_id)
         return await asyncio.shield(self._models[model_id])
 
     def _make_room(self) -> bool:
-        """Evict models that have finished loading, and return whether another load may start."""
+        """If the cache is full, evict a loaded model. Return whether another load may start.
+
+        A load that requests a second model may exceed the limit, because it would otherwise wait for itself.
+        """
         for model_id in [model_id for model_id, future in self._models.items() if future.done()]:
             if len(self._models) >= self._number_max:
                 del self._models[model_id]
-        return len(self._models) < self._number_max or _loading.get() is self  # a load cannot wait for itself
+        return len(self._models) < self._number_max or _loading.get() is self
 
-    async def _loaded(self, model_id: str) -> Any:
+    async def _load_model(self, model_id: str) -> Any:
         _loading.set(self)
         try:
             if inspect.iscoroutinefunction(self._load):
@@ -61,6 +64,8 @@ class ModelCache:
 
 
 class _Factory:
+    """Creates the ModelCache of a function. Other releases unpickle it, so its name and attribute must not change."""
+
     def __init__(self, number_max: int) -> None:
         self._number_max = number_max
 
@@ -99,4 +104,4 @@ def multiplexed(function: Callable[..., Any] | None = None, *, max_num_models_pe
     """
     max_num_models_per_replica = as_integer("max_num_models_per_replica", max_num_models_per_replica)
     factory = _Factory(max_num_models_per_replica)
-    return PerInstance(function, factory) if function is not None else lambda given: PerInstance(given, factory)
+    return PerInstance(function, factory) if function is not None else lambda decorated: PerInstance(decorated, factory)

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("zmesh.serve")
 _PORT_STATUS_TIMEOUT_S = 5.0
-_SHUT_DOWN = "close it first with serve.shutdown() or `zmesh serve shutdown`"
+_SHUTDOWN_HINT = "close it first with serve.shutdown() or `zmesh serve shutdown`"
 
 
 def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others: "Unpack[StartKeywords]") -> None:
@@ -86,13 +86,15 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
     if (location := others.get("proxy_location")) not in (None, "EveryNode"):
         base = api.get(listener.settings.remote())[0] if http_options is None else http
         http = replace(base, location=str(location))
-    found = http if http_options is None and http.location is None else api.get(listener.configure.remote(http))
-    differ = [name for name, value in asdict(http).items() if getattr(found, name) != value]
-    if http.token not in (None, found.token) or (http.ssl_certfile and not found.ssl_certfile):
-        raise ConfigError(f"the port is already open without this token or certificate; {_SHUT_DOWN}")
-    if differ:
+    effective = http if http_options is None and http.location is None else api.get(listener.configure.remote(http))
+    differing = [name for name, value in asdict(http).items() if getattr(effective, name) != value]
+    if http.token not in (None, effective.token) or (http.ssl_certfile and not effective.ssl_certfile):
+        raise ConfigError(f"the port is already open without this token or certificate; {_SHUTDOWN_HINT}")
+    if differing:
         _log.warning(
-            "the port is already open with a different %s, which is kept; to change it, %s", differ[0], _SHUT_DOWN
+            "the port is already open with a different %s, which is kept; to change it, %s",
+            differing[0],
+            _SHUTDOWN_HINT,
         )
     if http.location in ("Disabled", "NoServer"):
         _log.warning(
@@ -121,17 +123,22 @@ def address() -> str:
     return url
 
 
-@functools.lru_cache(maxsize=1)  # programs ask for the address before each request
+@functools.lru_cache(maxsize=1)  # warn once, although a program may call `address` for each request
 def _warn_if_unreachable(url: str, host: str, relay: str) -> None:
     listening = ipaddress.ip_address(host)
-    member = next((node["NodeManagerAddress"] for node in cluster.nodes() if node["NodeID"] == relay), None)
-    if member is None or not (listening.is_loopback or listening.is_unspecified):
+    member_address = next((node["NodeManagerAddress"] for node in cluster.nodes() if node["NodeID"] == relay), None)
+    if member_address is None or not (listening.is_loopback or listening.is_unspecified):
         return
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET6 if ":" in member else socket.AF_INET) as probe:
-        probe.bind((member, 0))
+    with (
+        contextlib.suppress(OSError),
+        socket.socket(socket.AF_INET6 if ":" in member_address else socket.AF_INET) as probe,
+    ):
+        probe.bind((member_address, 0))
         return  # the member is on this machine
     remedy = "set `host` and `token` in http_options" if listening.is_loopback else "use that address"
-    _log.warning("%s works only on the host %s, where Serve runs. To connect from here, %s", url, member, remedy)
+    _log.warning(
+        "%s works only on the host %s, where Serve runs. To connect from here, %s", url, member_address, remedy
+    )
 
 
 def run(
@@ -176,10 +183,10 @@ def run(
     """
     if isinstance(target, Application):
         if options:
-            wrong = next(iter(options))
-            if wrong in HTTPOptions.__dataclass_fields__:
-                raise ConfigError(f"{wrong} is an HTTP option; use serve.start(http_options={{{wrong!r}: ...}})")
-            raise ConfigError(f"{wrong} cannot be set on a bound application; pass it to .options() before .bind()")
+            option = next(iter(options))
+            if option in HTTPOptions.__dataclass_fields__:
+                raise ConfigError(f"{option} is an HTTP option; use serve.start(http_options={{{option!r}: ...}})")
+            raise ConfigError(f"{option} cannot be set on a bound application; pass it to .options() before .bind()")
         app = target
     else:
         app = deployment_of(target, options).bind()
@@ -194,7 +201,7 @@ def run(
         run_inline(name, plans)
     else:
         run_in_replicas(name, route_prefix, plans, app.source, _replaced)
-        inline.remove(name)  # handles would prefer a version in testing mode
+        inline.remove(name)  # otherwise handles would keep calling an earlier inline version
     if blocking:
         try:
             wait()
@@ -210,21 +217,21 @@ def run_many(
     _replaced: Collection[str] = (),
 ) -> list[DeploymentHandle]:
     """Deploy several applications concurrently, and return their handles. See `run` for the arguments and errors."""
-    if not all(isinstance(one, RunTarget) for one in targets):
+    if not all(isinstance(target, RunTarget) for target in targets):
         raise ConfigError("run_many requires a list such as [serve.RunTarget(app, name='shop', route_prefix='/shop')]")
-    names = [one.name for one in targets]
+    names = [target.name for target in targets]
     if len({*names}) < len(names):
         raise ConfigError(f"application names must be unique; got {', '.join(names)}")
-    prefixes = [one.route_prefix for one in targets if one.route_prefix is not None]
+    prefixes = [target.route_prefix for target in targets if target.route_prefix is not None]
     if len({*prefixes}) < len(prefixes):
         raise ConfigError(f"route prefixes must be unique; got {', '.join(prefixes)}")
 
-    def start_one(one: RunTarget) -> DeploymentHandle:
+    def start_one(target: RunTarget) -> DeploymentHandle:
         return run(
-            one.target,
-            name=one.name,
-            route_prefix=one.route_prefix,
-            logging_config=one.logging_config,
+            target.target,
+            name=target.name,
+            route_prefix=target.route_prefix,
+            logging_config=target.logging_config,
             _local_testing_mode=_local_testing_mode,
             _replaced=_replaced,
         )
@@ -253,37 +260,38 @@ def run_only(targets: Sequence[RunTarget]) -> list[str]:
     Raises:
         Exception: As for `run`. In that case no application has been added or deleted, but some may have been updated.
     """
-    names = {one.name for one in targets}
-    before = config()["applications"]
-    known = {one["name"] for one in before if "import_path" in one}
+    names = {target.name for target in targets}
+    running = config()["applications"]
+    from_config = {app["name"] for app in running if "import_path" in app}
     try:
-        run_many(targets, _replaced=names | known)
-    except Exception:  # new applications may hold the prefixes of old ones, which now stay
-        for name in names - {one["name"] for one in before}:
+        run_many(targets, _replaced=names | from_config)
+    except Exception:  # the old applications keep running, and new ones may have taken their prefixes
+        for name in names - {app["name"] for app in running}:
             delete(name)
         raise
-    ended = sorted(known - names)
-    for name in ended:
+    deleted = sorted(from_config - names)
+    for name in deleted:
         delete(name)
-    return ended
+    return deleted
 
 
 def _is_local() -> bool:
     return internal.node_info().is_in_process
 
 
-def _informed_listener() -> Any:
+def _up_to_date_listener() -> Any:
     """Return a listener that knows all applications, preferably this host's, or None if Serve is not running."""
-    found = nearest_listener()
-    if found is None:
+    nearest = nearest_listener()
+    if nearest is None:
         return None
-    api.get(found[1].join_applications.remote())
-    return found[1]
+    _, listener = nearest
+    api.get(listener.join_applications.remote())
+    return listener
 
 
 def status() -> ServeStatus:
     """Return the status of all applications, as in `status().applications[name].deployments[name].replica_states`."""
-    listener = _informed_listener()
+    listener = _up_to_date_listener()
     if listener is None:
         return ServeStatus({}, {})
     applications, (proxies, port_errors) = {}, _proxy_statuses()
@@ -292,12 +300,14 @@ def status() -> ServeStatus:
         with contextlib.suppress(MeshError):  # the controller has just exited
             table.setdefault(name, api.get(controller.entry.remote()))
     for name, entry in table.items():
-        state, message, data = ApplicationStatus.RUNNING, "", {}
+        state, message, overviews = ApplicationStatus.RUNNING, "", {}
         try:
-            data = api.get(entry["controller"].status.remote())
+            overviews = api.get(entry["controller"].status.remote())
         except MeshError as error:
             state, message = ApplicationStatus.UNHEALTHY, str(error)
-        deployments = {one: DeploymentStatusOverview(**facts) for one, facts in data.items()}
+        deployments = {
+            deployment_name: DeploymentStatusOverview(**fields) for deployment_name, fields in overviews.items()
+        }
         states = {deployment.status for deployment in deployments.values()}
         if DeploymentStatus.UNHEALTHY in states and name not in starting:
             state = ApplicationStatus.UNHEALTHY
@@ -312,12 +322,15 @@ def status() -> ServeStatus:
 
 
 def _proxy_statuses() -> tuple[dict[str, ProxyStatus], list[str]]:
-    """Return the status of each host that runs Serve, and why any cannot open its port."""
-    names = {node["NodeID"]: node["NodeManagerHostname"] for node in cluster.nodes() if node["Alive"]}
-    listeners = {host: listener for host in names if (listener := find_listener(host)) is not None}
-    calls = {host: one.port_status.remote() for host, one in listeners.items() if hasattr(one, "port_status")}
+    """Return the status of each host that runs Serve, and the errors of those whose port is not open."""
+    hostnames = {node["NodeID"]: node["NodeManagerHostname"] for node in cluster.nodes() if node["Alive"]}
+    listeners = {host: listener for host in hostnames if (listener := find_listener(host)) is not None}
+    calls = {
+        host: listener.port_status.remote() for host, listener in listeners.items() if hasattr(listener, "port_status")
+    }
     ready = api.wait([*calls.values()], num_returns=len(calls), timeout=_PORT_STATUS_TIMEOUT_S)[0] if calls else []
-    proxies, errors = dict.fromkeys(listeners, ProxyStatus.HEALTHY), []  # earlier releases cannot be asked
+    # Listeners of earlier releases have no `port_status`, and are reported as healthy.
+    proxies, errors = dict.fromkeys(listeners, ProxyStatus.HEALTHY), []
     for host, call in calls.items():
         error, is_draining = "its listener does not respond", False
         if call in ready:
@@ -325,7 +338,7 @@ def _proxy_statuses() -> tuple[dict[str, ProxyStatus], list[str]]:
                 error, is_draining = api.get(call)
         if error:
             proxies[host] = ProxyStatus.UNHEALTHY
-            errors.append(f"host {names[host]}: {error}")
+            errors.append(f"host {hostnames[host]}: {error}")
         elif is_draining:
             proxies[host] = ProxyStatus.DRAINING
     return proxies, errors
@@ -333,7 +346,7 @@ def _proxy_statuses() -> tuple[dict[str, ProxyStatus], list[str]]:
 
 def config() -> dict[str, Any]:
     """Return the configuration of the running applications, in the format of `zmesh serve deploy`."""
-    listener = _informed_listener()
+    listener = _up_to_date_listener()
     if listener is None:
         return schema.running({}, HTTPOptions())
     (_, table), (http, _) = api.get([listener.table.remote(-1), listener.settings.remote()])
@@ -344,14 +357,14 @@ def delete(name: str, _blocking: bool = True) -> None:
     """Delete an application. Its replicas finish their ongoing requests first. An unknown name is ignored."""
     if inline.remove(name):
         return
-    listener = _informed_listener()
+    listener = _up_to_date_listener()
     controller = api.get(listener.unpublish.remote(name)) if listener is not None else None
     if controller is None:
         return
-    ended = controller.delete.remote()
+    deletion = controller.delete.remote()
     if _blocking:
         with contextlib.suppress(MeshError):  # the controller exits without replying
-            api.get(ended)
+            api.get(deletion)
 
 
 def shutdown() -> None:
@@ -359,16 +372,16 @@ def shutdown() -> None:
     inline.remove()
     if not api.is_initialized():
         return
-    listener = _informed_listener()
+    listener = _up_to_date_listener()
     if listener is None:
         return
     for name in {**api.get(listener.table.remote(-1))[1], **api.get(listener.starting.remote())}:
         delete(name)
     listeners = [find_listener(node["NodeID"]) for node in cluster.nodes() if node["Alive"]]
-    for one in filter(None, listeners):
+    for host_listener in filter(None, listeners):
         with contextlib.suppress(MeshError):  # a host has died meanwhile
-            api.get(one.close.remote())
-            actor.kill(one)
+            api.get(host_listener.close.remote())
+            actor.kill(host_listener)
 
 
 async def shutdown_async() -> None:
@@ -383,10 +396,11 @@ def get_deployment_handle(deployment_name: str, app_name: str = "default") -> De
         RayServeException: The application or the deployment does not exist.
     """
     if inline.find(app_name, deployment_name) is None:
-        found = _entry(app_name)["deployments"]
-        if deployment_name not in found:
+        deployments = _app_entry(app_name)["deployments"]
+        if deployment_name not in deployments:
             raise RayServeException(
-                f"application {app_name!r} has no deployment {deployment_name!r}; its deployments: {', '.join(found)}"
+                f"application {app_name!r} has no deployment {deployment_name!r}; "
+                f"its deployments: {', '.join(deployments)}"
             )
     return DeploymentHandle(deployment_name, app_name)
 
@@ -397,15 +411,16 @@ def get_app_handle(name: str) -> DeploymentHandle:
     Raises:
         RayServeException: The application does not exist.
     """
-    return DeploymentHandle(inline.ingress_name(name) or _entry(name)["ingress"], name)
+    return DeploymentHandle(inline.ingress_name(name) or _app_entry(name)["ingress"], name)
 
 
-def _entry(name: str) -> dict[str, Any]:
-    with event_loop.may_wait():  # also in a replica: the listener replies immediately
+def _app_entry(name: str) -> dict[str, Any]:
+    """Return an application's entry in the listener's table. Raises RayServeException if it has none."""
+    with event_loop.may_wait():  # a replica may block its event loop here: the listener replies immediately
         listener = find_listener()
         table = api.get(listener.table.remote(-1))[1] if listener is not None else {}
-        if name not in table and (informed := _informed_listener()) is not None:
-            table = api.get(informed.table.remote(-1))[1]
+        if name not in table and (joined := _up_to_date_listener()) is not None:
+            table = api.get(joined.table.remote(-1))[1]
     if name not in table:
         raise RayServeException(
             f"application {name!r} does not exist; running applications: {', '.join(table) or 'none'}"
@@ -417,10 +432,10 @@ def _entry(name: str) -> dict[str, Any]:
 def wait() -> None:
     """Block until Ctrl-C or SIGTERM. It must be called from the main thread."""
     stopped = threading.Event()
-    before = signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+    previous_handler = signal.signal(signal.SIGTERM, lambda *_: stopped.set())
     try:
         stopped.wait()
     except KeyboardInterrupt:
         pass
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)

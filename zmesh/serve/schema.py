@@ -15,8 +15,8 @@ from zmesh.serve._importer import Importer
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig, _warn_ignored
 from zmesh.serve.deployment import Application, Deployment, _copy_application, deployment_of, parts_of
 
-_IN_FILE = ("applications", "http_options", "logging_config")
-_IN_APPLICATION = ("name", "route_prefix", "import_path", "args", "runtime_env", "deployments", "logging_config")
+_FILE_KEYS = ("applications", "http_options", "logging_config")
+_APPLICATION_KEYS = ("name", "route_prefix", "import_path", "args", "runtime_env", "deployments", "logging_config")
 _IGNORED = {  # {key of Ray's config files that is ignored with a warning: the alternative}
     "proxy_location": "set `location` in http_options",
     "grpc_options": "zmesh serves only HTTP",
@@ -77,7 +77,7 @@ class ApplicationStatusOverview:
 
     Attributes:
         status: Its state, which compares equal to a string such as "RUNNING".
-        message: The messages of its deployments, and why any host cannot open its port.
+        message: The messages of its deployments, and the errors of hosts that cannot open their port.
         last_deployed_time_s: When this version was deployed, in seconds since the Unix epoch.
         route_prefix: Its HTTP path prefix, or None if it does not serve HTTP.
         deployments: The status of each deployment, by name.
@@ -116,47 +116,50 @@ class RunTarget:
 def read(told: Any) -> tuple[dict[str, Any] | None, list[RunTarget]]:
     """Return the HTTP options and the applications of a parsed config file. Imports the modules that it names.
 
+    Args:
+        told: The parsed contents of the file.
+
     Raises:
         ConfigError: The file has unknown or invalid entries.
     """
-    _check(told, "the config file", _IN_FILE)
+    _check_mapping(told, "the config file", _FILE_KEYS)
     applications = told.get("applications")
     if not isinstance(applications, list) or not applications:
         raise ConfigError("the config file needs a list `applications:`, whose entries have `import_path: module:app`")
     logging = told.get("logging_config")
     http = told.get("http_options")
-    _check(http or {}, "http_options", None)
-    if http and "token" in http and http["token"] is None:  # as an unset template variable leaves it
+    _check_mapping(http or {}, "http_options", None)
+    if http and "token" in http and http["token"] is None:  # probably an unset template variable
         raise ConfigError("`token:` has no value; set one, or remove the key to disable authentication")
     importer = Importer()
-    return http, [_run_target(one, logging, importer) for one in applications]
+    return http, [_run_target(application, logging, importer) for application in applications]
 
 
 def _run_target(values: Any, logging: Any, importer: Importer) -> RunTarget:
-    _check(values, "an application", _IN_APPLICATION)
+    _check_mapping(values, "an application", _APPLICATION_KEYS)
     if not isinstance(values.get("import_path"), str):
         raise ConfigError("each application needs `import_path: module:app`")
     environment = values.get("runtime_env") or {}
     with importer.applying(environment, values["import_path"]):
-        app = _copy_application(load(values["import_path"], values.get("args") or {}))  # the file may use it twice
-    changes = {}
-    for one in values.get("deployments") or ():
-        _check(one, "a deployment", None)
-        if "name" not in one:
+        app = _copy_application(load(values["import_path"], values.get("args") or {}))  # another entry may share it
+    overrides = {}
+    for deployment in values.get("deployments") or ():
+        _check_mapping(deployment, "a deployment", None)
+        if "name" not in deployment:
             raise ConfigError("each entry of `deployments:` needs a `name:`")
-        changes[one["name"]] = one
+        overrides[deployment["name"]] = deployment
     parts = parts_of(app)
     for part in parts:
-        part.deployment = _changed(part.deployment, changes, environment)
+        part.deployment = _with_overrides(part.deployment, overrides, environment)
     names = [part.deployment.name for part in parts]
-    unused = [name for name in changes if name not in names]
-    if unused:
-        raise ConfigError(f"{values['import_path']} has no deployment {unused[0]!r}")
+    unknown = [name for name in overrides if name not in names]
+    if unknown:
+        raise ConfigError(f"{values['import_path']} has no deployment {unknown[0]!r}")
     logging = values.get("logging_config") or logging
     return RunTarget(app, values.get("name", "default"), values.get("route_prefix", "/"), logging)
 
 
-@functools.cache  # once in a process
+@functools.cache  # warn only once per process
 def _warn_inherited(deployment: str, names: str) -> None:
     getLogger("zmesh.serve").warning(
         "%s has its own runtime_env, and unlike in zmesh 0.2 also gets %s from its application's. Repeat or override "
@@ -166,7 +169,7 @@ def _warn_inherited(deployment: str, names: str) -> None:
     )
 
 
-def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Mapping[str, Any]) -> Deployment:
+def _with_overrides(deployment: Deployment, overrides: Mapping[str, Any], environment: Mapping[str, Any]) -> Deployment:
     """Return a deployment with the options from a config file applied.
 
     Args:
@@ -174,12 +177,12 @@ def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Ma
         environment: The application's runtime environment. That of the deployment takes precedence, key by key and
             variable by variable.
     """
-    if deployment.name in changes:
-        deployment = deployment.options(**changes[deployment.name])
+    if deployment.name in overrides:
+        deployment = deployment.options(**overrides[deployment.name])
     if environment:
         actor_options = deployment._options.ray_actor_options
         own = {key: value for key, value in (actor_options.get("runtime_env") or {}).items() if value is not None}
-        replaced = ("pip", "uv") if "pip" in own or "uv" in own else ()  # two names for one setting
+        replaced = ("pip", "uv") if "pip" in own or "uv" in own else ()  # either key overrides both
         merged = {key: value for key, value in environment.items() if key not in replaced} | dict(own)
         if "env_vars" in merged:
             merged["env_vars"] = {**(environment.get("env_vars") or {}), **(own.get("env_vars") or {})}
@@ -194,14 +197,14 @@ def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Ma
 def describe(import_paths: Sequence[str]) -> dict[str, Any]:
     """Return a config for the applications at these import paths, in the format that `read` accepts."""
     applications = []
-    for number, path in enumerate(import_paths):
+    for index, path in enumerate(import_paths):
         app = load(path, {})
-        one = {
-            "name": f"app{number + 1}" if number else "default",
-            "route_prefix": f"/app{number + 1}" if number else "/",
+        entry = {
+            "name": f"app{index + 1}" if index else "default",
+            "route_prefix": f"/app{index + 1}" if index else "/",
         }
         names = [{"name": name} for name in dict.fromkeys(part.deployment.name for part in parts_of(app))]
-        applications.append({**one, "import_path": path, "deployments": names})
+        applications.append({**entry, "import_path": path, "deployments": names})
     return {"http_options": {"host": "127.0.0.1", "port": 8000}, "applications": applications}
 
 
@@ -217,24 +220,30 @@ def running(table: Mapping[str, Any], http: HTTPOptions) -> dict[str, Any]:
     for name, entry in table.items():
         _, (prefix, options) = entry["config"]
         values = {"name": name, "route_prefix": prefix, **entry["source"]}
-        applications.append({**values, "deployments": [_changes(one) for one in options.values()]})
-    values = {name: "" if name in ("token", "ssl_keyfile_password") else one for name, one in _changes(http).items()}
+        applications.append(
+            {**values, "deployments": [_non_default_options(deployment) for deployment in options.values()]}
+        )
+    values = {
+        name: "" if name in ("token", "ssl_keyfile_password") else value
+        for name, value in _non_default_options(http).items()
+    }
     return {"http_options": values, "applications": applications} if values else {"applications": applications}
 
 
-def _changes(options: DeploymentOptions | HTTPOptions) -> dict[str, Any]:
+def _non_default_options(options: DeploymentOptions | HTTPOptions) -> dict[str, Any]:
     """Return the options that differ from their defaults."""
-    usual, values = asdict(type(options)()), asdict(options)
-    return {name: value for name, value in values.items() if value != usual[name]}
+    defaults, values = asdict(type(options)()), asdict(options)
+    return {name: value for name, value in values.items() if value != defaults[name]}
 
 
-def _check(values: Any, what: str, known: tuple[str, ...] | None) -> None:
+def _check_mapping(values: Any, what: str, valid_keys: tuple[str, ...] | None) -> None:
+    """Raise ConfigError unless `values` is a dict with only these keys. None allows any keys."""
     if not isinstance(values, dict):
         raise ConfigError(f"{what} must be a mapping; got {type(values).__name__}")
     for name in values:
-        if known is not None and name not in (*known, *_IGNORED):
-            raise ConfigError(f"{what} has an unknown key {name!r}; valid keys: {', '.join(known)}")
-        if known is not None and name in _IGNORED and values[name] and values[name] != "EveryNode":
+        if valid_keys is not None and name not in (*valid_keys, *_IGNORED):
+            raise ConfigError(f"{what} has an unknown key {name!r}; valid keys: {', '.join(valid_keys)}")
+        if valid_keys is not None and name in _IGNORED and values[name] and values[name] != "EveryNode":
             _warn_ignored(name, _IGNORED[name])
 
 
@@ -248,8 +257,8 @@ def load(import_path: str, args: Mapping[str, Any]) -> Application:
     Raises:
         ConfigError: The module or the name does not exist, or the arguments are invalid.
     """
-    module, found, name = import_path.partition(":")
-    if not found:
+    module, colon, name = import_path.partition(":")
+    if not colon:
         module, _, name = import_path.rpartition(".")
     try:
         value: Any = importlib.import_module(module)
@@ -257,12 +266,12 @@ def load(import_path: str, args: Mapping[str, Any]) -> Application:
             value = getattr(value, part)
     except (ImportError, ValueError, AttributeError) as error:
         raise ConfigError(f"cannot import {import_path!r}: {error}. The expected form is module:name") from error
-    app = _application(import_path, value, args)
+    app = _to_application(import_path, value, args)
     app.source = {"import_path": import_path, **({"args": dict(args)} if args else {})}
     return app
 
 
-def _application(import_path: str, value: Any, args: Mapping[str, Any]) -> Application:
+def _to_application(import_path: str, value: Any, args: Mapping[str, Any]) -> Application:
     if isinstance(value, Application):
         if args:
             raise ConfigError(
@@ -270,8 +279,8 @@ def _application(import_path: str, value: Any, args: Mapping[str, Any]) -> Appli
                 "takes a dict"
             )
         return value
-    if callable(value) and not isinstance(value, Deployment | type) and _builds(value):
-        value = value(*_arguments(import_path, value, args))
+    if callable(value) and not isinstance(value, Deployment | type) and _is_builder(value):
+        value = value(*_builder_arguments(import_path, value, args))
         if isinstance(value, Application):
             return value
     elif args:
@@ -279,22 +288,22 @@ def _application(import_path: str, value: Any, args: Mapping[str, Any]) -> Appli
     return deployment_of(value, {}).bind()
 
 
-def _builds(value: Any) -> bool:
+def _is_builder(value: Any) -> bool:
     """Return whether a function builds an application, rather than handling requests."""
     if not inspect.isfunction(value) or inspect.iscoroutinefunction(value):
         return False
-    taken = list(inspect.signature(value).parameters.values())
-    name = taken[0].name if taken else "args"
-    return "arg" in name or "config" in name or taken[0].annotation is dict or _model(value) is not None
+    parameters = list(inspect.signature(value).parameters.values())
+    name = parameters[0].name if parameters else "args"
+    return "arg" in name or "config" in name or parameters[0].annotation is dict or _argument_model(value) is not None
 
 
-def _arguments(import_path: str, value: Any, args: Mapping[str, Any]) -> list[Any]:
+def _builder_arguments(import_path: str, value: Any, args: Mapping[str, Any]) -> list[Any]:
     """Return the arguments of a builder function: none, a dict, or the pydantic model in its annotation."""
     if not inspect.signature(value).parameters:
         if args:
             _warn_ignored("args", f"{import_path} has no parameter")
         return []
-    model = _model(value)
+    model = _argument_model(value)
     if model is None:
         return [dict(args)]
     try:
@@ -303,7 +312,7 @@ def _arguments(import_path: str, value: Any, args: Mapping[str, Any]) -> list[An
         raise ConfigError(f"{import_path} received invalid arguments: {error}") from None
 
 
-def _model(value: Any) -> Any:
+def _argument_model(value: Any) -> Any:
     """Return the pydantic model that annotates a function's first parameter, or None."""
     hints = typing.get_type_hints(value)
     first = next(iter(inspect.signature(value).parameters), "")

@@ -13,9 +13,9 @@ class DeploymentSettings(TypedDict):
 
     name: str
     prefix: str | None  # the application's route prefix
-    ongoing_max: int  # max_ongoing_requests
-    queued_max: int  # max_queued_requests; -1 means no limit
-    backpressure: dict[str, Any]  # backpressure_config
+    ongoing_max: int  # the option max_ongoing_requests
+    queued_max: int  # the option max_queued_requests; -1 means no limit
+    backpressure: dict[str, Any]  # the option backpressure_config
     idempotent: bool
     logging: LoggingConfig | None
     scaled: bool  # it has an autoscaler, so replicas and callers report their load
@@ -26,7 +26,7 @@ class DeploymentEntry(DeploymentSettings):
 
     controller: Any  # handle of the controller that receives load reports
     replicas: dict[str, tuple[str, Any]]  # {tag: (host, actor handle)}
-    outage: NotRequired[str]  # why a failure has left it without replicas, or ""; not in earlier releases
+    outage: NotRequired[str]  # the failure that left it without replicas, or ""; earlier releases omit the key
 
 
 class AppEntry(TypedDict):
@@ -35,10 +35,10 @@ class AppEntry(TypedDict):
     prefix: str | None  # the route prefix, or None if it does not serve HTTP
     ingress: str  # name of the deployment that receives HTTP requests
     source: dict[str, Any]  # see AppSpec
-    digest: str  # of the code and arguments
+    digest: str  # a hash of the code and arguments
     controller: Any  # an actor handle
     created_at: float  # identifies the version; the latest one wins
-    config: tuple[int, Any]  # see HostReport; a restarted controller recovers this and `desired`
+    config: tuple[int, Any]  # (version number, (prefix, options)); a restarted controller recovers this and `desired`
     desired: dict[str, int]  # {deployment: total number of replicas}
     sockets: list[str]  # paths of the Unix sockets on which this host's replicas receive connections
     deployments: dict[str, DeploymentEntry]

@@ -18,37 +18,38 @@ T = TypeVar("T")
 _lock = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 _pid = 0
-_of_replica: internal.ActorLoop | None = None  # the runtime's interface to the same loop
+_actor_loop: internal.ActorLoop | None = None  # the runtime's interface to the same loop
 _threads: ThreadPoolExecutor | None = None
 _method_thread: ThreadPoolExecutor | None = None  # set if synchronous methods must run one at a time
-_constructs: asyncio.AbstractEventLoop | None = None  # the loop in which a synchronous constructor is running
+_constructor_loop: asyncio.AbstractEventLoop | None = None  # the loop in which a synchronous constructor is running
 
 
 def loop() -> asyncio.AbstractEventLoop:
     """Return the event loop of this process, starting it if necessary. Thread-safe."""
-    global _loop, _pid, _of_replica
+    global _loop, _pid, _actor_loop
     with _lock:
         if _loop is None or _pid != os.getpid():
-            made = asyncio.new_event_loop()
-            threading.Thread(target=made.run_forever, name="zmesh-serve", daemon=True).start()
-            _loop, _pid, _of_replica = made, os.getpid(), None
+            new_loop = asyncio.new_event_loop()
+            threading.Thread(target=new_loop.run_forever, name="zmesh-serve", daemon=True).start()
+            _loop, _pid, _actor_loop = new_loop, os.getpid(), None
         return _loop
 
 
 def adopt_running_loop(threads: int) -> None:
     """Use the running event loop for this process, with a pool of `threads` threads for synchronous methods."""
-    global _loop, _pid, _threads, _method_thread, _of_replica
+    global _loop, _pid, _threads, _method_thread, _actor_loop
     with _lock:
-        _of_replica = internal.actor_loop()
+        _actor_loop = internal.actor_loop()
         _loop, _pid = asyncio.get_running_loop(), os.getpid()
         _threads = ThreadPoolExecutor(threads, thread_name_prefix="serve")
         if internal.has_ray_semantics() and os.environ.get("RAY_SERVE_RUN_SYNC_IN_THREADPOOL") != "1":
             _method_thread = ThreadPoolExecutor(1, thread_name_prefix="serve")
 
 
-def in_replica(used: asyncio.AbstractEventLoop) -> internal.ActorLoop | None:
-    """Return the replica's ActorLoop if it is `used` and the caller is running in it, otherwise None."""
-    return _of_replica if used is _loop and used is asyncio._get_running_loop() else None  # None in a fork
+def in_replica(expected: asyncio.AbstractEventLoop) -> internal.ActorLoop | None:
+    """Return the replica's ActorLoop if it wraps this loop and the caller is running in it, otherwise None."""
+    # In a forked child, asyncio reports no running loop, so the parent's ActorLoop is never returned.
+    return _actor_loop if expected is _loop and expected is asyncio._get_running_loop() else None
 
 
 def in_event_loop() -> bool:
@@ -59,22 +60,22 @@ def in_event_loop() -> bool:
 def would_block_loop() -> bool:
     """Return whether blocking would stall an event loop. A replica's synchronous constructor may block."""
     running = asyncio._get_running_loop()
-    return running is not None and running is not _constructs
+    return running is not None and running is not _constructor_loop
 
 
 @contextlib.contextmanager
 def constructing() -> Iterator[None]:
     """Allow a synchronous constructor to block. Until `adopt_running_loop`, a thread sends its requests."""
-    global _constructs
-    _constructs = asyncio.get_running_loop()
+    global _constructor_loop
+    _constructor_loop = asyncio.get_running_loop()
     try:
         with may_wait():
             yield
     finally:
-        _constructs = None
+        _constructor_loop = None
 
 
-def run(steps: "Coroutine[Any, Any, T]", timeout_s: float | None = None) -> T:
+def run(coroutine: "Coroutine[Any, Any, T]", timeout_s: float | None = None) -> T:
     """Run a coroutine in this process's event loop and return its result. Do not call it from an event loop.
 
     Raises:
@@ -82,9 +83,9 @@ def run(steps: "Coroutine[Any, Any, T]", timeout_s: float | None = None) -> T:
         LocalProtocolError: The caller is running in the event loop that would have to do the work.
     """
     if asyncio._get_running_loop() is loop():
-        steps.close()
+        coroutine.close()
         raise LocalProtocolError("blocking here would deadlock the event loop; use `await` instead")
-    future = asyncio.run_coroutine_threadsafe(steps, loop())
+    future = asyncio.run_coroutine_threadsafe(coroutine, loop())
     try:
         return future.result(timeout_s)
     except TimeoutError:
@@ -131,5 +132,5 @@ def _run_in(
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     try:
         return function(*args, **kwargs)
-    except StopIteration as error:  # a future rejects it, and would never complete
+    except StopIteration as error:  # asyncio futures cannot hold StopIteration, so the caller would wait forever
         raise RuntimeError("the function raised StopIteration") from error

@@ -37,7 +37,7 @@ def ingress_name(app: str) -> str:
 
 def remove(app: str | None = None) -> bool:
     """Remove an application, or all of them. Return whether there was any."""
-    found = [key for key in _replicas if app in (None, key[0])]
-    for key in found:
+    keys = [key for key in _replicas if app in (None, key[0])]
+    for key in keys:
         del _replicas[key]
-    return bool(found)
+    return bool(keys)

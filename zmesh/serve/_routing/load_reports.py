@@ -34,15 +34,15 @@ class LoadReporter:
     def changed(self) -> None:
         """Start reporting, unless a report is already scheduled."""
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_soon(self._now)
+            self._timer = asyncio.get_running_loop().call_soon(self._send_report)
 
-    def _now(self) -> None:
+    def _send_report(self) -> None:
         self._timer = None
         count = self._count()
         if count or self._last_count:
             self._last_count = count
             self._report(count)
-            self._timer = asyncio.get_running_loop().call_later(REPORT_INTERVAL_S, self._now)
+            self._timer = asyncio.get_running_loop().call_later(REPORT_INTERVAL_S, self._send_report)
 
 
 class RequestMetrics:
@@ -55,7 +55,7 @@ class RequestMetrics:
         keys = ("application", "deployment")
         self._tags = dict(zip(keys, (app, deployment), strict=True))
         self._requests = metrics.Counter("zmesh_serve_requests", "Number of completed requests.", (*keys, "status"))
-        self._times = metrics.Histogram(
+        self._latency = metrics.Histogram(
             "zmesh_serve_request_seconds", "Request latency in seconds.", LATENCY_BUCKETS_S, keys
         )
         self._pending: defaultdict[int | str, list[float]] = defaultdict(list)  # {status: latencies}
@@ -76,9 +76,11 @@ class RequestMetrics:
             self._timer = asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._flush)
 
     def _flush(self) -> None:
-        noted, self._pending, self._timer = self._pending, defaultdict(list), None
-        for status, seconds in noted.items():
+        latencies_by_status, self._pending, self._timer = self._pending, defaultdict(list), None
+        for status, seconds in latencies_by_status.items():
             self._requests.inc(len(seconds), self._tags | {"status": str(status)})
-        for _, some in groupby(sorted(chain(*noted.values())), functools.partial(bisect_left, LATENCY_BUCKETS_S)):
-            times = list(some)
-            self._times.observe(sum(times) / len(times), self._tags, times=len(times))
+        for _, bucket in groupby(
+            sorted(chain(*latencies_by_status.values())), functools.partial(bisect_left, LATENCY_BUCKETS_S)
+        ):
+            latencies = list(bucket)
+            self._latency.observe(sum(latencies) / len(latencies), self._tags, times=len(latencies))

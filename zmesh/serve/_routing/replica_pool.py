@@ -65,12 +65,13 @@ class ReplicaPool:
         self._failure = ""  # why requests fail instead of waiting for a replica
         self.waiting: deque[tuple[asyncio.Future[RunningReplica], str]] = deque()  # (waiter, affinity key or "")
         self.hedging: defaultdict[str, HedgingPolicy] = defaultdict(HedgingPolicy)  # by method name
-        self._turn = int.from_bytes(os.urandom(2))  # user code may seed `random` identically in every process
+        # The round-robin position starts at random. User code may seed `random` identically in every process.
+        self._turn = int.from_bytes(os.urandom(2))
         self._reporter = LoadReporter(lambda: len(self.waiting), self._report)
 
-    def update(self, settings: Mapping[str, Any] | None, why: str) -> None:
-        """Apply an update from the listener. If `settings` is None, the deployment is gone, for the reason `why`."""
-        self.unavailable_reason = why if settings is None else ""
+    def update(self, settings: Mapping[str, Any] | None, reason: str) -> None:
+        """Apply an update from the listener. If `settings` is None, the deployment is gone, and `reason` says why."""
+        self.unavailable_reason = reason if settings is None else ""
         self.settings = settings or {}
         outage = self.settings.get("outage", "")
         broken = f"is unavailable: {outage}" if outage.startswith(Outage.BROKEN) else ""
@@ -81,14 +82,14 @@ class ReplicaPool:
         }
         self._dispatch()
 
-    async def _acquire(self, model: str, *, prefer_remote: bool = False) -> RunningReplica:
+    async def _acquire(self, sticky: str, *, prefer_remote: bool = False) -> RunningReplica:
         """Choose a replica for a request and take one of its slots, waiting for one if necessary.
 
         Raises:
             BackPressureError: `max_queued_requests` requests are already queued.
             DeploymentUnavailableError: The deployment was deleted, or cannot start.
         """
-        replica = None if self.waiting else self._choose(model, prefer_remote=prefer_remote)
+        replica = None if self.waiting else self._choose(sticky, prefer_remote=prefer_remote)
         if replica is None:
             limit = self.settings.get("queued_max", -1)
             if 0 <= limit <= len(self.waiting):
@@ -99,7 +100,7 @@ class ReplicaPool:
             if self._failure:
                 raise DeploymentUnavailableError(f"{self.name} {self._failure}")
             waiter: asyncio.Future[RunningReplica] = asyncio.get_running_loop().create_future()
-            self.waiting.append((waiter, model))
+            self.waiting.append((waiter, sticky))
             if self.settings.get("scaled"):
                 self._reporter.changed()
             try:
@@ -127,48 +128,52 @@ class ReplicaPool:
     def _dispatch(self) -> None:
         """Give free slots to queued requests, in order of arrival."""
         while self.waiting:
-            waiter, model = self.waiting[0]
+            waiter, sticky = self.waiting[0]
             if not waiter.done():
                 if self._failure:
                     waiter.set_exception(DeploymentUnavailableError(f"{self.name} {self._failure}"))
                     self.waiting.popleft()
                     continue
-                replica = self._choose(model)
+                replica = self._choose(sticky)
                 if replica is None:
                     break
                 replica.ongoing += 1
                 waiter.set_result(replica)
             self.waiting.popleft()
 
-    def _choose(self, model: str, *, prefer_remote: bool = False) -> RunningReplica | None:
+    def _choose(self, sticky: str, *, prefer_remote: bool = False) -> RunningReplica | None:
         """Return the least busy replica with a free slot, preferring this host.
 
-        For a given model ID, every process chooses the same replica, as long as it has a free slot.
+        For a given affinity key, every process chooses the same replica, as long as it has a free slot.
         """
-        if model:
+        if sticky:
             return max(
-                self._with_free_slot(), key=lambda one: affinity_key(model, one.tag.rpartition("#")[2]), default=None
+                self._with_free_slot(),
+                key=lambda replica: affinity_key(sticky, replica.tag.rpartition("#")[2]),
+                default=None,
             )
-        found = [*self.replicas.values()]
-        if len(found) > 1:  # rotate, or all processes that send one request at a time would pick the same
+        candidates = [*self.replicas.values()]
+        # Rotate the list to break ties. Otherwise all processes that send one request at a time would pick the first.
+        if len(candidates) > 1:
             self._turn += 1
-            found = found[self._turn % len(found) :] + found[: self._turn % len(found)]
+            candidates = candidates[self._turn % len(candidates) :] + candidates[: self._turn % len(candidates)]
         best, limit = None, self.settings.get("ongoing_max", 1)
-        for one in found:
-            if one.ongoing < limit and (
+        for replica in candidates:
+            if replica.ongoing < limit and (
                 best is None
-                or (one.is_remote != prefer_remote, one.ongoing) < (best.is_remote != prefer_remote, best.ongoing)
+                or (replica.is_remote != prefer_remote, replica.ongoing)
+                < (best.is_remote != prefer_remote, best.ongoing)
             ):
-                best = one
+                best = replica
         return best
 
     def _with_free_slot(self) -> list[RunningReplica]:
         limit = self.settings.get("ongoing_max", 1)
-        return [one for one in self.replicas.values() if one.ongoing < limit]
+        return [replica for replica in self.replicas.values() if replica.ongoing < limit]
 
     def _report(self, count: int) -> None:
-        me = runtime_context.get_runtime_context().get_worker_id()
-        self.settings["controller"].report_load.remote(self.settings["name"], me, count)
+        worker_id = runtime_context.get_runtime_context().get_worker_id()
+        self.settings["controller"].report_load.remote(self.settings["name"], worker_id, count)
 
     def call_nowait(self, send: SendRequest, sticky: str, *, idempotent: bool | None) -> "PendingRequest | None":
         """A fast path for `call` that needs no task, which saves two event loop iterations.
@@ -182,7 +187,7 @@ class ReplicaPool:
             return None
         try:
             ref = send(replica)
-        except Exception:  # unpicklable arguments: `call` raises this again, into the response
+        except Exception:  # unpicklable arguments; the caller falls back on `call`, which reports the error
             return None
         replica.ongoing += 1
         request = PendingRequest(self, replica, ref, (send, sticky, idempotent))
@@ -231,33 +236,33 @@ class ReplicaPool:
                 f"{self.name}: hedge=True may run a request twice, so the deployment needs idempotent=True"
             )
         loop, hedging = asyncio.get_running_loop(), self.hedging[method]
-        asked: list[RunningReplica] = []
+        tried: list[RunningReplica] = []
 
         def send_first(replica: RunningReplica) -> Any:
-            asked.append(replica)
+            tried.append(replica)
             return send(replica)
 
-        began = loop.time()
-        tries = [loop.create_task(self.call(send_first, sticky))]
+        started_at = loop.time()
+        attempts = [loop.create_task(self.call(send_first, sticky))]
         try:
-            done, _ = await asyncio.wait(tries, timeout=hedging.begin())
+            done, _ = await asyncio.wait(attempts, timeout=hedging.begin())
             if not done:
-                if asked:  # otherwise it is still queued
-                    tries.append(loop.create_task(self._hedge(send, asked, hedging, tries[0])))
-                done, _ = await asyncio.wait(tries, return_when=asyncio.FIRST_COMPLETED)
-            hedging.record_latency(loop.time() - began)
-            return min(done, key=lambda one: one.exception() is not None).result()
+                if tried:  # otherwise the first attempt is still queued, so no replica is free
+                    attempts.append(loop.create_task(self._hedge(send, tried, hedging, attempts[0])))
+                done, _ = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+            hedging.record_latency(loop.time() - started_at)
+            return min(done, key=lambda attempt: attempt.exception() is not None).result()
         finally:
-            for one in tries:
-                one.cancel()
+            for attempt in attempts:
+                attempt.cancel()
 
     async def _hedge(
-        self, send: SendRequest, asked: list[RunningReplica], hedging: HedgingPolicy, first: "asyncio.Task[Any]"
+        self, send: SendRequest, tried: list[RunningReplica], hedging: HedgingPolicy, first: "asyncio.Task[Any]"
     ) -> Any:
-        """Return another replica's result, or the first attempt's if no other is free or the other one stops."""
-        free = [one for one in self._with_free_slot() if one not in asked]
+        """Send a request to a second replica. If none is free, or it stops, return the result of the first attempt."""
+        free = [candidate for candidate in self._with_free_slot() if candidate not in tried]
         if free and not first.done() and hedging.try_hedge():
-            replica = min(free, key=lambda one: (one.is_remote, one.ongoing))
+            replica = min(free, key=lambda candidate: (candidate.is_remote, candidate.ongoing))
             replica.ongoing += 1
             try:
                 return await send(replica)
@@ -271,7 +276,7 @@ class ReplicaPool:
         self, send: SendRequest, sticky: str = "", *, idempotent: bool | None = None
     ) -> AsyncIterator[Any]:
         """Send a streaming request and yield its items. The arguments are those of `call`."""
-        deaths, begun = 0, False
+        deaths, has_yielded = 0, False
         while True:
             replica = await self._acquire(sticky)
             items = None
@@ -279,14 +284,14 @@ class ReplicaPool:
                 items = send(replica)
                 async for ref in items:
                     item = await ref
-                    begun = True
+                    has_yielded = True
                     yield item
                 return
             except RetiredError:
                 self._drop(replica)
             except ActorError as error:
                 self._drop(replica)
-                if begun:
+                if has_yielded:
                     raise DeploymentUnavailableError(
                         f"{self.name}: the replica died while streaming: {error}"
                     ) from error
@@ -318,47 +323,50 @@ class PendingRequest(asyncio.Future[Any]):
     Args:
         replica: The replica whose slot the request holds.
         ref: The ref of the actor call.
-        how: The arguments (send, sticky, idempotent) of `ReplicaPool.call`, for a retry.
+        retry_args: The arguments (send, sticky, idempotent) of `ReplicaPool.call`, for a retry.
     """
 
-    __slots__ = ("_how", "_next", "_pool", "_ref", "_replica")
+    __slots__ = ("_pool", "_ref", "_replica", "_retry", "_retry_args")
 
-    def __init__(self, pool: ReplicaPool, replica: RunningReplica, ref: Any, how: tuple[Any, str, bool | None]) -> None:
+    def __init__(
+        self, pool: ReplicaPool, replica: RunningReplica, ref: Any, retry_args: tuple[Any, str, bool | None]
+    ) -> None:
         super().__init__()
         self._pool, self._replica, self._ref = pool, replica, ref
-        self._how: Any = how
-        self._next: asyncio.Task[Any] | None = None  # the retry
+        self._retry_args: Any = retry_args
+        self._retry: asyncio.Task[Any] | None = None
 
-    def _leave(self) -> None:
+    def _release_slot(self) -> None:
         """Release the slot, the arguments and the ref."""
-        self._ref = self._how = None
+        self._ref = self._retry_args = None
         self._pool._release(self._replica)
 
     def set_result(self, result: Any) -> None:
         """Complete the request with the replica's result."""
-        self._leave()
+        self._release_slot()
         super().set_result(result)
 
     def set_exception(self, exception: Any) -> None:
         """Fail the request, or retry it on another replica if this one has died or is stopping."""
         if isinstance(exception, RetiredError | ActorError):
-            send, sticky, idempotent = self._how
+            send, sticky, idempotent = self._retry_args
             self._pool._drop(self._replica)
-            self._next = self.get_loop().create_task(
+            self._retry = self.get_loop().create_task(
                 self._pool.call(send, sticky, idempotent=idempotent, failed=exception)
             )
-            self._next.add_done_callback(self._take_over)
+            self._retry.add_done_callback(self._on_retry_done)
         else:
             self._fail(exception)
-        self._leave()
+        self._release_slot()
 
-    def _take_over(self, tries: "asyncio.Task[Any]") -> None:
-        if tries.cancelled():
+    def _on_retry_done(self, retry: "asyncio.Task[Any]") -> None:
+        """Complete this future with the outcome of its retry."""
+        if retry.cancelled():
             super().cancel()
-        elif (error := tries.exception()) is not None:
+        elif (error := retry.exception()) is not None:
             self._fail(error)
         elif not self.done():
-            super().set_result(tries.result())
+            super().set_result(retry.result())
 
     def _fail(self, error: BaseException) -> None:
         if not self.done():
@@ -367,11 +375,11 @@ class PendingRequest(asyncio.Future[Any]):
 
     def cancel(self, msg: Any = None) -> bool:
         """Cancel the request, also in its replica."""
-        if self._next is not None:
-            self._next.cancel()
+        if self._retry is not None:
+            self._retry.cancel()
         elif self._ref is not None:
             api.cancel(self._ref)
-            self._leave()
+            self._release_slot()
         return super().cancel(msg)
 
 

@@ -34,7 +34,7 @@ class Router:
     """A process's copy of one listener's application table.
 
     Args:
-        host: The listener's host. If that is another host and it dies, the router changes to another listener.
+        host: The listener's host. If that is another host and it dies, the router switches to another listener.
 
     Attributes:
         table: {application: its entry}.
@@ -48,42 +48,42 @@ class Router:
         self._host = host
         self._is_remote = host != this_host()
         self._id = os.urandom(8).hex()
-        self._known: dict[tuple[str, str], ReplicaPool] = {}  # {(application, deployment): its replicas}
-        self._why = "is not running or was deleted"  # the reason for a missing deployment
-        self._own: AppTable = {}  # {application: latest entry of the version that this replica belongs to}
-        self._is_listed = False  # the listener has published that version
-        self._first = asyncio.Event()
+        self._pools: dict[tuple[str, str], ReplicaPool] = {}  # {(application, deployment): its replicas}
+        self._missing_reason = "is not running or was deleted"  # completes the error for a missing deployment
+        self._own_version: AppTable = {}  # {application: latest entry of the version that this replica belongs to}
+        self._is_listed = False  # the listener's table has listed this replica's version
+        self._has_table = asyncio.Event()
         self._table_changed = asyncio.Event()
-        self._asked: Any = None  # the ref of the next table
-        self._watching = asyncio.get_running_loop().create_task(self._watch())
+        self._poll: Any = None  # the ref of the pending long poll
+        self._polling_task = asyncio.get_running_loop().create_task(self._poll_table())
         internal.before_exit(self._close)
 
     def _close(self) -> None:
         """Cancel the long poll, which would keep this process from exiting. Thread-safe."""
         self.closed = True
-        if self._asked is not None:
-            api.cancel(self._asked)
+        if self._poll is not None:
+            api.cancel(self._poll)
 
-    async def _watch(self) -> None:
+    async def _poll_table(self) -> None:
         version = -1
         while not self.closed:
             try:
-                self._asked = self._listener.table.options(max_task_retries=0).remote(version, self._id)
-                version, table = await self._asked
+                self._poll = self._listener.table.options(max_task_retries=0).remote(version, self._id)
+                version, table = await self._poll
                 self._apply_table(table)
             except (ActorDiedError, NodeDiedError, NotRunningError) as error:
-                if self._is_remote and not isinstance(error, NotRunningError) and await self._change_listener():
+                if self._is_remote and not isinstance(error, NotRunningError) and await self._switch_listener():
                     version = -1
                     continue
                 self.closed = True
-                self._why = f"is no longer running: {error}"
+                self._missing_reason = f"is no longer running: {error}"
                 self._apply_table({})
             except MeshError:  # the listener is restarting; the applications are unaffected
                 await asyncio.sleep(RECONNECT_DELAY_S)
                 version = 0
 
-    async def _change_listener(self) -> bool:
-        """Change to the listener of another host, and return whether there is one."""
+    async def _switch_listener(self) -> bool:
+        """Switch to the listener of another host, and return whether there is one."""
         with contextlib.suppress(MeshError):
             others = await event_loop.in_thread(list, other_listeners())
             for host, listener in others:
@@ -96,16 +96,16 @@ class Router:
 
     def _apply_table(self, table: AppTable) -> None:
         self.table = table
-        if (me := context.current.replica) is not None and (entry := table.get(me.app_name)) is not None:
-            settings, own = entry["deployments"].get(me.deployment), self._own.get(me.app_name)
-            is_listed = settings is not None and me.replica_tag in settings["replicas"]
+        if (replica := context.current.replica) is not None and (entry := table.get(replica.app_name)) is not None:
+            settings, own = entry["deployments"].get(replica.deployment), self._own_version.get(replica.app_name)
+            is_listed = settings is not None and replica.replica_tag in settings["replicas"]
             if is_listed or (own is not None and entry["created_at"] == own["created_at"]):
-                self._own, self._is_listed = {me.app_name: entry}, True
-        for (app, deployment), pool in self._known.items():
-            pool.update(self._settings(app, deployment), self._why)
-        self._first.set()
-        news, self._table_changed = self._table_changed, asyncio.Event()
-        news.set()
+                self._own_version, self._is_listed = {replica.app_name: entry}, True
+        for (app, deployment), pool in self._pools.items():
+            pool.update(self._settings(app, deployment), self._missing_reason)
+        self._has_table.set()
+        event, self._table_changed = self._table_changed, asyncio.Event()
+        event.set()
 
     async def next_table(self) -> None:
         """Wait until `table` changes."""
@@ -113,32 +113,36 @@ class Router:
 
     def _settings(self, app: str, deployment: str) -> DeploymentEntry | None:
         """Return a deployment's settings. A replaced replica finishes its requests within its own version."""
-        own = None if self.closed or app not in self._own else self._own[app]["deployments"].get(deployment)
+        own = (
+            None
+            if self.closed or app not in self._own_version
+            else self._own_version[app]["deployments"].get(deployment)
+        )
         current = self.table[app]["deployments"].get(deployment) if app in self.table else None
         return own if own and own["replicas"] else current
 
     def _leave_version(self) -> None:
         """Switch to the current version, because a deployment of a replaced version has no replicas left."""
-        if any(entry is not self.table.get(app) for app, entry in self._own.items()):
-            self._own = {}
+        if any(entry is not self.table.get(app) for app, entry in self._own_version.items()):
+            self._own_version = {}
             self._apply_table(self.table)
 
     async def pool(self, app: str, deployment: str) -> ReplicaPool:
         """Return the replica pool of a deployment."""
-        await self._first.wait()
-        me, controller = context.current.replica, context.current.controller
-        if not self._is_listed and me is not None and me.app_name == app:
-            self._own = {app: await controller.entry_with.remote(deployment)}
+        await self._has_table.wait()
+        replica, controller = context.current.replica, context.current.controller
+        if not self._is_listed and replica is not None and replica.app_name == app:
+            self._own_version = {app: await controller.entry_with.remote(deployment)}
             self._apply_table(self.table)
-        found = self._known.get((app, deployment))
-        if found is None:
-            found = self._known[app, deployment] = ReplicaPool(f"{app}/{deployment}", self._leave_version)
-            found.update(self._settings(app, deployment), self._why)
-        if found.unavailable_reason:  # or this process's table is out of date
+        pool = self._pools.get((app, deployment))
+        if pool is None:
+            pool = self._pools[app, deployment] = ReplicaPool(f"{app}/{deployment}", self._leave_version)
+            pool.update(self._settings(app, deployment), self._missing_reason)
+        if pool.unavailable_reason:  # this process's table may only be out of date, so fetch it again
             with contextlib.suppress(ActorError):
                 await self._listener.join_applications.remote()
                 self._apply_table((await self._listener.table.remote(-1))[1])
-        return found
+        return pool
 
 
 # {event loop: {this node's ID: router}}. A replica has a second loop if its synchronous constructor sends requests.
@@ -151,11 +155,11 @@ async def get_router(host: str) -> Router:
     Raises:
         DeploymentUnavailableError: Serve is not running on any host.
     """
-    here, known = this_host(), _routers[asyncio.get_running_loop()]
-    if here not in known or known[here].closed:
-        found = await event_loop.in_thread(nearest_listener, host)
-        if found is None:
+    here, routers = this_host(), _routers[asyncio.get_running_loop()]
+    if here not in routers or routers[here].closed:
+        nearest = await event_loop.in_thread(nearest_listener, host)
+        if nearest is None:
             raise DeploymentUnavailableError("Serve is not running; call serve.run(app) first")
-        if here not in known or known[here].closed:  # no other task has created one in the meantime
-            known[here] = Router(*found)
-    return known[here]
+        if here not in routers or routers[here].closed:  # no other task has created one in the meantime
+            routers[here] = Router(*nearest)
+    return routers[here]
