@@ -3,6 +3,11 @@
 Each host publishes a report about itself only, and its latest report replaces the previous one. All hosts rank the
 hosts in the same order. The first reachable one is the leader, and decides how many replicas each host runs. During a
 network partition each side has its own leader; one of them remains when the partition heals.
+
+A host's *share* is the number of a deployment's replicas that the leader assigns to it.
+
+Controllers of different releases exchange `HostReport` and `DeploymentReport` as pickles, so their module, names and
+fields must not change.
 """
 
 import functools
@@ -13,8 +18,8 @@ from typing import Any
 
 from zmesh.serve._controller.placement import UNLIMITED, HostCapacity, shares
 
-SUCCESSORS = 3  # everyone watches this many top-ranked hosts, to agree quickly on the next leader
-RANKS_MAX = 4096  # size of the cache of ranks
+SUCCESSORS = 3  # every controller watches this many top-ranked hosts, to agree quickly on the next leader
+RANKS_MAX = 4096  # maximum number of hosts whose rank is cached
 
 
 @dataclass(slots=True)
@@ -74,7 +79,7 @@ class HostReport:
             self,
             desired=self.desired if self.shares else {},
             acknowledged=("", 0),
-            deployments={name: replace(one, load=0) for name, one in self.deployments.items()},
+            deployments={name: replace(deployment, load=0) for name, deployment in self.deployments.items()},
         )
 
 
@@ -111,8 +116,8 @@ class ReportFeed:
         """
         report = self._report if is_leader else self._summary
         shares = {
-            name: {host: number for host, number in shared.items() if number or host == watcher}
-            for name, shared in report.shares.items()
+            name: {host: share for host, share in by_host.items() if share or host == watcher}
+            for name, by_host in report.shares.items()
         }
         config = report.config if report.config_number > config_number else (report.config_number, None)
         return self._version, replace(report, config=config, shares=shares)
@@ -150,20 +155,23 @@ class AppState:
         shares = self.reports[leader].shares.values()
         return [
             host
-            for place, host in enumerate(ranked)
-            if place < SUCCESSORS or self._rank(host) <= self._rank(leader) or any(one.get(host) for one in shares)
+            for position, host in enumerate(ranked)
+            if position < SUCCESSORS
+            or self._rank(host) <= self._rank(leader)
+            or any(by_host.get(host) for by_host in shares)
         ]
 
     def hosts_needed(self, members: Collection[str], replicas: int) -> list[str]:
-        """Return the members that need a controller although they have no port.
+        """Return the members that need a controller even if they do not serve HTTP.
 
-        These are the likely leaders, and one host that is not full for each of `replicas`.
+        These are the top-ranked hosts: enough to succeed the leader, and to give each of `replicas` replicas a host of
+        its own. Hosts that are full are included, but do not count.
         """
         needed, missing = [], max(SUCCESSORS, replicas)
         for host in sorted(members, key=self._rank):
             needed.append(host)
             report = self.reports.get(host)
-            if report is None or all(one.capacity for one in report.deployments.values()):
+            if report is None or all(deployment.capacity for deployment in report.deployments.values()):
                 missing -= 1
             if not missing:
                 break
@@ -210,20 +218,20 @@ class AppState:
         hosts = sorted(self.reports, key=self._rank)
         all_acknowledged = all(report.acknowledged == (self.me, own.decision) for report in self.reports.values())
         decided = {}
-        for name, number in desired.items():
+        for name, total in desired.items():
             capacities = {host: self._capacity(host, name) for host in hosts}
-            decided[name] = shares(number, capacities)
+            decided[name] = shares(total, capacities)
             if not all_acknowledged:
-                before = own.shares.get(name, {})
-                for host, one in capacities.items():
-                    decided[name][host] = max(decided[name][host], before.get(host, one.running))
+                previous = own.shares.get(name, {})
+                for host, capacity in capacities.items():
+                    decided[name][host] = max(decided[name][host], previous.get(host, capacity.running))
         if decided != own.shares:
             own.shares = decided
             own.decision += 1
 
     def _capacity(self, host: str, deployment: str) -> HostCapacity:
-        here = self.reports[host].deployments.get(deployment)
-        return HostCapacity() if here is None else HostCapacity(len(here.replicas), here.capacity)
+        report = self.reports[host].deployments.get(deployment)
+        return HostCapacity() if report is None else HostCapacity(len(report.replicas), report.capacity)
 
     def share(self, deployment: str) -> int | None:
         """Return the number of replicas that this host should run, or None if the leader has not decided yet."""
@@ -231,21 +239,21 @@ class AppState:
 
     def ranks(self, deployment: str) -> tuple[int, int]:
         """Return the number of replicas assigned to higher-ranked hosts, and how many of those hosts have any."""
-        shared = self.reports[self.leader].shares.get(deployment, {})
-        before = [number for host, number in shared.items() if number and self._rank(host) < self._rank(self.me)]
-        return sum(before), len(before)
+        by_host = self.reports[self.leader].shares.get(deployment, {})
+        higher_shares = [share for host, share in by_host.items() if share and self._rank(host) < self._rank(self.me)]
+        return sum(higher_shares), len(higher_shares)
 
     def acknowledge(self) -> bool:
         """Record that this host has applied the leader's decision. Return whether that changes its report."""
         leader = self.leader
-        before, self.own.acknowledged = self.own.acknowledged, (leader, self.reports[leader].decision)
-        return before != self.own.acknowledged
+        previous, self.own.acknowledged = self.own.acknowledged, (leader, self.reports[leader].decision)
+        return previous != self.own.acknowledged
 
     def replicas(self, deployment: str) -> dict[str, tuple[str, Any]]:
         """Return {tag: (host, actor)} for all known replicas of a deployment."""
         return {
-            name: (host, actor)
+            tag: (host, actor)
             for host, report in self.reports.items()
             if deployment in report.deployments
-            for name, actor in report.deployments[deployment].replicas.items()
+            for tag, actor in report.deployments[deployment].replicas.items()
         }

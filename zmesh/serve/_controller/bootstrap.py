@@ -2,6 +2,9 @@
 
 They outlive the program that deployed the application. On other hosts they are created by a task, which runs in the
 program's environment, so that the program's modules and files are available.
+
+Hosts with other releases unpickle `AppSpec` and `_start_on_host` from this module, so neither may be moved or renamed.
+This module and the controller therefore import each other: controllers create the controllers of other hosts.
 """
 
 import functools
@@ -33,7 +36,8 @@ class AppSpec:
         source: See `Application.source`.
         scarce: Resources that the previous version's replicas must release; see rolling_update.py.
         on_every_host: Every host gets a controller. Otherwise only those that are needed or have a listener do.
-        creator: ID of the host that created this copy's controller, which knows whether the application is live.
+        creator: ID of the host that created the controller which receives this spec. The new controller contacts it
+            first, to learn whether the application is live.
     """
 
     name: str
@@ -61,13 +65,13 @@ def _get_or_create(cls: type[Any], name: str, host: str, *args: Any) -> Any:
     It lives as long as its host, or as long as this program if the program has a private node.
     """
     node = internal.node_info()
-    alone = node.is_private and not node.relay
-    made = (
+    is_private = node.is_private and not node.relay
+    handle = (
         remote_function.remote(cls)
         .options(
             name=name,
             namespace=NAMESPACE,
-            lifetime=None if alone else "detached",
+            lifetime=None if is_private else "detached",
             max_restarts=-1,
             scheduling_strategy=NodeAffinitySchedulingStrategy(host),
             get_if_exists=True,
@@ -77,9 +81,9 @@ def _get_or_create(cls: type[Any], name: str, host: str, *args: Any) -> Any:
         )
         .remote(*args)
     )
-    if alone:  # otherwise the program would wait at exit for calls that never return
-        internal.before_exit(functools.partial(actor.kill, made))
-    return made
+    if is_private:  # otherwise the program would wait at exit for calls that never return
+        internal.before_exit(functools.partial(actor.kill, handle))
+    return handle
 
 
 def ensure_listener(http: HTTPOptions, host: str) -> Any:
@@ -98,19 +102,19 @@ def ensure_controller(spec: AppSpec, host: str, listener: Any) -> Any:
 
 async def start_remote_controller(spec: AppSpec, host: str) -> Any:
     """Create the listener and the controller on another host, and return the controller."""
-    there = NodeAffinitySchedulingStrategy(host)
+    on_host = NodeAffinitySchedulingStrategy(host)
     return (
-        await remote_function.remote(_start_on_host).options(num_cpus=0, scheduling_strategy=there).remote(spec, host)
+        await remote_function.remote(_start_on_host).options(num_cpus=0, scheduling_strategy=on_host).remote(spec, host)
     )
 
 
 def options_for_host(http: HTTPOptions, origin: str, host: str) -> HTTPOptions:
-    """Adapt the HTTP options of `origin` for another host: a node's own address stands for that of each node."""
+    """Adapt the HTTP options of `origin` for another host: if `origin` listens on its own address, so does `host`."""
     addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in cluster.nodes()}
     return replace(http, host=addresses[host]) if http.host == addresses.get(origin) else http
 
 
 def _start_on_host(spec: AppSpec, host: str) -> Any:
-    made = ensure_controller(spec, host, ensure_listener(options_for_host(spec.http, spec.origin, host), host))
-    api.get(made.__zmesh_ready__.remote())
-    return made
+    controller = ensure_controller(spec, host, ensure_listener(options_for_host(spec.http, spec.origin, host), host))
+    api.get(controller.__zmesh_ready__.remote())
+    return controller

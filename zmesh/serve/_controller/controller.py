@@ -37,11 +37,14 @@ AUTOSCALE_INTERVAL_S = 0.1
 PORT_RETRY_S = 2.0  # between attempts to open a port that is in use
 
 _log = logging.getLogger("zmesh.serve")
-_replicas = Gauge("zmesh_serve_replicas", "Number of running replicas.", ("application", "deployment", "node"))
+_replica_gauge = Gauge("zmesh_serve_replicas", "Number of running replicas.", ("application", "deployment", "node"))
 
 
 class Controller:
     """The controller actor. All methods run in its event loop, and every change ends in `_reconcile`.
+
+    Drivers, listeners and controllers of other releases call its public methods, so their names, arguments and results
+    must stay compatible.
 
     Args:
         spec: The application.
@@ -61,31 +64,36 @@ class Controller:
             name: self._new_replica_set(packed, options, serves_http=spec.prefix is not None and name == self._ingress)
             for packed, (name, options) in zip(spec.deployments, spec.options.items(), strict=True)
         }
-        first = spec.options[self._ingress]
-        passing = DeploymentOptions(
-            "relay", max_ongoing_requests=CALLS_MAX, idempotent=first.idempotent, graceful_shutdown_wait_loop_s=0
+        ingress_options = spec.options[self._ingress]
+        relay_options = DeploymentOptions(
+            "relay",
+            max_ongoing_requests=CALLS_MAX,
+            idempotent=ingress_options.idempotent,
+            graceful_shutdown_wait_loop_s=0,
         )
         self._relay = self._new_replica_set(
-            (forwarding.serialized_relay(self._name, self._ingress), [], []), passing, serves_http=True
+            (forwarding.serialized_relay(self._name, self._ingress), [], []), relay_options, serves_http=True
         )
         self._state = AppState(self._name, self._host, spec.origin, HostReport((0, (spec.prefix, spec.options))))
         self._state.own.desired = self._desired()
         self._peers = Peers(spec, listener, self._state, self._reconcile)
-        self._taken = self._configured = 0  # versions of the options: last accepted, and in effect
-        self._refusal: Exception | None = None  # raised by the user's `reconfigure`
+        # Version numbers of the options: the latest that the replica sets have received, and the latest with which
+        # all replicas have been reconfigured.
+        self._received_version = self._applied_version = 0
+        self._reconfigure_error: Exception | None = None  # raised by the user's `reconfigure`
         self._peers_known = self._serving = self._takeover_blocked = False
         self._update_report()
         self._feed = ReportFeed(self._state.own)
-        self._counted: dict[str, int] = {}  # {deployment: the last value of its gauge}
-        self._announced: AppEntry | None = None
-        self._successors: Sequence[str] = ()
+        self._gauge_values: dict[str, int] = {}  # {deployment: the last value of its gauge}
+        self._published_entry: AppEntry | None = None  # the entry last sent to the listener
+        self._successors: Sequence[str] = ()  # sockets of the replicas that take over when this version retires
         self._reopening: asyncio.Task[None] | None = None
-        self._updated = asyncio.Event()
-        self._change = asyncio.Event()
+        self._updated = asyncio.Event()  # set and replaced by each `_reconcile`
+        self._load_changed = asyncio.Event()  # wakes the autoscaling loop
         self._tasks: set[asyncio.Task[Any]] = set()
         if runtime_context.get_runtime_context().was_current_actor_reconstructed:
             self._state.own.live = True
-        self._beginning = self._spawn(self._begin())
+        self._initialization = self._spawn(self._initialize())
 
     def _new_replica_set(self, packed: Any, options: DeploymentOptions, *, serves_http: bool) -> ReplicaSet:
         return ReplicaSet(
@@ -94,46 +102,46 @@ class Controller:
             options,
             serves_http=serves_http,
             changed=self._reconcile,
-            successors=self._next_sockets,
+            successors=self._successor_sockets,
         )
 
-    def _spawn(self, steps: Any) -> "asyncio.Task[Any]":
-        task = asyncio.get_event_loop().create_task(steps)
+    def _spawn(self, coroutine: Any) -> "asyncio.Task[Any]":
+        task = asyncio.get_event_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _begin(self) -> None:
+    async def _initialize(self) -> None:
         """Contact the other hosts, then start replicas."""
         self._context.controller = runtime_context.get_runtime_context().current_actor
         _, self._context.directory = await self._listener.settings.remote()
-        known: AppEntry | None = await self._listener.lookup.remote(self._name, None)
-        if known is not None and known["created_at"] == self._spec.created_at:  # this actor was restarted
-            self._state.own.config, self._state.own.desired = known["config"], known["desired"]
-        elif known is not None and self._spec.scarce:
+        published: AppEntry | None = await self._listener.lookup.remote(self._name, None)
+        if published is not None and published["created_at"] == self._spec.created_at:  # this actor has been restarted
+            self._state.own.config, self._state.own.desired = published["config"], published["desired"]
+        elif published is not None and self._spec.scarce:
             self._context.short_of_resources = True
-            self._spawn(self._reclaim_resources(known["controller"]))
+            self._spawn(self._reclaim_resources(published["controller"]))
         await self._peers.begin()
         self._peers_known = True
         self._reconcile()
         self._spawn(self._autoscale_loop())
 
-    async def _reclaim_resources(self, before: Any) -> None:
+    async def _reclaim_resources(self, old_controller: Any) -> None:
         """Ask the previous version's controller to stop replicas until this one takes over. Its exit frees the rest."""
 
-        async def ask(deployment: str, resources: frozenset[str]) -> bool:
-            return bool(await before.release_replica.remote(deployment, resources, self._context.controller))
+        async def release(deployment: str, resources: frozenset[str]) -> bool:
+            return bool(await old_controller.release_replica.remote(deployment, resources, self._context.controller))
 
-        making = self._spawn(rolling_update.free_resources(self._replica_sets.values(), self._spec.scarce, ask))
-        making.add_done_callback(lambda _: self._reconcile())
-        await self._wait_until(lambda: self._context.live or making.done())
-        error = making.exception() if making.done() else None
-        making.cancel()
+        freeing = self._spawn(rolling_update.free_resources(self._replica_sets.values(), self._spec.scarce, release))
+        freeing.add_done_callback(lambda _: self._reconcile())
+        await self._wait_until(lambda: self._context.live or freeing.done())
+        error = freeing.exception() if freeing.done() else None
+        freeing.cancel()
         if isinstance(error, RayServeException):
             self._replica_sets[self._ingress].error = error
             self._reconcile()
         with contextlib.suppress(MeshError):
-            await before.wait_for_exit.remote()
+            await old_controller.wait_for_exit.remote()
         self._context.short_of_resources = False
 
     async def release_replica(self, deployment: str, resources: frozenset[str], successor: Any) -> bool:
@@ -146,15 +154,15 @@ class Controller:
             Whether there was such a replica. The call returns after the replica has stopped.
         """
         holders = [
-            one
-            for one in self._replica_sets.values()
-            if one.running and not resources.isdisjoint(one.options.resources)
+            candidate
+            for candidate in self._replica_sets.values()
+            if candidate.running and not resources.isdisjoint(candidate.options.resources)
         ]
         if not holders:
             return False
-        replica_set = max(holders, key=lambda one: (one.options.name == deployment, len(one.running)))
+        replica_set = max(holders, key=lambda candidate: (candidate.options.name == deployment, len(candidate.running)))
         replica_set.lend(successor)
-        await asyncio.sleep(0)  # let it start draining
+        await asyncio.sleep(0)  # let the replica start draining
         await self._wait_until(lambda: not replica_set.is_draining)
         return True
 
@@ -167,17 +175,17 @@ class Controller:
         """
         if self._context.prefix is not None:
             await self._listener.listen.remote()
-        await self._beginning
+        await self._initialization
         while True:
             others, decision = dict(self._peers.controllers), self._state.own.decision
-            steps = [self.wait_until_ready(), *(one.wait_until_ready.remote(decision) for one in others.values())]
-            failed = [one for one in await asyncio.gather(*steps, return_exceptions=True) if one is not None]
-            for error in failed:
+            waits = [self.wait_until_ready(), *(peer.wait_until_ready.remote(decision) for peer in others.values())]
+            errors = [peer for peer in await asyncio.gather(*waits, return_exceptions=True) if peer is not None]
+            for error in errors:
                 if not isinstance(error, ActorError):
-                    for one in others.values():
-                        one.retire.remote()
+                    for result in others.values():
+                        result.retire.remote()
                     raise error
-            if failed or others != self._peers.controllers:
+            if errors or others != self._peers.controllers:
                 await asyncio.sleep(RETRY_DELAY_S)  # a host has joined or left in the meantime
             elif decision == self._state.own.decision:  # otherwise a replica may have moved to a host that was ready
                 break
@@ -186,20 +194,22 @@ class Controller:
         self._reconcile()
         await asyncio.gather(
             self.wait_until_serving(),
-            *(one.wait_until_serving.remote() for one in others.values()),
+            *(peer.wait_until_serving.remote() for peer in others.values()),
             return_exceptions=True,
         )
 
     async def add_hosts(self, hosts: list[str]) -> None:
         """Give each of these hosts a controller. If the application is live, wait until it serves there."""
-        await asyncio.shield(self._beginning)
+        await asyncio.shield(self._initialization)
         if self._state.leader != self._host:
             await self._peers.controllers[self._state.leader].add_hosts.remote(hosts)
             return
         await self._peers.include(hosts)
         if self._state.own.live:
-            added = [one.wait_until_serving.remote() for host, one in self._peers.controllers.items() if host in hosts]
-            await asyncio.gather(*added, return_exceptions=True)
+            waits = [
+                peer.wait_until_serving.remote() for host, peer in self._peers.controllers.items() if host in hosts
+            ]
+            await asyncio.gather(*waits, return_exceptions=True)
 
     async def block_takeover(self) -> bool:
         """Return whether this version has taken over. If it has not, prevent it from doing so."""
@@ -212,7 +222,7 @@ class Controller:
         Raises:
             Exception: Whatever a constructor raised on its last attempt.
         """
-        others = [one.wait_until_ready.remote() for one in self._peers.controllers.values()]
+        others = [peer.wait_until_ready.remote() for peer in self._peers.controllers.values()]
         await _wait_for_hosts(self.wait_until_ready(), others)
 
     async def wait_until_ready(self, decision: int = 0) -> None:
@@ -224,20 +234,22 @@ class Controller:
         replica_sets = [*self._replica_sets.values(), self._relay]
         earlier_errors = [replica_set.latest_error for replica_set in replica_sets]
 
-        def is_full() -> bool:
+        def is_ready() -> bool:
             for replica_set, earlier in zip(replica_sets, earlier_errors, strict=True):
                 if replica_set.error is not None:
                     raise replica_set.error
                 if replica_set.latest_error is not None and replica_set.latest_error is not earlier:
                     raise replica_set.latest_error
-            known = self._peers_known and self._state.share(self._ingress) is not None
-            known = known and self._state.reports[self._state.leader].decision >= decision
-            early = self._context.short_of_resources and not self._context.live
-            return known and all(
-                len(one.running) >= (rolling_update.quorum(one) if early else one.share) for one in replica_sets
+            has_share = self._peers_known and self._state.share(self._ingress) is not None
+            has_share = has_share and self._state.reports[self._state.leader].decision >= decision
+            needs_only_quorum = self._context.short_of_resources and not self._context.live
+            return has_share and all(
+                len(replica_set.running)
+                >= (rolling_update.quorum(replica_set) if needs_only_quorum else replica_set.share)
+                for replica_set in replica_sets
             )
 
-        await self._wait_until(is_full)
+        await self._wait_until(is_ready)
 
     async def wait_until_serving(self) -> None:
         """Wait until the application serves requests on this host."""
@@ -257,11 +269,11 @@ class Controller:
     def _reconcile(self) -> None:
         """Bring this host in line with the shared state, and publish its report. Called after every change."""
         own = self._state.own
-        if own.config_number > self._taken:
-            self._take_options()
+        if own.config_number > self._received_version:
+            self._apply_options()
         if self._peers_known and not self._context.retiring:
             if own.deleted or not (own.live or self._spec.origin in self._state.reports):
-                self._spawn(self._end())
+                self._spawn(self._unpublish_and_exit())
             elif not own.replaced:
                 self._apply_shares()
             if own.live and not self._context.live:
@@ -272,9 +284,9 @@ class Controller:
         self._update_report()
         self._update_metrics()
         self._feed.publish(own)
-        self._change.set()
-        news, self._updated = self._updated, asyncio.Event()
-        news.set()
+        self._load_changed.set()
+        event, self._updated = self._updated, asyncio.Event()
+        event.set()
 
     def _update_report(self) -> None:
         self._state.own.deployments = {name: replica_set.report() for name, replica_set in self._replica_sets.items()}
@@ -282,10 +294,10 @@ class Controller:
     def _update_metrics(self) -> None:
         """Update the gauge of running replicas. Once this version is replaced, its successor does that."""
         for name, replica_set in self._replica_sets.items():
-            number = 0 if self._state.own.deleted else len(replica_set.running)
-            if number != self._counted.get(name, 0) and not (self._context.retiring and number):
-                self._counted[name] = number
-                _replicas.set(number, {"application": self._name, "deployment": name, "node": self._host})
+            count = 0 if self._state.own.deleted else len(replica_set.running)
+            if count != self._gauge_values.get(name, 0) and not (self._context.retiring and count):
+                self._gauge_values[name] = count
+                _replica_gauge.set(count, {"application": self._name, "deployment": name, "node": self._host})
 
     def _apply_shares(self) -> None:
         """Start and stop replicas to match the shares that the leader has assigned."""
@@ -305,20 +317,20 @@ class Controller:
         if self._state.leader == self._host and not self._spec.on_every_host:
             self._peers.update()  # more hosts may be needed
         if self._context.prefix is not None:
-            ingress, before = self._replica_sets[self._ingress], len(self._relay.running)
+            ingress, relays_running = self._replica_sets[self._ingress], len(self._relay.running)
             is_failing = ingress.is_failing and self._state.own.live
-            first = int((not ingress.share or is_failing) and len(self._state.reports) > 1)
-            self._relay.adjust(0 if ingress.running else max(before, first))
+            relays_needed = int((not ingress.share or is_failing) and len(self._state.reports) > 1)
+            self._relay.adjust(0 if ingress.running else max(relays_running, relays_needed))
 
     def _desired(self) -> dict[str, int]:
         """Return {deployment: desired total number of replicas}."""
         desired = {}
         for name, replica_set in self._replica_sets.items():
-            scaling, number = replica_set.options.autoscaling_config, replica_set.options.first_replicas
+            scaling, total = replica_set.options.autoscaling_config, replica_set.options.first_replicas
             if scaling is not None:
-                number = self._state.own.desired.get(name, number)
-                number = min(scaling.max_replicas, max(scaling.min_replicas, number))
-            desired[name] = number
+                total = self._state.own.desired.get(name, total)
+                total = min(scaling.max_replicas, max(scaling.min_replicas, total))
+            desired[name] = total
         return desired
 
     # Registration with the listener.
@@ -326,16 +338,16 @@ class Controller:
     @property
     def _sockets(self) -> list[str]:
         """The sockets on which the ingress replicas receive connections, or the relay's if there are none."""
-        found = [one.path for one in self._replica_sets[self._ingress].running if one.path]
-        return [] if self._context.retiring else found or [one.path for one in self._relay.running]
+        paths = [replica.path for replica in self._replica_sets[self._ingress].running if replica.path]
+        return [] if self._context.retiring else paths or [replica.path for replica in self._relay.running]
 
-    async def _next_sockets(self) -> list[str]:
+    async def _successor_sockets(self) -> list[str]:
         """Return the sockets to which a stopping replica hands its connections. Waits for one that is starting."""
         if not self._context.retiring:
             await self._wait_until(lambda: bool(self._sockets) or not self._relay.share)
             await self._publish()
             if not self._sockets and self._replica_sets[self._ingress].has_lent:
-                # the listener holds undeliverable connections for the next replica
+                # No replica has this socket, so the listener holds the connections until the next replica starts.
                 return [f"{self._context.directory}/none"]
         return list(self._successors or self._sockets)
 
@@ -379,9 +391,9 @@ class Controller:
 
     async def _publish(self) -> None:
         entry = self.entry()
-        if self._context.retiring or entry == self._announced:
+        if self._context.retiring or entry == self._published_entry:
             return
-        self._announced = entry
+        self._published_entry = entry
         await self._listener.publish.remote(self._name, entry)
 
     async def _start_serving(self) -> None:
@@ -390,14 +402,14 @@ class Controller:
         if version_state:
             self._state.own.deleted = version_state == "deleted"
             await self.retire()
-        self._announced = None
+        self._published_entry = None
         await self._publish()
         running = [*self._replica_sets[self._ingress].running, *self._relay.running]
-        opened = [self._spawn(self._relay.open(one)) for one in running]
+        opened = [self._spawn(self._relay.open(replica)) for replica in running]
         if self._context.prefix is not None:
             try:
                 await self._listener.listen.remote()
-            except ConfigError as error:  # other hosts can still forward requests
+            except ConfigError as error:  # the replicas can still serve requests that other hosts forward
                 if self._reopening is None or self._reopening.done():
                     _log.error(
                         "the port of host %s does not serve %r until it is free: %s", gethostname(), self._name, error
@@ -432,39 +444,39 @@ class Controller:
     async def report_load(self, deployment: str, source: str, count: int) -> None:
         """Record the number of requests in a replica, or in the queue of a calling process."""
         self._replica_sets[deployment].report_load(source, count)
-        self._change.set()
+        self._load_changed.set()
 
     async def _autoscale_loop(self) -> None:
         """Run the autoscaler. Sleeps while nothing can change."""
         while True:
-            again = False
+            must_poll = False
             if self._state.leader == self._host:
-                again = self._scale()
+                must_poll = self._scale()
             else:
                 self._reconcile()
-            self._change.clear()
-            if again:
+            self._load_changed.clear()
+            if must_poll:
                 await asyncio.sleep(AUTOSCALE_INTERVAL_S)
             else:
-                await self._change.wait()
+                await self._load_changed.wait()
 
     def _scale(self) -> bool:
-        """Update the desired total numbers of replicas. Return whether to do so again soon."""
-        again = False
+        """Update the desired total numbers of replicas. Return whether the autoscalers need to be polled again."""
+        must_poll = False
         for name, replica_set in self._replica_sets.items():
             if replica_set.autoscaler is None:
                 continue
-            others = [
+            remote_loads = [
                 report.deployments[name].load for host, report in self._state.reports.items() if host != self._host
             ]
-            replica_set.autoscaler.record(OTHER_HOSTS, sum(others))
-            present = self._desired()[name]
-            desired, later = replica_set.autoscaler.desired(present, time.monotonic())
-            again = again or later
-            if desired < present or (desired > present and len(self._state.replicas(name)) == present):
+            replica_set.autoscaler.record(OTHER_HOSTS, sum(remote_loads))
+            current = self._desired()[name]
+            desired, may_change = replica_set.autoscaler.desired(current, time.monotonic())
+            must_poll = must_poll or may_change
+            if desired < current or (desired > current and len(self._state.replicas(name)) == current):
                 self._state.own.desired = {**self._state.own.desired, name: desired}
                 self._reconcile()
-        return again
+        return must_poll
 
     # Commands.
 
@@ -474,22 +486,24 @@ class Controller:
         Raises:
             Exception: Whatever the user's `reconfigure` or constructor raised. The previous options are restored.
         """
-        if not self._spec.on_every_host:  # first add hosts, so that new replicas start where they will stay
+        if not self._spec.on_every_host:  # add hosts first, so that new replicas need not move afterwards
             with contextlib.suppress(ActorError):
-                await self.add_hosts(self._peers.hosts_needed(max(one.first_replicas for one in options.values())))
-        _, (prefix_before, options_before) = self._state.own.config
+                await self.add_hosts(
+                    self._peers.hosts_needed(max(deployment.first_replicas for deployment in options.values()))
+                )
+        _, (old_prefix, old_options) = self._state.own.config
         try:
             await self._configure(options, prefix)
         except Exception:
             with contextlib.suppress(Exception):  # the first error is more informative
-                await self._configure(options_before, prefix_before)
+                await self._configure(old_options, old_prefix)
             raise
 
     async def _configure(self, options: dict[str, DeploymentOptions], prefix: str | None) -> None:
         number = self._state.own.config_number + 1
         self._state.own.config = (number, (prefix, options))
         self._reconcile()
-        others = [one.wait_until_configured.remote(number) for one in await self._peers.all_controllers()]
+        others = [peer.wait_until_configured.remote(number) for peer in await self._peers.all_controllers()]
         await _wait_for_hosts(self.wait_until_configured(number), others)
 
     async def wait_until_configured(self, number: int) -> None:
@@ -498,16 +512,16 @@ class Controller:
         Raises:
             Exception: Whatever the user's `reconfigure` raised.
         """
-        await self._wait_until(lambda: self._configured >= number)
-        if self._refusal is not None:
-            raise self._refusal
+        await self._wait_until(lambda: self._applied_version >= number)
+        if self._reconfigure_error is not None:
+            raise self._reconfigure_error
         await self.wait_until_ready()
         if self._serving:
             await self._publish()
             await self._listener.wait_until_readers_updated.remote()
 
-    def _take_options(self) -> None:
-        self._taken, (self._context.prefix, options) = self._state.own.config
+    def _apply_options(self) -> None:
+        self._received_version, (self._context.prefix, options) = self._state.own.config
         changed = []
         for name, new in options.items():
             replica_set = self._replica_sets[name]
@@ -517,41 +531,46 @@ class Controller:
                 changed.append(replica_set)
             if new.autoscaling_config != old.autoscaling_config:
                 replica_set.autoscaler = Autoscaler(new.autoscaling_config) if new.autoscaling_config else None
-        self._spawn(self._reconfigure(self._taken, changed))
+        self._spawn(self._reconfigure(self._received_version, changed))
 
     async def _reconfigure(self, number: int, replica_sets: list[ReplicaSet]) -> None:
-        self._refusal = None
+        self._reconfigure_error = None
         for replica_set in replica_sets:
             try:
                 await replica_set.reconfigure()
             except Exception as error:
-                self._refusal = error
-        self._configured = max(self._configured, number)
+                self._reconfigure_error = error
+        self._applied_version = max(self._applied_version, number)
         self._reconcile()
 
     async def status(self) -> dict[str, Any]:
         """Return {deployment: its status}, summed over all hosts."""
-        found = {}
+        statuses = {}
         for name, desired in self._desired().items():
             states: dict[str, int] = {}
-            hosts = [report.deployments[name] for report in self._state.reports.values() if name in report.deployments]
-            for report in hosts:
-                for state, number in report.states.items():
-                    states[state] = states.get(state, 0) + number
-            message = next((report.message for report in hosts if report.message), "")
-            healthy = states.get("RUNNING", 0) >= desired
+            reports = [
+                report.deployments[name] for report in self._state.reports.values() if name in report.deployments
+            ]
+            for report in reports:
+                for state, count in report.states.items():
+                    states[state] = states.get(state, 0) + count
+            message = next((report.message for report in reports if report.message), "")
+            is_healthy = states.get("RUNNING", 0) >= desired
             state = DeploymentStatus.UNHEALTHY if message else DeploymentStatus.UPDATING
-            if healthy:
+            if is_healthy:
                 state = DeploymentStatus.HEALTHY
-            found[name] = {"status": state, "message": message, "replica_states": states}
-        return found
+            statuses[name] = {"status": state, "message": message, "replica_states": states}
+        return statuses
 
     async def __zmesh_leave__(self) -> None:
         """Drain this host: wait until other hosts have replaced its replicas, and these have stopped."""
         self._context.leaving = True
         self._reconcile()
         await self._wait_until(
-            lambda: len(self._state.reports) == 1 or all(one.is_empty for one in self._replica_sets.values())
+            lambda: (
+                len(self._state.reports) == 1
+                or all(replica_set.is_empty for replica_set in self._replica_sets.values())
+            )
         )
 
     async def wait_for_exit(self) -> None:
@@ -560,15 +579,15 @@ class Controller:
 
     async def delete(self) -> None:
         """Stop the application on all hosts, then exit."""
-        ends = [one.wait_for_exit.remote() for one in await self._peers.all_controllers()]
+        exits = [peer.wait_for_exit.remote() for peer in await self._peers.all_controllers()]
         self._state.own.deleted = True
         self._reconcile()
-        for end in ends:
+        for exit_call in exits:
             with contextlib.suppress(MeshError):
-                await end
+                await exit_call
         await self._exit()
 
-    async def _end(self) -> None:
+    async def _unpublish_and_exit(self) -> None:
         """Exit because the application was deleted on another host, or never went live."""
         if (await self._listener.lookup.remote(self._name, None) or {}).get("controller") == self._context.controller:
             await self._listener.unpublish.remote(self._name)
@@ -590,20 +609,20 @@ class Controller:
             self._context.retiring = self._state.own.replaced = True
             self._successors = sockets
             self._reconcile()
-            first, *others = self._replica_sets.values()  # the ingress first: its ongoing requests may call the others
-            await asyncio.gather(first.stop(), self._relay.stop())
+            ingress, *others = self._replica_sets.values()  # the ingress stops first: its requests may call the others
+            await asyncio.gather(ingress.stop(), self._relay.stop())
             await asyncio.gather(*(replica_set.stop() for replica_set in others))
-            await asyncio.wait([self._beginning])  # it starts the watchers that `close` cancels
+            await asyncio.wait([self._initialization])  # otherwise it could start watchers after `close`
             self._peers.close()
             actors.kill(self._context.controller)
         await wait_forever()
 
 
-async def _wait_for_hosts(here: Any, others: list[Any]) -> None:
+async def _wait_for_hosts(local: Any, remote_calls: list[Any]) -> None:
     """Wait for a coroutine and for calls to other hosts' controllers, which may die. Raise the first error."""
 
     async def unless_dead(call: Any) -> None:
         with contextlib.suppress(ActorError):
             await call
 
-    await asyncio.gather(here, *map(unless_dead, others))
+    await asyncio.gather(local, *map(unless_dead, remote_calls))

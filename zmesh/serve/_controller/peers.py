@@ -2,7 +2,7 @@
 
 The leader watches all controllers and creates missing ones. The others watch only a few, so the traffic grows linearly
 with the number of hosts. Unless the application is served on every host, a host gets a controller only if it is needed
-for replicas or as a successor of the leader, or if it has a listener.
+for replicas or as a successor of the leader, or if it has a listener. The remaining hosts are called *unused*.
 """
 
 import asyncio
@@ -48,22 +48,25 @@ class Peers:
         self._state = state
         self._changed = changed
         self._members: list[str] = []
-        self._may_bootstrap = self._knows_leader = spec.origin == state.me  # other hosts must first learn who leads
+        # The origin ranks first, so it knows that it leads. Any other host must contact its peers before it may create
+        # controllers.
+        self._may_bootstrap = self._knows_leader = spec.origin == state.me
         self._watchers: dict[str, asyncio.Task[None]] = {}  # {host: the task that watches it}
-        self._contacted: dict[str, asyncio.Event] = {}  # {host: set after its first report or failure}
+        self._contacted: dict[str, asyncio.Event] = {}  # {host: event set after its first report or failure}
         self._needed: set[str] = set()  # hosts that should have a controller, whether or not they have a listener
         self._requested: set[str] = set()  # hosts that were passed to `include`
-        self._unused: dict[str, asyncio.Event] = {}  # {host without a listener: set to check it again at once}
+        self._unused: dict[str, asyncio.Event] = {}  # {unused host: event that makes its watcher check it again}
 
     async def begin(self) -> None:
         """Start watching other hosts. Returns when each has sent a report or is unreachable."""
         self._members = await self._listener.members.remote([])
-        first = self._state.likely_leaders(self._members)
-        if self._spec.creator in self._members:  # the likely leaders may be as new as this controller
-            first.append(self._spec.creator)
-        self._needed = set(first)
-        self._watch_hosts(first)
-        self._watching = asyncio.ensure_future(self._watch())
+        initial_hosts = self._state.likely_leaders(self._members)
+        # The likely leaders may have started just now too, and then do not know yet that the application is live.
+        if self._spec.creator in self._members:
+            initial_hosts.append(self._spec.creator)
+        self._needed = set(initial_hosts)
+        self._watch_hosts(initial_hosts)
+        self._membership_task = asyncio.ensure_future(self._watch_membership())
         try:
             async with asyncio.timeout(STARTUP_TIMEOUT_S):
                 await self._all_contacted()
@@ -92,29 +95,29 @@ class Peers:
         return self._state.hosts_needed(self._members, replicas)
 
     async def _all_contacted(self) -> None:
-        while waiting := [asked for asked in self._contacted.values() if not asked.is_set()]:
+        while waiting := [event for event in self._contacted.values() if not event.is_set()]:
             await waiting[0].wait()
 
     async def all_controllers(self) -> list[Any]:
         """Return the controllers of all other hosts, including those that this host does not watch."""
-        found = dict(self.controllers)
+        controllers = dict(self.controllers)
         for host in [host for host in self._members if host not in self._watchers and host != self._state.me]:
             with contextlib.suppress(MeshError):
-                found[host] = await self._look_up(host)
-        return list(found.values())
+                controllers[host] = await self._look_up(host)
+        return list(controllers.values())
 
     def close(self) -> None:
         """Stop watching."""
-        for task in (self._watching, *self._watchers.values()):
+        for task in (self._membership_task, *self._watchers.values()):
             task.cancel()
 
-    async def _watch(self) -> None:
+    async def _watch_membership(self) -> None:
         while True:
             self._members = await self._listener.members.remote(self._members)
             self.update()
 
     def update(self) -> None:
-        """Watch the hosts that the current state calls for."""
+        """Start watching any further hosts that the current leader, shares and membership require."""
         if not self._knows_leader:
             return
         hosts = needed = self._state.hosts_to_watch(self._members)
@@ -122,11 +125,11 @@ class Peers:
             needed = self.hosts_needed(max(self._state.own.desired.values()))
         self._needed = set(needed)
         self._watch_hosts(hosts)
-        for host in [host for host in self._unused if self._has_use(host)]:
+        for host in [host for host in self._unused if self._needs_attention(host)]:
             self._wake(host)
 
-    def _has_use(self, host: str) -> bool:
-        """Return whether the watcher of a host has work to do even if the host has no listener."""
+    def _needs_attention(self, host: str) -> bool:
+        """Return whether a host's watcher must stop waiting for a listener: the host is needed, or has left."""
         return host in self._needed or host in self._requested or host not in self._members
 
     def _wake(self, host: str) -> None:
@@ -137,18 +140,18 @@ class Peers:
 
     async def _wait_while_unused(self, host: str) -> None:
         """Return when a host is needed, has a listener, or is no longer a member."""
-        pause = RETRY_DELAY_MAX_S
-        while not self._has_use(host):
+        delay_s = RETRY_DELAY_MAX_S
+        while not self._needs_attention(host):
             listener = await event_loop.in_thread(find_listener, host)
-            if listener is not None or self._has_use(host):
+            if listener is not None or self._needs_attention(host):
                 return
             self._contacted[host].set()
             event = self._unused[host] = asyncio.Event()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
+                async with asyncio.timeout(delay_s):
                     await event.wait()
             self._wake(host)
-            pause = min(2 * pause, UNUSED_HOST_INTERVAL_S)
+            delay_s = min(2 * delay_s, UNUSED_HOST_INTERVAL_S)
 
     def _watch_hosts(self, hosts: list[str]) -> None:
         """Watch each of these hosts for as long as it is a member."""
@@ -158,22 +161,23 @@ class Peers:
                 self._watchers[host] = asyncio.ensure_future(self._watch_host(host))
 
     async def _watch_host(self, host: str) -> None:
-        pause = RETRY_DELAY_S
+        delay_s = RETRY_DELAY_S
         while host in self._members:
-            most = RETRY_DELAY_MAX_S
+            delay_max_s = RETRY_DELAY_MAX_S
             try:
                 await self._wait_while_unused(host)
                 controller = await self._find(host)
                 if controller is not None:
-                    await self._follow(host, controller)
-                    pause = RETRY_DELAY_S
+                    await self._poll_reports(host, controller)
+                    delay_s = RETRY_DELAY_S
             except MeshError as error:
-                if pause <= RETRY_DELAY_MAX_S or pause == BOOTSTRAP_RETRY_MAX_S:
+                if delay_s <= RETRY_DELAY_MAX_S or delay_s == BOOTSTRAP_RETRY_MAX_S:
                     _log.warning("cannot start application %s on host %s: %s", self._spec.name, host, error)
-                pause, most = max(pause, RETRY_DELAY_MAX_S), BOOTSTRAP_RETRY_MAX_S  # the host may only have been paused
+                # Keep retrying at growing intervals, because the host may only have been suspended.
+                delay_s, delay_max_s = max(delay_s, RETRY_DELAY_MAX_S), BOOTSTRAP_RETRY_MAX_S
             self._contacted[host].set()
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, most)
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, delay_max_s)
         del self._watchers[host], self._contacted[host]
         self._requested.discard(host)
 
@@ -192,7 +196,7 @@ class Peers:
                 return None
             return await bootstrap.start_remote_controller(replace(self._spec, creator=self._state.me), host)
 
-    async def _follow(self, host: str, controller: Any) -> None:
+    async def _poll_reports(self, host: str, controller: Any) -> None:
         """Merge each report of a host, until its controller is gone."""
         version, poll = -1, controller.next_report.options(max_task_retries=0)
         try:

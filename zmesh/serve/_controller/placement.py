@@ -30,11 +30,11 @@ def shares(desired: int, hosts: Mapping[str, HostCapacity]) -> dict[str, int]:
     share = dict.fromkeys(hosts, 0)
     ranked = sorted(hosts, key=lambda host: -hosts[host].running)
     for _ in range(desired):
-        roomy = [host for host in ranked if share[host] < hosts[host].capacity]
-        share[min(roomy or ranked[:1], key=share.__getitem__)] += 1
-    missing = sum(max(0, share[host] - one.running) for host, one in hosts.items())
-    for host, one in hosts.items():
-        kept = min(missing, max(0, one.running - share[host]))
+        not_full = [host for host in ranked if share[host] < hosts[host].capacity]
+        share[min(not_full or ranked[:1], key=share.__getitem__)] += 1
+    missing = sum(max(0, share[host] - state.running) for host, state in hosts.items())
+    for host, state in hosts.items():
+        kept = min(missing, max(0, state.running - share[host]))
         share[host] += kept
         missing -= kept
     return share

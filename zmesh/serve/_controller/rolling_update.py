@@ -14,11 +14,14 @@ from zmesh.serve._controller.replica_set import CAPACITY_RETRY_S, PLACEMENT_TIME
 from zmesh.serve.config import DeploymentOptions
 from zmesh.serve.exceptions import RayServeException
 
-POLL_INTERVAL_S = 0.5  # a replica whose resources are free gets its process sooner than this
+POLL_INTERVAL_S = 0.5  # longer than a replica needs to get a process if its resources are free
 
 
 def scarce_resources(deployments: Iterable[DeploymentOptions]) -> frozenset[str]:
-    """Return the resources of which the mesh has enough for the initial replicas, but not enough free. May block."""
+    """Return the resources whose total in the mesh covers the initial replicas, but whose free amount does not.
+
+    This may block.
+    """
     needed: Counter[str] = Counter()
     for options in deployments:
         needed.update({name: amount * options.first_replicas for name, amount in options.resources.items()})
@@ -45,7 +48,7 @@ async def free_resources(
     The next old replica is stopped only after the previous new one is healthy, so broken code costs one replica.
 
     Args:
-        replica_sets: Those of the new version.
+        replica_sets: The replica sets of the new version.
         scarce: See `scarce_resources`.
         release_replica: Stops an old replica that holds any of the given resources, and returns whether there was one.
 
@@ -57,13 +60,15 @@ async def free_resources(
         if any(replica_set.is_initializing for replica_set in replica_sets):
             continue
         for replica_set in replica_sets:
-            desired = scarce.intersection(replica_set.options.resources)
-            if desired and replica_set.unplaced and len(replica_set.running) < quorum(replica_set):
-                before = _placed(replica_sets)
-                ended = await release_replica(replica_set.options.name, desired)
+            needed = scarce.intersection(replica_set.options.resources)
+            if needed and replica_set.unplaced and len(replica_set.running) < quorum(replica_set):
+                placed_before = _count_placed(replica_sets)
+                released = await release_replica(replica_set.options.name, needed)
                 if (
-                    not await _more_placed(replica_sets, before, PLACEMENT_TIMEOUT_S if ended else CAPACITY_RETRY_S)
-                    and not ended
+                    not await _wait_for_placement(
+                        replica_sets, placed_before, PLACEMENT_TIMEOUT_S if released else CAPACITY_RETRY_S
+                    )
+                    and not released
                 ):
                     raise RayServeException(
                         f"not enough resources for the replicas of {replica_set.options.name}, even after stopping "
@@ -73,14 +78,17 @@ async def free_resources(
                 break
 
 
-def _placed(replica_sets: Collection[ReplicaSet]) -> int:
+def _count_placed(replica_sets: Collection[ReplicaSet]) -> int:
     return sum(len(replica_set.replicas) - replica_set.unplaced for replica_set in replica_sets)
 
 
-async def _more_placed(replica_sets: Collection[ReplicaSet], before: int, timeout_s: float) -> bool:
+async def _wait_for_placement(replica_sets: Collection[ReplicaSet], placed_before: int, timeout_s: float) -> bool:
+    """Wait until more replicas than before have a process, or none lacks one. Return False on timeout."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            while _placed(replica_sets) <= before and any(replica_set.unplaced for replica_set in replica_sets):
+            while _count_placed(replica_sets) <= placed_before and any(
+                replica_set.unplaced for replica_set in replica_sets
+            ):
                 await asyncio.sleep(POLL_INTERVAL_S)
             return True
     return False

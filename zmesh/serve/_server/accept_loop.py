@@ -10,7 +10,8 @@ from time import monotonic
 
 PAUSE_S = 0.1
 WARN_INTERVAL_S = 60.0
-_EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)  # the connection stays in the queue
+# After these errors the connection stays in the backlog, so retrying at once would spin.
+_EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 _log = logging.getLogger("zmesh.serve")
 _warned_s = -math.inf

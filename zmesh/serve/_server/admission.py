@@ -14,29 +14,29 @@ class ConcurrencyLimiter:
     """A semaphore whose queued requests can be evicted to another host. Use it only from the event loop.
 
     Args:
-        number: The number of slots, which is the number of requests that may run at once.
+        slots: The number of slots, which is the number of requests that may run at once.
 
     Attributes:
-        slots: The number of slots, also during a pause.
+        slots: The configured number of slots, which a pause does not change.
         free: The number of free slots. It is negative while requests are queued.
-        earlier: While `watch` is in effect, the number of requests that have been running since before it.
+        earlier: While `watch` is in effect, the number of running requests that started before it was called.
     """
 
-    def __init__(self, number: int) -> None:
-        self.free = number
+    def __init__(self, slots: int) -> None:
+        self.free = slots
         self._callbacks: list[Callable[[], None]] = []
         self._notify_threshold = -1.0
         self.earlier = 0
-        self._check: Callable[[], None] | None = None
-        self._recent: set[object] = set()  # the tasks of the other running requests
-        self._number = self.slots = number
+        self._before_start: Callable[[], None] | None = None
+        self._recent_tasks: set[object] = set()  # tasks of the running requests that started after `watch`
+        self._limit = self.slots = slots  # the limit is 0 during a pause
         self._running = 0
         self._waiting: dict[asyncio.Future[bool], bool] = {}  # {waiter: whether it is evictable}
 
     @property
     def ongoing(self) -> int:
         """The number of running and queued requests."""
-        return self._number - self.free
+        return self._limit - self.free
 
     @property
     def running(self) -> int:
@@ -51,7 +51,7 @@ class ConcurrencyLimiter:
     @property
     def is_paused(self) -> bool:
         """Whether all new requests are queued; see `pause`."""
-        return not self._number
+        return not self._limit
 
     def add_callback(self, callback: Callable[[], None], free_max: float = math.inf) -> None:
         """Call a function after each change that leaves at most `free_max` slots free, and possibly after others."""
@@ -60,10 +60,10 @@ class ConcurrencyLimiter:
 
     def try_acquire(self) -> bool:
         """Take a slot if one is free, and return whether one was."""
-        if self._check is not None:
-            self._check()
+        if self._before_start is not None:
+            self._before_start()
             if self.free > 0:
-                self._recent.add(asyncio.current_task())
+                self._recent_tasks.add(asyncio.current_task())
         if self.free <= 0:
             return False
         self.free -= 1
@@ -79,38 +79,38 @@ class ConcurrencyLimiter:
             ElsewhereError: The request is `evictable`, and should run on another host.
             BackPressureError: A pause has lasted too long.
         """
-        if self._check is not None:
-            self._check()
-        self._change(1)
-        if self._running < self._number:
+        if self._before_start is not None:
+            self._before_start()
+        self._add_ongoing(1)
+        if self._running < self._limit:
             self._running += 1
-            is_recent = self._check is not None
+            is_recent = self._before_start is not None
         else:
             waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self._waiting[waiter] = evictable
             try:
                 is_recent = await waiter
             except ElsewhereError:
-                self._change(-1)
+                self._add_ongoing(-1)
                 raise
             except BaseException:
                 if waiter.cancelled():
                     self._waiting.pop(waiter, None)
-                    self._change(-1)
+                    self._add_ongoing(-1)
                 elif waiter.done() and waiter.exception() is not None:  # it had been evicted or rejected
-                    self._change(-1)
+                    self._add_ongoing(-1)
                 else:  # it had already been given the slot
                     self.release()
                 raise
         if is_recent:
-            self._recent.add(asyncio.current_task())
+            self._recent_tasks.add(asyncio.current_task())
 
     def release(self) -> None:
         """Release a slot to the next queued request."""
         self._running -= 1
-        if self._check is not None:
-            if (task := asyncio.current_task()) in self._recent:
-                self._recent.remove(task)
+        if self._before_start is not None:
+            if (task := asyncio.current_task()) in self._recent_tasks:
+                self._recent_tasks.remove(task)
             else:
                 self.earlier = max(0, self.earlier - 1)
         if self._waiting:
@@ -120,18 +120,22 @@ class ConcurrencyLimiter:
             self._notify()
 
     def _admit(self) -> None:
-        if self._check is not None:
-            self._check()
-        while self._waiting and self._running < self._number:
+        if self._before_start is not None:
+            self._before_start()
+        while self._waiting and self._running < self._limit:
             waiter = next(iter(self._waiting))
             del self._waiting[waiter]
             if not waiter.done():
                 self._running += 1
-                waiter.set_result(self._check is not None)
+                waiter.set_result(self._before_start is not None)
 
     def watch(self, check: Callable[[], None] | None) -> None:
-        """Count `earlier`, and call a function, which may call `pause`, before each request starts. None ends this."""
-        self._check, self._recent = check, set()
+        """Call `check` before each request starts, and count the requests that are already running in `earlier`.
+
+        Args:
+            check: A function that may call `pause` to hold the request back, or None to stop watching.
+        """
+        self._before_start, self._recent_tasks = check, set()
         self.earlier = 0 if check is None else self._running
 
     def pause(self) -> None:
@@ -143,9 +147,9 @@ class ConcurrencyLimiter:
         self._resize(self.slots)
         self._admit()
 
-    def _resize(self, number: int) -> None:
-        before, self._number = self._number, number
-        self._change(before - number)
+    def _resize(self, limit: int) -> None:
+        old_limit, self._limit = self._limit, limit
+        self._add_ongoing(old_limit - limit)
 
     async def reject_paused(self, limit_s: float) -> None:
         """Reject each request that a pause has kept queued for `limit_s`. This runs until it is cancelled."""
@@ -154,20 +158,20 @@ class ConcurrencyLimiter:
             now = asyncio.get_running_loop().time()
             waiting = self._waiting if self.is_paused else ()
             deadlines = {waiter: deadlines.get(waiter, now + limit_s) for waiter in waiting if not waiter.done()}
-            if late := [waiter for waiter, deadline in deadlines.items() if deadline <= now]:
+            if expired := [waiter for waiter, deadline in deadlines.items() if deadline <= now]:
                 reason = (
                     f"reconfigure() has not returned within {limit_s:g} s; it is slow, or waits for its own request"
                 )
-                _log.warning("rejecting %d requests: %s", len(late), reason)
-                for waiter in late:
+                _log.warning("rejecting %d requests: %s", len(expired), reason)
+                for waiter in expired:
                     del self._waiting[waiter]
                     waiter.set_exception(BackPressureError(reason))
             await asyncio.sleep(limit_s / 20)
 
     def evict(self, number: int) -> None:
         """Evict up to `number` queued requests, oldest first, so that they run on another host."""
-        leaving = [waiter for waiter, evictable in self._waiting.items() if evictable and not waiter.done()]
-        for waiter in leaving[:number]:
+        candidates = [waiter for waiter, evictable in self._waiting.items() if evictable and not waiter.done()]
+        for waiter in candidates[:number]:
             del self._waiting[waiter]
             waiter.set_exception(ElsewhereError())
 
@@ -177,8 +181,8 @@ class ConcurrencyLimiter:
     async def __aexit__(self, *exc: object) -> None:
         self.release()
 
-    def _change(self, by: int) -> None:
-        self.free -= by
+    def _add_ongoing(self, count: int) -> None:
+        self.free -= count
         self._notify()
 
     def _notify(self) -> None:

@@ -64,7 +64,7 @@ def build_ingress_app(ingress: Any, instance: Any, *, bind: bool) -> Any:
     if bind:
         for nested in nested_apps(app):
             if is_router(nested):
-                _bind(nested.routes, instance, getattr(nested, "dependency_overrides_provider", None))
+                _bind_routes(nested.routes, instance, getattr(nested, "dependency_overrides_provider", None))
     return app
 
 
@@ -103,7 +103,7 @@ async def _handle_error(handler: Any, request: Any, error: Exception) -> Any:
     return response
 
 
-def _bind(routes: list[Any], instance: Any, provider: Any) -> None:
+def _bind_routes(routes: list[Any], instance: Any, provider: Any) -> None:
     """Bind the routes that are methods of the instance's class, or of its bases, to the instance.
 
     Routes that are methods of other classes that share the app are removed.
@@ -111,23 +111,23 @@ def _bind(routes: list[Any], instance: Any, provider: Any) -> None:
     Args:
         provider: The app whose `dependency_overrides` apply to the routes.
     """
-    owners = tuple(f"{one.__qualname__}." for one in type(instance).__mro__[:-1])
+    owners = tuple(f"{cls.__qualname__}." for cls in type(instance).__mro__[:-1])
     routes[:] = [route for route in routes if not _is_foreign_method(getattr(route, "endpoint", None), owners)]
     for index, route in enumerate(routes):
         if not _needs_instance(getattr(route, "endpoint", None), owners, type(instance)):
             continue
         from fastapi import APIRouter
 
-        # The route already has the dependencies of its router, so a blank one must include it.
-        alone, outer = APIRouter(), APIRouter(dependency_overrides_provider=provider)
+        # The route already has its router's dependencies. Including it through empty routers adds none a second time.
+        inner, outer = APIRouter(), APIRouter(dependency_overrides_provider=provider)
         route.endpoint = types.MethodType(route.endpoint, instance)
-        alone.routes.append(route)
-        outer.include_router(alone)  # inspects the signature again, now without `self`
+        inner.routes.append(route)
+        outer.include_router(inner)  # inspects the signature again, now without `self`
         routes[index] = outer.routes.pop()
 
 
 def _needs_instance(endpoint: Any, owners: tuple[str, ...], cls: type) -> bool:
-    """Return whether an endpoint is an unbound method. That of a router that is included twice is already bound."""
+    """Return whether an endpoint is an unbound method. It may be bound already if its router is included twice."""
     if inspect.ismethod(endpoint) or not getattr(endpoint, "__qualname__", "").startswith(owners):
         return False
     scope, _, name = endpoint.__qualname__.rpartition(".")
@@ -142,5 +142,5 @@ def _is_foreign_method(endpoint: Any, owners: tuple[str, ...]) -> bool:
     scope = endpoint.__qualname__.rpartition(".")[0]
     in_class = bool(scope) and not scope.endswith("<locals>")
     first = next(iter(inspect.signature(endpoint).parameters.values()), None)
-    # Libraries of class-based views give `self` a default, by which FastAPI makes the instance.
+    # Libraries for class-based views give `self` a default, from which FastAPI creates the instance. Keep those routes.
     return in_class and first is not None and first.name == "self" and first.default is first.empty

@@ -7,27 +7,69 @@ bytes read so far, so the other replica responds to the client directly.
 import asyncio
 import functools
 from collections import deque
+from collections.abc import Awaitable, Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 from urllib.parse import unquote
 
 import httptools
 
+from zmesh.serve._server.failover import FailoverClient
 from zmesh.serve._server.journal import IDEMPOTENT_METHODS, NOT_RETRYABLE, RESPONSE_END, RETRYABLE, SENT, STATE
 from zmesh.serve._server.journal_entry import JournalEntry
 from zmesh.serve._server.request_cycle import RequestCycle, closing_response, log_failure
+from zmesh.serve._server.route_table import RouteTable
 
-if TYPE_CHECKING:
-    from zmesh.serve._server.http_server import HTTPServer
-
-HEAD_BYTES_MAX = 64 * 1024  # of the request line and the headers
+HEAD_BYTES_MAX = 64 * 1024  # limit on the request line and the headers together
 HEADERS_MAX = 100
-BODY_BYTES_MAX = 64 * 1024  # buffered in memory; the rest is spooled to a file, or not read yet
+BODY_BYTES_MAX = 64 * 1024  # limit on a body in memory; the rest is spooled to a file, or left unread
 READ_TIMEOUT_S = 10.0  # for the first byte, for the headers, and for each READ_BYTES_MIN of the body
 READ_BYTES_MIN = 10_000
 FIRST_REQUEST_TIMEOUT_S = 1.0  # how long a stopping replica waits for a new connection's first request
 LINGER_S = 10.0  # how long the rest of a request is read and discarded after an early response
 WRITE_TIMEOUT_S = 60.0  # a client that reads none of its response for this long is disconnected
+
+
+class Server(Protocol):
+    """What a connection needs from its replica's server. `HTTPServer` implements it."""
+
+    loop: asyncio.AbstractEventLoop
+    connections: set[Any]
+    running: set[Any]
+    app_state: dict[str, Any]
+    routes: RouteTable
+    retiring: bool
+    buffer: memoryview
+    failover: FailoverClient | None
+    idempotent: bool
+    keep_alive_s: float
+    body_bytes_max: int
+
+    @property
+    def entry_point(self) -> Callable[..., Awaitable[None]]:
+        """The function that handles each request."""
+
+    @property
+    def date(self) -> bytes:
+        """The current Date header line."""
+
+    def rejects(self, scope: Any) -> bool:
+        """Return whether the server responds to a request without reading its body."""
+
+    def is_too_large(self, headers: dict[bytes, bytes]) -> bool:
+        """Return whether a request's Content-Length exceeds the limit."""
+
+    def websocket(self) -> Any:
+        """Return an asyncio protocol for a WebSocket."""
+
+    def successor(self) -> str | None:
+        """Return the socket of a replica that takes over connections from this stopping one."""
+
+    def send(self, path: str, transport: Any, head: bytes, slot: int) -> bool:
+        """Transfer a connection to the replica at `path`. Return whether that succeeded."""
+
+    def connection_ended(self) -> None:
+        """Notify the server that a connection has been removed from `connections`."""
 
 
 class Connection(asyncio.BufferedProtocol):
@@ -42,14 +84,14 @@ class Connection(asyncio.BufferedProtocol):
         drained: While writing is paused, an event that is set when it may resume; otherwise None.
     """
 
-    def __init__(self, server: "HTTPServer", head: bytes | None = None, *, is_retry: bool = False) -> None:
+    def __init__(self, server: Server, head: bytes | None = None, *, is_retry: bool = False) -> None:
         self.server = server
         self.loop = server.loop
         self.transport: Any = None
         self.journal_entry = JournalEntry(server.failover, server.buffer)
         self.drained: asyncio.Event | None = None
-        self._parser = _parser_of(self)
-        self._first = head
+        self._parser = _new_parser(self)
+        self._initial_bytes = head
         self._is_retry = is_retry
         self._moved = bool(head)  # the request was transferred here, and must not move again
         self._base_scope: dict[str, Any] = {}  # the part of the ASGI scope that all requests share
@@ -57,19 +99,19 @@ class Connection(asyncio.BufferedProtocol):
         self._headers: list[tuple[bytes, bytes]] = []
         self._upgrade = b""  # the protocol in the request's Upgrade header
         self._in_head = False  # the request line or the headers are being read
-        self._between = True  # the last request was read to its end
-        self._used = False  # the journal entry holds bytes of a request
-        self._read_bytes = 0  # since the last check of the read timeout
-        self._framing_bytes = 0  # read since the last body chunk or the end of a request
-        self._read: RequestCycle | None = None  # the request that is being read, or was last
-        self._pending: deque[RequestCycle] = deque()  # only the first one runs
+        self._between_requests = True  # no request is partly read
+        self._journal_used = False  # the journal entry holds bytes of a request
+        self._read_bytes = 0  # bytes read since the last check of the read timeout
+        self._framing_bytes = 0  # bytes read since the last body data or request end, to limit headers and trailers
+        self._reading: RequestCycle | None = None  # the request that is being read, or was read last
+        self._pending: deque[RequestCycle] = deque()  # requests without a complete response; only the first runs
         self._started = False  # the first pending request is running
         self._paused = False  # reading is paused
         self._read_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
-        self._rested_s = 0.0  # when the last response was completed
-        self._detached = False  # rejected, or transferred to another replica
-        self._lingers = False  # the final response was sent, but the client is still sending
+        self._idle_since = 0.0  # when the last response was completed
+        self._detached = False  # the connection was rejected, or transferred to another replica
+        self._is_lingering = False  # the final response was sent, but the client is still sending
         self._task: asyncio.Task[None] | None = None
 
     # Reading.
@@ -88,10 +130,10 @@ class Connection(asyncio.BufferedProtocol):
             "root_path": "",
             **dict.fromkeys(("http_version", "method", "path", "raw_path", "query_string", "headers", "state")),
         }
-        self._rested_s = monotonic()
-        self._idle = self.loop.call_later(min(READ_TIMEOUT_S, self.server.keep_alive_s), self._check_idle)
-        if self._first:
-            self._feed(self._first)
+        self._idle_since = monotonic()
+        self._idle_timer = self.loop.call_later(min(READ_TIMEOUT_S, self.server.keep_alive_s), self._check_idle)
+        if self._initial_bytes:
+            self._feed(self._initial_bytes)
         elif self.server.retiring:
             self.hand_off()
 
@@ -99,7 +141,7 @@ class Connection(asyncio.BufferedProtocol):
         """Cancel the pending requests, because the connection is closed."""
         del exc
         self.server.connections.discard(self)
-        for timer in (self._read_timer, self._write_timer, self._idle):
+        for timer in (self._read_timer, self._write_timer, self._idle_timer):
             if timer is not None:
                 timer.cancel()
         self.journal_entry.end(self.transport)
@@ -109,7 +151,7 @@ class Connection(asyncio.BufferedProtocol):
             self.drained.set()
         if self._task is not None and (self._detached or self._pending):
             self._task.cancel()
-        self._parser = self._read = self._task = None  # break reference cycles
+        self._parser = self._reading = self._task = None  # break reference cycles
         self.server.connection_ended()
 
     def eof_received(self) -> None:
@@ -126,7 +168,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _feed(self, data: bytes | memoryview) -> None:
         """Feed received bytes to the parser."""
-        if self._detached or self._lingers:
+        if self._detached or self._is_lingering:
             return
         self._read_bytes += len(data)
         self._framing_bytes += len(data)
@@ -140,7 +182,7 @@ class Connection(asyncio.BufferedProtocol):
         except httptools.HttpParserError:
             self._reject("400 Bad Request", "Invalid HTTP request received.")
             return
-        if self._between:
+        if self._between_requests:
             self._expect_next_request()
             return
         if self._framing_bytes > HEAD_BYTES_MAX:
@@ -150,9 +192,9 @@ class Connection(asyncio.BufferedProtocol):
         elif self._read_timer is None:
             self._read_timer = self.loop.call_later(READ_TIMEOUT_S, self._check_read_timeout)
         if self._pending:
-            self._await_body()
+            self._buffer_body()
 
-    def _await_body(self) -> None:
+    def _buffer_body(self) -> None:
         """Buffer the last request's body before running it, unless it will be rejected or cannot be spooled."""
         cycle, server = self._pending[-1], self.server
         if cycle.body_complete or self._detached:
@@ -182,12 +224,12 @@ class Connection(asyncio.BufferedProtocol):
 
     def _check_idle(self) -> None:
         """Close the connection if it has been idle for too long, or at the first check if it was never used."""
-        left = self._rested_s + self.server.keep_alive_s - monotonic()
+        remaining_s = self._idle_since + self.server.keep_alive_s - monotonic()
         is_unused = not self._url and not self.journal_entry.sent  # `sent` includes other replicas' responses
-        if (left <= 0 or is_unused) and self._between and not self._pending:
+        if (remaining_s <= 0 or is_unused) and self._between_requests and not self._pending:
             self.transport.close()
         else:
-            self._idle = self.loop.call_later(max(left, 1.0), self._check_idle)
+            self._idle_timer = self.loop.call_later(max(remaining_s, 1.0), self._check_idle)
 
     def _expect_next_request(self) -> None:
         """Stop the read timer, and if no request is pending, prepare the journal entry for the next one."""
@@ -195,8 +237,8 @@ class Connection(asyncio.BufferedProtocol):
             self._read_timer.cancel()
             self._read_timer = None
         self._read_bytes = 0
-        if self._used and not self._pending and not self._detached:
-            self._used = self._moved = self._is_retry = False
+        if self._journal_used and not self._pending and not self._detached:
+            self._journal_used = self._moved = self._is_retry = False
             self.journal_entry.next_request()
 
     def _set_paused(self, *, paused: bool) -> None:
@@ -209,10 +251,10 @@ class Connection(asyncio.BufferedProtocol):
 
     def on_message_begin(self) -> None:
         """Start a new request."""
-        if self._used:  # a pipelined request
+        if self._journal_used:  # a pipelined request
             self.journal_entry.mark_incomplete()
-        self._used = self._in_head = True
-        self._between = False
+        self._journal_used = self._in_head = True
+        self._between_requests = False
         self._url = b""
         self._headers = []
 
@@ -239,17 +281,19 @@ class Connection(asyncio.BufferedProtocol):
             return
         self._framing_bytes = 0
         scope = self._scope()
-        # otherwise the server forwards it
+        # If the connection cannot be transferred, the server forwards the request to the other application instead.
         route = self.server.routes.find_other_app(scope["path"]) if self.journal_entry.is_transferable else None
         if route is None:
             self._in_head = False
-            if self._parser.should_upgrade():  # also true for CONNECT, which has no such header
+            if self._parser.should_upgrade():  # also true for CONNECT, which has no Upgrade header
                 self._upgrade = next((value.lower() for name, value in self._headers if name == b"upgrade"), b"")
             if self._upgrade:
-                self._read = None
+                self._reading = None
                 return
-            self._read = RequestCycle(self, scope, self._parser.should_keep_alive() and scope["http_version"] != "1.0")
-            self._pending.append(self._read)
+            self._reading = RequestCycle(
+                self, scope, self._parser.should_keep_alive() and scope["http_version"] != "1.0"
+            )
+            self._pending.append(self._reading)
             if len(self._pending) > 1:
                 self._set_paused(paused=True)  # until the earlier requests have their responses
         elif route.sockets:
@@ -278,14 +322,14 @@ class Connection(asyncio.BufferedProtocol):
     def on_body(self, body: bytes) -> None:
         """Collect a part of the body."""
         self._framing_bytes = 0
-        if self._read is not None and not self._detached:
-            self._read.add(body)
+        if self._reading is not None and not self._detached:
+            self._reading.add(body)
 
     def on_message_complete(self) -> None:
         """Start the request, which has now been read completely."""
-        self._between, self._framing_bytes = True, 0
-        if self._read is not None and not self._detached:
-            self._read.end_body()
+        self._between_requests, self._framing_bytes = True, 0
+        if self._reading is not None and not self._detached:
+            self._reading.end_body()
             self._start()
 
     def resume_body(self) -> None:
@@ -304,7 +348,7 @@ class Connection(asyncio.BufferedProtocol):
         """Parse the request again without its Upgrade header, for an unsupported protocol. Source: RFC 9110, 7.8."""
         self._headers = [(name, value) for name, value in self._headers if name != b"upgrade"]
         head = self._head()
-        self._parser, self._upgrade, self._used = _parser_of(self), b"", False
+        self._parser, self._upgrade, self._journal_used = _new_parser(self), b"", False
         self._feed(head + rest)
 
     def _become_websocket(self, rest: bytes) -> None:
@@ -313,7 +357,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         self.journal_entry.forget()
         self._expect_next_request()
-        self._idle.cancel()
+        self._idle_timer.cancel()
         server = self.server
         server.connections.discard(self)
         server.loop.call_soon(server.connection_ended)
@@ -356,8 +400,8 @@ class Connection(asyncio.BufferedProtocol):
         entry = self.journal_entry
         if entry.is_transferable:
             entry.is_transferable = False
-            again = not self._is_retry and (self.server.idempotent or method in IDEMPOTENT_METHODS)
-            entry.counters[STATE] = RETRYABLE if again else NOT_RETRYABLE
+            may_retry = not self._is_retry and (self.server.idempotent or method in IDEMPOTENT_METHODS)
+            entry.counters[STATE] = RETRYABLE if may_retry else NOT_RETRYABLE
 
     def send_continue(self) -> None:
         """Send 100 Continue. It is not part of the response, so another replica can still take over."""
@@ -386,13 +430,13 @@ class Connection(asyncio.BufferedProtocol):
             return
         if self.transport.is_closing():
             return
-        self._rested_s = monotonic()
+        self._idle_since = monotonic()
         if self._paused:
             self.resume_body()
         if self._pending:
             self._start()
-            self._await_body()
-        elif self._between:
+            self._buffer_body()
+        elif self._between_requests:
             self._expect_next_request()
             if self.server.retiring:
                 self.hand_off()
@@ -402,10 +446,10 @@ class Connection(asyncio.BufferedProtocol):
 
         Closing at once could discard the response if the client is still sending its request. Source: RFC 9112, 9.6.
         """
-        if self._between or self.transport.is_closing():
+        if self._between_requests or self.transport.is_closing():
             self.transport.close()
             return
-        self._lingers = True
+        self._is_lingering = True
         self.journal_entry.forget()
         if self._read_timer is not None:
             self._read_timer.cancel()
@@ -421,7 +465,8 @@ class Connection(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         """Resume writing, because the client has caught up."""
-        if self._write_timer is not None:  # a stream refills the buffer, so its size would not show this progress
+        # Restart the timer. A stream refills the buffer at once, so its size would not show that the client reads.
+        if self._write_timer is not None:
             self._write_timer.cancel()
             self._write_timer = None
         if self.transport.get_write_buffer_size():
@@ -435,11 +480,11 @@ class Connection(asyncio.BufferedProtocol):
             size = self.transport.get_write_buffer_size()
             self._write_timer = self.loop.call_later(WRITE_TIMEOUT_S, self._check_write_timeout, size)
 
-    def _check_write_timeout(self, before: int) -> None:
+    def _check_write_timeout(self, previous_size: int) -> None:
         """Disconnect a client that has read nothing since the last check."""
         self._write_timer = None
         size = self.transport.get_write_buffer_size()
-        if size and size >= before:
+        if size and size >= previous_size:
             self.transport.abort()
         elif size:
             self._start_write_timer()
@@ -458,12 +503,12 @@ class Connection(asyncio.BufferedProtocol):
         """
         if self._detached or self.transport.is_closing() or not (self.may_move or not self._pending):
             return
-        other = self.server.successor()
-        if other is not None and self.journal_entry.is_transferable:
-            self.transfer(other)
+        successor = self.server.successor()
+        if successor is not None and self.journal_entry.is_transferable:
+            self.transfer(successor)
         elif self._pending:
-            return  # it will run here
-        elif force or (self._between and self._read is not None):
+            return  # the request will run in this replica
+        elif force or (self._between_requests and self._reading is not None):
             self.transport.close()
         else:
             self.loop.call_later(FIRST_REQUEST_TIMEOUT_S, functools.partial(self.hand_off, force=True))
@@ -478,12 +523,12 @@ class Connection(asyncio.BufferedProtocol):
         """Whether the request has not run anywhere yet, and can be transferred."""
         return self.journal_entry.is_transferable and not self._is_retry and not self._detached
 
-    def transfer(self, other: str) -> None:
+    def transfer(self, destination: str) -> None:
         """Transfer the connection to another replica, with the bytes read so far."""
         self._detached = True
         for cycle in self._pending:
             cycle.disconnect()
-        if self.server.send(other, self.transport, self.journal_entry.request(), self.journal_entry.slot):
+        if self.server.send(destination, self.transport, self.journal_entry.request(), self.journal_entry.slot):
             self.journal_entry.release()
             self.transport.abort()  # closes only this process's descriptor
         else:
@@ -492,10 +537,10 @@ class Connection(asyncio.BufferedProtocol):
 
     async def _wait_for_replica(self, path: str) -> None:
         """Hold a request until its application has a replica."""
-        other = await self.server.routes.wait_for_replica(path)
+        destination = await self.server.routes.wait_for_replica(path)
         self._detached = False
-        if other:
-            self.transfer(other)
+        if destination:
+            self.transfer(destination)
         else:
             self._reject("503 Service Unavailable", "the application did not start in time")
 
@@ -505,13 +550,14 @@ class Connection(asyncio.BufferedProtocol):
             self._detached = True
             if not self._pending or (len(self._pending) == 1 and not (self._in_head or self._pending[0].status)):
                 self.transport.write(closing_response(status, text))
-            for cycle in self._pending:  # now, or one that is about to start would be logged as having no response
+            # Disconnect the requests now. Otherwise one that is about to start would be logged as sending no response.
+            for cycle in self._pending:
                 cycle.disconnect()
             self.transport.close()
 
 
-def _parser_of(connection: Connection) -> Any:
-    made = httptools.HttpRequestParser(connection)
-    if hasattr(made, "set_dangerous_leniencies"):  # tolerate data after `Connection: close`
-        made.set_dangerous_leniencies(lenient_data_after_close=True)
-    return made
+def _new_parser(connection: Connection) -> Any:
+    parser = httptools.HttpRequestParser(connection)
+    if hasattr(parser, "set_dangerous_leniencies"):  # tolerate data after `Connection: close`
+        parser.set_dangerous_leniencies(lenient_data_after_close=True)
+    return parser

@@ -25,20 +25,21 @@ from zmesh.serve._server import journal
 from zmesh.serve._server.journal import FREE, IDEMPOTENT_METHODS, RETRYABLE, SLOT_DATA_BYTES, WAITING, Slot
 from zmesh.serve._server.request_cycle import closing_response
 
+# The first byte of each datagram gives its kind.
 HELLO = b"H"  # from a replica: a handle of its process, its application, and the listening socket if it has it
-KEEP = b"K"  # the replica has a new connection
-FORGET = b"F"  # a connection has become a WebSocket, and cannot be transferred
-MOVE = b"M"  # transfer a connection, with the bytes read of its next request
+KEEP = b"K"  # from a replica: track this new connection
+FORGET = b"F"  # from a replica: stop tracking a connection that can no longer move, such as a WebSocket
+MOVE = b"M"  # from a replica: transfer a connection, with the bytes read of its next request
 CONNECTION = b"C"  # to a replica: a connection, with the bytes read of its next request
-RETRY = b"S"  # the same, but a replica died while running that request
-SEND_TIMEOUT_S = 0.5  # a socket queues only ten datagrams (net.unix.max_dgram_qlen)
+RETRY = b"S"  # like CONNECTION, but a replica died while running that request
+SEND_TIMEOUT_S = 0.5  # sending may block, because a socket queues only ten datagrams (net.unix.max_dgram_qlen)
 ORPHAN_TIMEOUT_S = 600.0  # how long a connection waits for a replacement replica, which may load a large model
-MESSAGE_BYTES_MAX = SLOT_DATA_BYTES + 1024  # a longer one is sent as a file
+MESSAGE_BYTES_MAX = SLOT_DATA_BYTES + 1024  # a longer message is sent as a file
 
 _log = logging.getLogger("zmesh.serve")
-_IN_FILE = b"@"  # the message is in the file whose descriptor comes last
+_IN_FILE = b"@"  # stands for a long message, which is in the file whose descriptor comes last
 _SLOT = struct.Struct("<I")
-_LOST = closing_response("502 Bad Gateway", "the replica died while handling this request, which may have run")
+_REPLICA_DIED = closing_response("502 Bad Gateway", "the replica died while handling this request, which may have run")
 _NO_REPLICA = closing_response("503 Service Unavailable", "the application has no replica to take over this request")
 
 
@@ -59,7 +60,11 @@ def send_connection(path: str, connection: int, head: bytes, kind: bytes = CONNE
 
 
 def _receipt_for(connection: int) -> BinaryIO:
-    """Return the write end of a pipe, and keep a duplicate of a connection until every process has closed that end."""
+    """Return the write end of a pipe, and keep a duplicate of a connection until every process has closed that end.
+
+    The receiver closes its copy of the write end once it has the connection. This is for kernels on which the sender
+    must keep a socket open while it is in transit.
+    """
     loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, os.dup(connection))
@@ -135,8 +140,8 @@ class FailoverManager:
         self._inbox.setblocking(False)
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._inbox.fileno(), self._receive)
-        self._closed = _system.new_poller()  # reports connections that both sides have closed
-        self._loop.add_reader(self._closed.fileno(), self._forget_closed)
+        self._close_poller = _system.new_poller()  # reports connections that both sides have closed
+        self._loop.add_reader(self._close_poller.fileno(), self._forget_closed)
         self._apps: dict[str, str] = {}  # {path of a replica: its application}
         self._processes: dict[int, str] = {}  # {descriptor of a replica's process: path of the replica}
         self._tracked: dict[_SlotKey, socket.socket] = {}
@@ -163,9 +168,9 @@ class FailoverManager:
 
     def close(self) -> None:
         """Close all sockets and descriptors."""
-        for one in (self._inbox, self._closed):
-            self._loop.remove_reader(one.fileno())
-            one.close()
+        for source in (self._inbox, self._close_poller):
+            self._loop.remove_reader(source.fileno())
+            source.close()
         for process in self._processes:
             self._loop.remove_reader(process)
             os.close(process)
@@ -213,15 +218,15 @@ class FailoverManager:
                     self._drop(key)
                     connection = self._tracked[key] = socket.socket(fileno=descriptors[0])
                     self._keys[connection.fileno()] = key
-                    self._closed.register(connection.fileno(), 0)
+                    self._close_poller.register(connection.fileno(), 0)
                 elif kind == FORGET:
                     self._drop(_SlotKey(path, slot))
                 elif kind == MOVE:
-                    path, _, other = path.partition("\n")
-                    moving = self._take(_SlotKey(path, slot))
-                    if moving is not None:
-                        app = self._apps.get(other) or self._apps[path]
-                        self._transfer(_Transfer(app, moving, head, CONNECTION), other)
+                    path, _, destination = path.partition("\n")
+                    moved = self._take(_SlotKey(path, slot))
+                    if moved is not None:
+                        app = self._apps.get(destination) or self._apps[path]
+                        self._transfer(_Transfer(app, moved, head, CONNECTION), destination)
 
     def _drop(self, key: _SlotKey) -> None:
         connection = self._take(key)
@@ -232,11 +237,11 @@ class FailoverManager:
         connection = self._tracked.pop(key, None)
         if connection is not None:
             del self._keys[connection.fileno()]
-            self._closed.unregister(connection.fileno())
+            self._close_poller.unregister(connection.fileno())
         return connection
 
     def _forget_closed(self) -> None:
-        for descriptor, _ in self._closed.poll(0):
+        for descriptor, _ in self._close_poller.poll(0):
             self._drop(self._keys[descriptor])
 
     def _on_replica_exit(self, process: int, path: str) -> None:
@@ -244,9 +249,9 @@ class FailoverManager:
         del self._processes[process]
         self._loop.remove_reader(process)
         os.close(process)
-        self._receive()  # its last messages
+        self._receive()  # process the messages that it sent before it exited
         app = self._apps.pop(path)
-        self._sockets[app] = [one for one in self._sockets.get(app, []) if one != path]
+        self._sockets[app] = [other for other in self._sockets.get(app, []) if other != path]
         keys = [key for key in self._tracked if key.replica == path]
         with contextlib.suppress(FileNotFoundError):
             slots = journal.read(f"{path}.board", [key.slot for key in keys])
@@ -265,12 +270,12 @@ class FailoverManager:
                 if not head or kind == RETRY or head.partition(b" ")[0].decode("latin-1") in IDEMPOTENT_METHODS:
                     self._transfer(transfer)
                 else:  # it was probably never read, but that is not certain
-                    self._abort(app, connection, head, begun=False)
+                    self._abort(app, connection, head, response_started=False)
 
     def _recover(self, app: str, connection: socket.socket, slot: Slot) -> None:
         """Transfer or abort one connection of a dead replica, according to its journal slot."""
         if slot.state == FREE:
-            connection.close()  # another process has it, or none
+            connection.close()  # the replica had already transferred or closed it
             return
         received, sent = _system.tcp_byte_counts(connection)
         size = received - slot.received
@@ -280,22 +285,22 @@ class FailoverManager:
             kind = RETRY if slot.state == RETRYABLE else CONNECTION
             self._transfer(_Transfer(app, connection, slot.data[:size], kind))
         else:
-            self._abort(app, connection, slot.data, begun=sent != slot.sent)
+            self._abort(app, connection, slot.data, response_started=sent != slot.sent)
 
-    def _abort(self, app: str, connection: socket.socket, request: bytes, *, begun: bool) -> None:
+    def _abort(self, app: str, connection: socket.socket, request: bytes, *, response_started: bool) -> None:
         """Close a connection, with a 502 response unless a response has already started."""
         line = request[:SLOT_DATA_BYTES].partition(b"\r\n")[0].decode("latin-1")
         _log.error("a replica of %s died while handling the request %r", app, line)
-        _close(connection, b"" if begun else _LOST)
+        _close(connection, b"" if response_started else _REPLICA_DIED)
 
-    def _transfer(self, transfer: _Transfer, first: str | None = None) -> None:
-        """Transfer a connection to a replica of an application, preferably to `first`."""
+    def _transfer(self, transfer: _Transfer, preferred: str | None = None) -> None:
+        """Transfer a connection to a replica of an application, to `preferred` if possible."""
         app, connection, head, kind = transfer
         paths = self._sockets.get(app, [])
-        for path in [first, *paths] if first else list(paths):
+        for path in [preferred, *paths] if preferred else list(paths):
             with contextlib.suppress(OSError):
                 send_connection(path, connection.fileno(), head, kind)
-                if path != first:
+                if path != preferred:
                     paths.append(paths.pop(0))  # round robin
                 self._in_flight[os.fstat(connection.fileno()).st_ino] = path, transfer
                 return
@@ -323,12 +328,12 @@ class FailoverClient:
         self._unsent: dict[int, int] = {}
         self._is_tracking = _system.counts_tcp_bytes()
 
-    def register(self, listening: socket.socket | None, kept: dict[int, int]) -> None:
+    def register(self, listening: socket.socket | None, connections: dict[int, int]) -> None:
         """Register this replica with the listener, which may have been restarted.
 
         Args:
             listening: The listening socket, if this replica has it.
-            kept: {slot: descriptor} of its connections.
+            connections: {slot: descriptor} of its connections.
 
         Raises:
             OSError: The listener is not running.
@@ -337,12 +342,12 @@ class FailoverClient:
         self._listener.settimeout(SEND_TIMEOUT_S)
         process = _system.watch_this_process()
         try:
-            known = [] if listening is None else [listening.fileno()]
-            self._notify(HELLO, 0, [process, *known], f"{self._path}\n{self._app}")
+            extra = [] if listening is None else [listening.fileno()]
+            self._notify(HELLO, 0, [process, *extra], f"{self._path}\n{self._app}")
         finally:
             os.close(process)
             self._listener.setblocking(False)
-        self._unsent = kept
+        self._unsent = connections
         self._flush()
 
     def keep(self, connection: int, slot: int) -> None:
@@ -352,9 +357,9 @@ class FailoverClient:
             self._flush()
         else:
             with contextlib.suppress(OSError):
-                self._notify(KEEP, 0, [connection], self._path)  # only confirms the transfer
+                self._notify(KEEP, 0, [connection], self._path)  # slot 0 confirms receipt without tracking
 
-    def move(self, slot: int, other: str, head: bytes, wait_s: float = 0.0) -> bool:
+    def move(self, slot: int, destination: str, head: bytes, wait_s: float = 0.0) -> bool:
         """Ask the listener to transfer a connection to another replica, or to a third if that one dies first.
 
         Returns:
@@ -367,7 +372,7 @@ class FailoverClient:
             if slot in self._unsent:
                 self._notify(KEEP, slot, [self._unsent[slot]], self._path)
                 del self._unsent[slot]
-            self._notify(MOVE, slot, [], f"{self._path}\n{other}", head)
+            self._notify(MOVE, slot, [], f"{self._path}\n{destination}", head)
         except OSError:
             return False
         finally:

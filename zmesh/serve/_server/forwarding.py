@@ -24,7 +24,7 @@ from zmesh.serve._server.request_cycle import ends_response
 
 BUFFERED_MESSAGES_MAX = 16
 FORWARDED = "zmesh.hop"  # scope key that marks a forwarded request
-_ID = b"x-request-id"
+_REQUEST_ID = b"x-request-id"
 _FORWARDED_SCOPE_KEYS = (
     "type",
     "asgi",
@@ -67,32 +67,37 @@ class Relay:
             return
         scope[FORWARDED] = True
         forwarded_scope = {name: scope[name] for name in _FORWARDED_SCOPE_KEYS if name in scope}
-        forwarded_scope["headers"] = [*scope["headers"], (_ID, context.request.get().request_id.encode("latin-1"))]
-        is_socket = scope["type"] == "websocket"
-        first = await receive() if is_socket else {"type": "http.request", "body": await _body(receive)}
+        forwarded_scope["headers"] = [
+            *scope["headers"],
+            (_REQUEST_ID, context.request.get().request_id.encode("latin-1")),
+        ]
+        is_websocket = scope["type"] == "websocket"
+        first = await receive() if is_websocket else {"type": "http.request", "body": await _read_body(receive)}
         forward_id = int.from_bytes(os.urandom(8))
         actor: Any = None  # the replica that was called last
 
-        def ask(replica: RunningReplica) -> Any:
+        def forward(replica: RunningReplica) -> Any:
             nonlocal actor
             actor = replica.actor
             return replica.actor.handle_forwarded.remote(forwarded_scope, first, forward_id)
 
         pool = await (await router.get_router("")).pool(self._app, self._deployment)
         messages, is_complete = await pool.call(
-            ask, idempotent=scope.get("method") in IDEMPOTENT_METHODS or None, prefer_remote=self._prefer_remote
+            forward, idempotent=scope.get("method") in IDEMPOTENT_METHODS or None, prefer_remote=self._prefer_remote
         )
-        feeding = asyncio.ensure_future(_feed(actor, forward_id, receive)) if is_socket else None
+        client_task = (
+            asyncio.ensure_future(_relay_client_messages(actor, forward_id, receive)) if is_websocket else None
+        )
         try:
             await _send(messages, send)
             if not is_complete:
-                await _follow(
+                await _relay_stream(
                     actor.stream_forwarded.options(generator_backpressure=BUFFERED_MESSAGES_MAX).remote(forward_id),
                     send,
                 )
         finally:
-            if feeding is not None:
-                feeding.cancel()
+            if client_task is not None:
+                client_task.cancel()
 
 
 def serialized_relay(app: str, deployment: str) -> bytes:
@@ -100,7 +105,7 @@ def serialized_relay(app: str, deployment: str) -> bytes:
     return internal.serialize((Relay(app, deployment), (), {}), "relay")[0]
 
 
-async def _body(receive: Any) -> bytes:
+async def _read_body(receive: Any) -> bytes:
     parts = []
     while True:
         message = await receive()
@@ -113,12 +118,12 @@ async def _body(receive: Any) -> bytes:
 
 async def _send(messages: list[Any], send: Any) -> None:
     for message in messages:
-        if message["type"] == "http.response.start":  # this host adds the ID, too
-            message["headers"] = [(name, value) for name, value in message["headers"] if name != _ID]
+        if message["type"] == "http.response.start":  # drop the request ID, because this host adds it again
+            message["headers"] = [(name, value) for name, value in message["headers"] if name != _REQUEST_ID]
         await send(message)
 
 
-async def _follow(rest: Any, send: Any) -> None:
+async def _relay_stream(rest: Any, send: Any) -> None:
     """Relay the rest of a response, until it ends or the client disconnects."""
     try:
         async for messages in rest:
@@ -128,7 +133,7 @@ async def _follow(rest: Any, send: Any) -> None:
         raise
 
 
-async def _feed(actor: Any, forward_id: int, receive: Any) -> None:
+async def _relay_client_messages(actor: Any, forward_id: int, receive: Any) -> None:
     """Forward the messages of a WebSocket client."""
     message: Any = {"type": ""}
     while message["type"] != "websocket.disconnect":
@@ -136,10 +141,10 @@ async def _feed(actor: Any, forward_id: int, receive: Any) -> None:
         try:
             await actor.receive_forwarded.remote(forward_id, message)
         except ActorError:
-            return  # the response stream fails as well
+            return  # the response stream fails too, and reports the error
 
 
-_background: set[Any] = set()  # tasks that outlive their request: the event loop holds only weak references
+_background_tasks: set[Any] = set()  # tasks that outlive their request: the event loop holds only weak references
 
 
 class ForwardedRequest:
@@ -157,9 +162,9 @@ class ForwardedRequest:
         self._task = asyncio.ensure_future(self._run(app, scope))
         self.put_message = self._incoming.put_nowait
         self.is_complete = False  # there is nothing more to send
-        self._left = False  # the reader is gone
-        self._unread = 0  # messages since then
-        self._responded = False  # all that the app still does is background work
+        self._is_closed = False  # `close` was called, so nobody reads the response
+        self._discarded = 0  # messages discarded since `close`
+        self._responded = False  # the response is complete, so the app only runs background tasks
 
     async def _run(self, app: App, scope: Any) -> None:
         try:
@@ -169,11 +174,11 @@ class ForwardedRequest:
 
     async def _send(self, message: Any) -> None:
         self._responded = self._responded or (message is not None and ends_response(message))
-        if not self._left:
+        if not self._is_closed:
             await self._ready.put(message)
             return
-        self._unread += 1
-        if self._unread > BUFFERED_MESSAGES_MAX:
+        self._discarded += 1
+        if self._discarded > BUFFERED_MESSAGES_MAX:
             await asyncio.sleep(0)  # the app may never yield to the loop otherwise
 
     async def next(self) -> list[Any]:
@@ -190,14 +195,14 @@ class ForwardedRequest:
     def close(self) -> None:
         """Stop the app, because the client has disconnected or has the whole response.
 
-        An app that is about to send does so first, so that its generator is cancelled at one of its own awaits.
-        Otherwise the generator would only be closed by a later garbage collection.
+        The cancellation is deferred, so that an app that is blocked in `send` first returns to its generator. The
+        generator is then cancelled at one of its own awaits. Otherwise only a later garbage collection would close it.
         """
-        self._left = True
+        self._is_closed = True
         while not self._ready.empty():
             self._ready.get_nowait()
         if self._responded:
-            _background.add(self._task)
-            self._task.add_done_callback(_background.discard)
+            _background_tasks.add(self._task)
+            self._task.add_done_callback(_background_tasks.discard)
         else:
             asyncio.get_running_loop().call_soon(self._task.cancel)

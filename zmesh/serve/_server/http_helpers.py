@@ -11,25 +11,25 @@ from starlette.middleware.cors import CORSMiddleware
 from zmesh.serve._server.request_cycle import ends_response
 from zmesh.serve._server.response_encoding import TEXT
 
-LAYERS_MAX = 100  # of middleware that are searched
+LAYERS_MAX = 100  # middleware layers that are searched for CORSMiddleware
 
 
 def has_bearer_token(authorization: bytes, token: bytes) -> bool:
     """Return whether an Authorization header holds the token. The scheme is case-insensitive: RFC 9110, 11.1."""
-    scheme, _, given = authorization.partition(b" ")
-    return scheme.lower() == b"bearer" and hmac.compare_digest(given, token)
+    scheme, _, credentials = authorization.partition(b" ")
+    return scheme.lower() == b"bearer" and hmac.compare_digest(credentials, token)
 
 
 def content_length(headers: dict[bytes, bytes]) -> int:
-    """Return the declared body length. The parser allows only digits, but more leading zeros than `int` does."""
+    """Return the declared body length. Leading zeros are stripped, because `int` limits the number of digits."""
     return int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
 
 
 def is_preflight(method: str, headers: dict[bytes, bytes]) -> bool:
     """Return whether a request is a CORS preflight, which never has credentials. Source: the Fetch standard."""
     has_body = b"transfer-encoding" in headers or content_length(headers) > 0
-    asks = headers.get(b"origin") and headers.get(b"access-control-request-method")
-    return method == "OPTIONS" and bool(asks) and not has_body
+    has_cors_headers = headers.get(b"origin") and headers.get(b"access-control-request-method")
+    return method == "OPTIONS" and bool(has_cors_headers) and not has_body
 
 
 def find_cors_middleware(app: Any) -> CORSMiddleware | None:
@@ -101,7 +101,7 @@ class AsgiResponder:
         self._send = send
         self.request_id = b""
         self.status = 0
-        self.is_disconnected = False  # its task is cancelled instead
+        self.is_disconnected = False  # stays False, because a disconnect cancels the request's task instead
 
     async def send(self, message: Any) -> None:
         """Send an ASGI message."""
@@ -116,11 +116,13 @@ class LimitedReceive:
 
     def __init__(self, receive: Any, bytes_max: int) -> None:
         self._receive = receive
-        self._left = bytes_max
+        self._remaining_bytes = bytes_max
 
     async def __call__(self) -> Any:
         message = await self._receive()
-        self._left -= len(message.get("body", b""))
-        if self._left < 0:
-            raise HTTPException(413, "the request body is too large", {"connection": "close"})  # apps handle this class
+        self._remaining_bytes -= len(message.get("body", b""))
+        if self._remaining_bytes < 0:
+            raise HTTPException(
+                413, "the request body is too large", {"connection": "close"}
+            )  # ASGI apps know this class
         return message

@@ -59,8 +59,8 @@ from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError
 from zmesh.util._private_api import private_api
 
 TRANSFER_DELAY_S = 0.01  # a request queued for this long moves to a replica with a free slot
-TRANSFERS_MAX = 16  # requests that other replicas may transfer to this one at a time
-READ_BYTES_MAX = 256 * 1024  # per read
+TRANSFERS_MAX = 16  # maximum number of requests that other replicas may transfer to this one at a time
+READ_BYTES_MAX = 256 * 1024  # size of the buffer for reads that do not fit into a journal slot
 _RARE_HEADERS = frozenset(  # checked together, to keep the common case fast
     (b"serve_multiplexed_model_id", b"serve-multiplexed-model-id", b"x-request-timeout-seconds", b"transfer-encoding")
 )
@@ -103,12 +103,12 @@ class HTTPServer:
         self.idempotent = bool(settings["idempotent"])
         self.keep_alive_s = http.keep_alive_timeout_s
         self.body_bytes_max = http.max_body_bytes
-        self.entry_point = self.handle  # where each request begins
+        self.entry_point = self.handle  # connections call this for each request
         if http.forwarded_allow_ips:
             self.entry_point = _behind_proxies(self.handle, http.forwarded_allow_ips)
-        # The headers of proxies count as rare until there has been a warning about them.
+        # Proxy headers take the slow path too, until the warning that they are ignored has been logged.
         self._rare_headers = _RARE_HEADERS | _PROXY_HEADERS if http.forwarded_allow_ips is None else _RARE_HEADERS
-        self._websockets = 0  # that hold a slot
+        self._websockets = 0  # number of WebSockets that hold a slot
         self._has_warned_of_websockets = False
         self._app = app
         self._deployment = settings["name"]
@@ -123,20 +123,20 @@ class HTTPServer:
         self._backpressure = settings["backpressure"]
         self._queued_max = settings["queued_max"]
         self._queue: dict[Connection, None] = {}  # connections whose request waits for a slot
-        self._moving: asyncio.TimerHandle | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._transfer_timer: asyncio.TimerHandle | None = None
+        self._offload_task: asyncio.Task[None] | None = None
         self._path = path
         self._rng = random.Random()  # user code may seed `random` identically in every replica
         self._ssl = http.ssl_context()
         self._listening: socket.socket | None = None
         self._inbox = _system.datagram_socket()
         self._idle = asyncio.Event()
-        # by the task that connects them
+        # Accepted connections whose transport is still being set up, by the task that does so.
         self._connecting: dict[asyncio.Task[Any], tuple[Connection, socket.socket]] = {}
         self._successors: list[str] = []
         self._lifespan: Lifespan | None = None
-        self._uvicorn: Any = None  # the config and state that its WebSockets share
-        self._turn = self._second = 0
+        self._uvicorn: Any = None  # uvicorn's (config, state), shared by all WebSockets
+        self._turn = self._date_second = 0  # the round-robin position among successors, and the time of `_date`
         self._date = b""
 
     async def start(self) -> None:
@@ -164,13 +164,22 @@ class HTTPServer:
 
     def register(self) -> bool:
         """Register with the listener, which may have restarted. Return whether the listening socket is needed."""
-        connections = [one for one in self.connections if isinstance(one, Connection) and one.journal_entry.slot]
-        kept = {one.journal_entry.slot: one.transport.get_extra_info("socket").fileno() for one in connections}
-        kept |= {
-            one.journal_entry.slot: found.fileno() for one, found in self._connecting.values() if one.journal_entry.slot
+        connections = [
+            protocol
+            for protocol in self.connections
+            if isinstance(protocol, Connection) and protocol.journal_entry.slot
+        ]
+        descriptors = {
+            protocol.journal_entry.slot: protocol.transport.get_extra_info("socket").fileno()
+            for protocol in connections
         }
-        with contextlib.suppress(OSError):  # it was killed; the controller repeats this for its successor
-            self._failover_client.register(self._listening, kept)
+        descriptors |= {
+            protocol.journal_entry.slot: connection.fileno()
+            for protocol, connection in self._connecting.values()
+            if protocol.journal_entry.slot
+        }
+        with contextlib.suppress(OSError):  # the listener is down; the controller calls this again after its restart
+            self._failover_client.register(self._listening, descriptors)
         return self._listening is None
 
     async def stop(self, timeout_s: float, successors: Sequence[str]) -> None:
@@ -188,7 +197,7 @@ class HTTPServer:
                 while self.connections or self._connecting:
                     self._idle.clear()
                     await self._idle.wait()
-                while self._lifespan is not None and self._limiter.ongoing:  # background tasks may need what it holds
+                while self._lifespan is not None and self._limiter.ongoing:  # background tasks may use lifespan state
                     await asyncio.sleep(TRANSFER_DELAY_S)
         for connection in list(self.connections):
             connection.shutdown()
@@ -232,15 +241,15 @@ class HTTPServer:
             state.connections = self.connections
             self._uvicorn = config, state
         config, state = self._uvicorn
-        made: Any = config.ws_protocol_class
-        return made(config=config, server_state=state, app_state=self.app_state)
+        protocol_class: Any = config.ws_protocol_class
+        return protocol_class(config=config, server_state=state, app_state=self.app_state)
 
     @property
     def date(self) -> bytes:
         """The Date header line for the current second."""
         now = int(time.time())
-        if now != self._second:
-            self._second = now
+        if now != self._date_second:
+            self._date_second = now
             self._date = b"date: %b" % formatdate(now, usegmt=True).encode()
         return self._date
 
@@ -251,19 +260,19 @@ class HTTPServer:
             while True:
                 data, descriptors = failover.receive(self._inbox)
                 if descriptors:
-                    self._received(data, descriptors)
+                    self._on_datagram(data, descriptors)
 
-    def _received(self, data: bytes, descriptors: list[int]) -> None:
+    def _on_datagram(self, data: bytes, descriptors: list[int]) -> None:
         for receipt in descriptors[1:]:  # see `send_connection`
             os.close(receipt)
-        found = socket.socket(fileno=descriptors[0])
-        found.setblocking(False)
+        received = socket.socket(fileno=descriptors[0])
+        received.setblocking(False)
         kind = data[:1]
         if kind == LISTEN:
-            self._listening = found
+            self._listening = received
             self._start_accepting()
         else:
-            self._begin(found, data[1:], is_retry=kind == RETRY)
+            self._set_up_connection(received, data[1:], is_retry=kind == RETRY)
 
     def _start_accepting(self) -> None:
         if self._listening is not None and not self.retiring:
@@ -274,20 +283,21 @@ class HTTPServer:
         assert self._listening is not None
         connection = accept(self._listening, self._start_accepting)
         if connection is not None:
-            self._begin(connection, None)
+            self._set_up_connection(connection, None)
 
-    def _begin(self, connection: socket.socket, head: bytes | None, *, is_retry: bool = False) -> None:
+    def _set_up_connection(self, connection: socket.socket, head: bytes | None, *, is_retry: bool = False) -> None:
         protocol = Connection(self, head, is_retry=is_retry)
-        protocol.journal_entry.begin(connection, head)  # now: until the listener has it, it dies with this process
-        limit_s = READ_TIMEOUT_S if self._ssl else None
-        made = self.loop.connect_accepted_socket(
-            lambda: protocol, connection, ssl=self._ssl, ssl_handshake_timeout=limit_s
+        # Report the connection at once. Until the listener has a duplicate, it would be lost if this process died.
+        protocol.journal_entry.begin(connection, head)
+        handshake_timeout_s = READ_TIMEOUT_S if self._ssl else None
+        setup = self.loop.connect_accepted_socket(
+            lambda: protocol, connection, ssl=self._ssl, ssl_handshake_timeout=handshake_timeout_s
         )
-        task = self.loop.create_task(made)
+        task = self.loop.create_task(setup)
         self._connecting[task] = protocol, connection
-        task.add_done_callback(self._begun)
+        task.add_done_callback(self._on_setup_done)
 
-    def _begun(self, task: Any) -> None:
+    def _on_setup_done(self, task: Any) -> None:
         protocol, _ = self._connecting.pop(task)
         self.connection_ended()
         if not task.cancelled() and task.exception() is not None:
@@ -297,12 +307,12 @@ class HTTPServer:
     def send(self, path: str, transport: Any, head: bytes, slot: int) -> bool:
         """Transfer a connection to the replica at `path`. Return whether that succeeded."""
         if transport.get_extra_info("sslcontext") is not None:
-            return False  # the keys of the connection are in this process
+            return False  # the TLS session keys cannot leave this process
         if self._failover_client.move(slot, path, head):
             return True
         try:
             send_connection(path, transport.get_extra_info("socket").fileno(), head)
-        except OSError as error:  # that replica has just died; the listener knows another one
+        except OSError as error:  # the destination has just died; the listener can choose another replica
             if not self._failover_client.move(slot, path, head, failover.SEND_TIMEOUT_S):
                 _log.warning("cannot transfer a connection to another replica: %s", error)
                 return False
@@ -328,40 +338,40 @@ class HTTPServer:
         Args:
             connection: Its connection, or None if the request cannot be transferred to another replica.
         """
-        began = time.perf_counter()
-        kind, path, http, passed_here = scope["type"], scope["path"], self._http, forwarding.FORWARDED in scope
+        started_at = time.perf_counter()
+        kind, path, http, was_forwarded = scope["type"], scope["path"], self._http, forwarding.FORWARDED in scope
         headers, method = dict(scope["headers"]), scope.get("method", "WS")
-        if known := headers.get(b"x-request-id"):
-            request_id, response.request_id = escape_unprintable(known.decode("latin-1")), known
+        if client_request_id := headers.get(b"x-request-id"):
+            request_id, response.request_id = escape_unprintable(client_request_id.decode("latin-1")), client_request_id
         else:
             request_id = self._rng.getrandbits(128).to_bytes(16).hex()
             response.request_id = request_id.encode()
             scope["headers"].append((b"x-request-id", response.request_id))
-        model_id, limit = "", http.request_timeout_s
+        model_id, timeout_s = "", http.request_timeout_s
         if not self._rare_headers.isdisjoint(headers):
-            if self._rare_headers is not _RARE_HEADERS and not passed_here:
+            if self._rare_headers is not _RARE_HEADERS and not was_forwarded:
                 self._warn_of_local_proxy(scope, headers)
-            asked = headers.get(b"serve_multiplexed_model_id") or headers.get(b"serve-multiplexed-model-id", b"")
-            model_id, limit = asked.decode(errors="replace"), self._limit(headers)
+            model_header = headers.get(b"serve_multiplexed_model_id") or headers.get(b"serve-multiplexed-model-id", b"")
+            model_id, timeout_s = model_header.decode(errors="replace"), self._request_timeout(headers)
             if kind == "http" and b"transfer-encoding" in headers:
                 receive = LimitedReceive(receive, http.max_body_bytes)
         context.request.set(RequestContext(request_id, model_id, method in IDEMPOTENT_METHODS))
-        if passed_here:
+        if was_forwarded:
             path = path.removeprefix(http.root_path)  # added by the forwarding host
         route = self.routes.find(path)
         run = self._run
         if route is not None and route.app != self._app:
             run = functools.partial(self._relay, route.app)
-            route = None if passed_here else route
-        refusal = self._builtin_response(path, headers, route)
-        if refusal is not None and refusal.status == 401 and route is not None and is_preflight(method, headers):
+            route = None if was_forwarded else route
+        builtin = self._builtin_response(path, headers, route)
+        if builtin is not None and builtin.status == 401 and route is not None and is_preflight(method, headers):
             if route.app != self._app or isinstance(self._servable.asgi, forwarding.Relay):
-                refusal = None  # the replica to which it is relayed decides in the same way
+                builtin = None  # the replica to which it is relayed decides in the same way
             elif (cors := find_cors_middleware(self._servable.asgi)) is not None:
                 await cors(scope, receive, response.send)  # the middleware responds; the application does not run
                 return
-        if refusal is not None:
-            await send_text(kind, response.send, refusal)
+        if builtin is not None:
+            await send_text(kind, response.send, builtin)
             return
         assert route is not None, "a request without a route was rejected above"
         if model_id and connection is not None and self._transfer_to_model(connection, model_id, route):
@@ -370,11 +380,11 @@ class HTTPServer:
         if http.root_path:
             scope["path"] = http.root_path + path
         try:
-            if limit is None or kind != "http":
+            if timeout_s is None or kind != "http":
                 await run(connection, scope, receive, response.send)
             else:
                 await run_with_timeout(
-                    limit, functools.partial(run, connection, scope, receive), response.send, request_id
+                    timeout_s, functools.partial(run, connection, scope, receive), response.send, request_id
                 )
         except asyncio.CancelledError:
             return  # only a client's disconnect cancels it
@@ -385,9 +395,9 @@ class HTTPServer:
                 raise  # the caller logs it
             await send_text(kind, response.send, self._error_response(error, request_id, path))
         finally:
-            # otherwise the receiving replica counts it
-            if response.status and passed_here == (forwarding.FORWARDED in scope):
-                self._metrics.record(method, path, response.status, time.perf_counter() - began)
+            # A request that this replica has forwarded is counted by the replica that ran it.
+            if response.status and was_forwarded == (forwarding.FORWARDED in scope):
+                self._metrics.record(method, path, response.status, time.perf_counter() - started_at)
 
     def _warn_of_local_proxy(self, scope: Any, headers: dict[bytes, bytes]) -> None:
         """Warn once if a proxy on this host sends headers that uvicorn would trust."""
@@ -411,36 +421,37 @@ class HTTPServer:
         connection.transfer(path)
         return True
 
-    def _limit(self, headers: dict[bytes, bytes]) -> float | None:
+    def _request_timeout(self, headers: dict[bytes, bytes]) -> float | None:
         """Return the timeout of a request in seconds, or None."""
-        limit = self._http.request_timeout_s
-        asked = headers.get(b"x-request-timeout-seconds")
-        if asked is not None:
+        timeout_s = self._http.request_timeout_s
+        requested = headers.get(b"x-request-timeout-seconds")
+        if requested is not None:
             with contextlib.suppress(ValueError):
-                if float(asked) > 0:
-                    limit = min(float(asked), limit or float("inf"))
-        return limit
+                if float(requested) > 0:
+                    timeout_s = min(float(requested), timeout_s or float("inf"))
+        return timeout_s
 
     async def _run(self, connection: Connection | None, scope: Any, receive: Any, send: Any) -> None:
         """Run a request once it has a slot, here or on another host."""
-        here = self._limiter.try_acquire()
-        if not here and self._limiter.is_paused and _is_from_this_process(scope):  # `reconfigure` is waiting for it
+        has_slot = self._limiter.try_acquire()
+        # A request that `reconfigure` sends to its own replica bypasses the pause, which would otherwise deadlock.
+        if not has_slot and self._limiter.is_paused and _is_from_this_process(scope):
             if connection is not None:
                 connection.mark_running(scope["method"])
             await self._asgi(scope, receive, send)
             return
-        here = here or await self._wait_for_slot(connection)
+        has_slot = has_slot or await self._wait_for_slot(connection)
         try:
             if connection is not None:
                 connection.mark_running(scope["method"])
-            if here and connection is None and scope["type"] == "websocket":
+            if has_slot and connection is None and scope["type"] == "websocket":
                 await self._run_websocket(scope, receive, send)
-            elif here:
+            elif has_slot:
                 await self._asgi(scope, receive, send)
             else:
                 await forwarding.Relay(self._app, self._deployment, prefer_remote=True)(scope, receive, send)
         finally:
-            if here:
+            if has_slot:
                 self._limiter.release()
 
     async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
@@ -468,8 +479,8 @@ class HTTPServer:
                 if connection in self._queue:
                     del self._queue[connection]
                     raise BackPressureError("all replicas are busy")
-            elif self._moving is None:
-                self._moving = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
+            elif self._transfer_timer is None:
+                self._transfer_timer = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
         try:
             await self._limiter.acquire(evictable=connection is not None)
         except ElsewhereError:
@@ -487,10 +498,10 @@ class HTTPServer:
 
     def _transfer_queued(self) -> None:
         """Transfer queued requests to local replicas that have free slots."""
-        if self._moving is not None:
-            self._moving.cancel()
-            self._moving = None
-        waiting = [one for one in self._queue if one.may_move]
+        if self._transfer_timer is not None:
+            self._transfer_timer.cancel()
+            self._transfer_timer = None
+        waiting = [connection for connection in self._queue if connection.may_move]
         for path in self.routes.own_sockets():
             if path != self._path and waiting:
                 slots = read_capacity(f"{path}.board")
@@ -499,9 +510,9 @@ class HTTPServer:
                     connection.transfer(path)
                 waiting = waiting[slots:]
         if self._queue:
-            self._moving = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
-            if self._asking is None or self._asking.done():
-                self._asking = self.loop.create_task(self._offload_to_other_host())
+            self._transfer_timer = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
+            if self._offload_task is None or self._offload_task.done():
+                self._offload_task = self.loop.create_task(self._offload_to_other_host())
 
     async def _offload_to_other_host(self) -> None:
         """Evict as many queued requests as a replica on another host has free slots."""
@@ -548,11 +559,11 @@ class HTTPServer:
         """Return the response for an exception, and log it if it comes from user code."""
         path = escape_unprintable(path)
         if isinstance(error, BackPressureError):
-            wait = max(1, round(self._backpressure.get("retry_after_s", 1)))
+            retry_after_s = max(1, round(self._backpressure.get("retry_after_s", 1)))
             return TextResponse(
                 self._backpressure.get("status_code", 503),
                 "all replicas are busy; retry later",
-                [(b"retry-after", b"%d" % wait)],
+                [(b"retry-after", b"%d" % retry_after_s)],
             )
         if isinstance(error, DeploymentUnavailableError):
             _log.error("request %s to %s failed: %s", request_id, path, error)  # may quote a replica's stderr
@@ -571,19 +582,19 @@ class HTTPServer:
         return TextResponse(500, f"Internal Server Error. Request {request_id}")
 
 
-def _behind_proxies(response: Any, proxies: list[str] | str) -> Any:
+def _behind_proxies(handle: Any, proxies: list[str] | str) -> Any:
     """Wrap `HTTPServer.handle` so that it takes the client and scheme from the headers of trusted proxies."""
     from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
-    async def nothing(*_: Any) -> None:
-        """Leave the scope as the middleware has changed it."""
+    async def no_app(*_: Any) -> None:
+        """Do nothing. The middleware is called only for its changes to the scope."""
 
-    correct: Any = ProxyHeadersMiddleware(nothing, proxies)
+    apply_headers: Any = ProxyHeadersMiddleware(no_app, proxies)
 
-    async def entry_point(connection: Connection | None, scope: Any, receive: Any, sent: Any) -> None:
+    async def entry_point(connection: Connection | None, scope: Any, receive: Any, response: Any) -> None:
         if forwarding.FORWARDED not in scope:  # otherwise the forwarding host has already done this
-            await correct(scope, None, None)
-        await response(connection, scope, receive, sent)
+            await apply_headers(scope, None, None)
+        await handle(connection, scope, receive, response)
 
     return entry_point
 
@@ -601,7 +612,7 @@ def _is_from_this_process(scope: Any) -> bool:
             was_blocking = os.get_blocking(descriptor)
             candidate = socket.socket(fileno=descriptor)
             try:
-                if candidate.gettimeout() is not None:  # a default timeout has made it non-blocking
+                if candidate.gettimeout() is not None:  # with a default timeout, wrapping it made it non-blocking
                     os.set_blocking(descriptor, was_blocking)
                 if (candidate.getsockname()[1:2], candidate.getpeername()[1:2]) == ((client_port,), (server_port,)):
                     return True

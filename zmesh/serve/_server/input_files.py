@@ -1,4 +1,4 @@
-"""Records the files from which a replica was built, so that an update can tell whether a new one would differ."""
+"""Records the files from which a replica was built, so that an update can tell whether a new replica would differ."""
 
 import contextlib
 import os
@@ -15,7 +15,7 @@ FILES_MAX = 10_000
 
 
 class InputFiles:
-    """The modules of this process, and the files that the user's constructor reads but that it never writes."""
+    """The modules of this process, and the files that the user's constructor reads and the replica never writes."""
 
     def __init__(self) -> None:
         self._started_ns = time.time_ns()
@@ -35,7 +35,7 @@ class InputFiles:
                 file, _mode, flags = details
                 self._add(file, flags)
 
-        if not self._has_hook:  # it cannot be removed, and runs for each audited call, such as id()
+        if not self._has_hook:  # add only one: an audit hook is permanent, and slows audited calls such as id()
             self._has_hook = True
             sys.addaudithook(on_event)
         try:
@@ -47,26 +47,26 @@ class InputFiles:
         is_output = flags & (os.O_WRONLY | os.O_RDWR)
         if not (is_output or self._is_recording) or not isinstance(file, str | os.PathLike):
             return
-        with contextlib.suppress(Exception):  # it must not fail the user's call
+        with contextlib.suppress(Exception):  # an error in the audit hook would fail the user's `open`
             path = os.path.abspath(file)
             if path in self._versions:
                 if is_output:
                     self._versions[path] = None
-            elif self._is_recording and len(self._versions) < FILES_MAX and self._is_own(path):
+            elif self._is_recording and len(self._versions) < FILES_MAX and self._is_user_file(path):
                 self._versions[path] = None if is_output else _version(path)
 
-    def _is_own(self, path: str) -> bool:
+    def _is_user_file(self, path: str) -> bool:
         return not path.startswith(self._excluded) and "__pycache__" not in path
 
     def have_changed(self) -> bool:
         """Return whether a file has been modified or replaced. A deleted one does not count."""
-        for path, before in self._versions.copy().items():
-            if before is not None and _version(path) not in (None, before):
+        for path, recorded in self._versions.copy().items():
+            if recorded is not None and _version(path) not in (None, recorded):
                 return True
         for module in sys.modules.copy().values():
-            with contextlib.suppress(Exception):  # it has no file
+            with contextlib.suppress(Exception):  # the module has no file
                 path = vars(module)["__file__"]
-                if self._is_own(path) and os.stat(path).st_ctime_ns > self._started_ns:
+                if self._is_user_file(path) and os.stat(path).st_ctime_ns > self._started_ns:
                     return True
         return False
 

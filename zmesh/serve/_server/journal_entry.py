@@ -9,7 +9,7 @@ from zmesh.serve._server import journal
 from zmesh.serve._server.failover import FailoverClient
 from zmesh.serve._server.journal import INCOMPLETE, RECEIVED, RESPONSE_END, SENT, SLOT_DATA_BYTES, STATE, WAITING
 
-_NOWHERE = memoryview(bytearray(32)).cast("Q")
+_DUMMY_COUNTERS = memoryview(bytearray(32)).cast("Q")
 
 
 class JournalEntry:
@@ -31,7 +31,7 @@ class JournalEntry:
     def __init__(self, failover: FailoverClient | None, spare: memoryview) -> None:
         self._failover = failover
         self._spare = spare
-        self._filled = 0  # bytes of the request that were read
+        self._filled = 0  # bytes of the current request in the slot
         self._received = self.sent = 0  # bytes since the connection began
         self._detach()
 
@@ -51,8 +51,8 @@ class JournalEntry:
                 self.buffer[: len(first)] = first
                 self.commit(len(first))
                 self._received += len(head) - len(first)
-                self._append(head[SLOT_DATA_BYTES:])
-        # last, because the listener closes a connection whose slot is empty
+                self._append_overflow(head[SLOT_DATA_BYTES:])
+        # This must come last, because the listener closes a dead replica's connection if its slot is still FREE.
         self._failover.keep(connection.fileno(), self.slot)
 
     @property
@@ -67,25 +67,27 @@ class JournalEntry:
             counters[RECEIVED] = self._received
             counters[SENT] = self.sent
             counters[STATE] = WAITING
-            counters[RESPONSE_END] = 0  # last: until now, the listener sees a complete response
+            # This must be written last. If the process dies before it, the listener sees a complete response, and
+            # ignores the other counters.
+            counters[RESPONSE_END] = 0
             if self._filled == SLOT_DATA_BYTES:
                 self._journal.drop_overflow(self.slot)
             self._filled = 0
             self.buffer = self._slot_buffer
             self.is_transferable = True
 
-    def commit(self, number: int) -> memoryview:
-        """Account for `number` bytes that were read into `buffer`, and return them."""
-        room = self.buffer
-        self._received += number
-        if room is self._spare:
-            self._append(room[:number])
+    def commit(self, nbytes: int) -> memoryview:
+        """Account for `nbytes` bytes that were read into `buffer`, and return them."""
+        filled = self.buffer
+        self._received += nbytes
+        if filled is self._spare:
+            self._append_overflow(filled[:nbytes])
         else:
-            self._filled += number
-            self.buffer = room[number:] or self._spare
-        return room[:number]
+            self._filled += nbytes
+            self.buffer = filled[nbytes:] or self._spare
+        return filled[:nbytes]
 
-    def _append(self, data: bytes | memoryview) -> None:
+    def _append_overflow(self, data: bytes | memoryview) -> None:
         if data and self.is_transferable and not self._journal.append(self.slot, data):
             self.mark_incomplete()
 
@@ -117,7 +119,7 @@ class JournalEntry:
 
     def _detach(self) -> None:
         self.slot, self.is_transferable = 0, False
-        self.counters, self.buffer, self._slot_buffer = _NOWHERE, self._spare, memoryview(b"")
+        self.counters, self.buffer, self._slot_buffer = _DUMMY_COUNTERS, self._spare, memoryview(b"")
 
     def end(self, transport: Any) -> None:
         """Shut down a closed connection, which the listener's duplicate would otherwise keep open."""

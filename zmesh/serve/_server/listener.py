@@ -29,16 +29,16 @@ from zmesh.serve._server.user_callable import wait_forever
 from zmesh.serve._system_actors import PRELOAD_MODULES, other_listeners, this_host
 from zmesh.serve.config import HTTPOptions
 
-LISTEN = b"L"  # the datagram carries the listening socket
+LISTEN = b"L"  # the kind of datagram that carries the listening socket; see failover.py for the others
 FAILOVER_SOCKET = "door"  # file name of the socket on which replicas report their connections
 PORT_FILE = "port"  # stores the port number for a restarted listener
-READER_TIMEOUT_S = 1.0  # a reader that has not polled again by then is considered gone
+READER_TIMEOUT_S = 1.0  # a router that does not poll again within this time is considered gone
 SOCKET_HANDOVER_TIMEOUT_S = 10.0  # how long a restarted listener waits for a replica to return the socket
 BACKLOG = 2048
-DISCOVERY_INTERVAL_S = 2.0  # between checks for new hosts; callers notice dead ones immediately
+DISCOVERY_INTERVAL_S = 2.0  # between checks for new hosts; dead hosts are noticed sooner, by failing calls
 JOIN_TIMEOUT_S = 30.0  # how long a new listener waits for the applications of other hosts
-REQUEST_TIMEOUT_S = 10.0  # for a request that no application handles
-PEEK_TIMEOUT_S = 1.0  # a client that has sent nothing by then is not taken for a health check
+REQUEST_TIMEOUT_S = 10.0  # time limit for a request to which the listener responds itself
+PEEK_TIMEOUT_S = 1.0  # a client that sends nothing for this long is assumed not to be a health check
 HEALTH_CHECKS = (b"GET /-/healthz", b"HEAD /-/healthz")
 NOT_FOUND = closing_response("404 Not Found", "no application is running")
 STARTING = closing_response("503 Service Unavailable", "the application is starting")
@@ -50,6 +50,9 @@ WAITING_CLIENT = "door"  # the source of the load report for an HTTP client that
 
 class Listener:
     """The listener actor. Each host that takes part in Serve has one.
+
+    Drivers, routers and listeners of other releases call its public methods, so their names, arguments and results must
+    stay compatible.
 
     Args:
         http: The HTTP options.
@@ -63,19 +66,19 @@ class Listener:
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
         self._listening: socket.socket | None = None
         self._opening = asyncio.Lock()
-        self._offered = asyncio.Event()
+        self._has_socket = asyncio.Event()  # set once this listener has the listening socket
         self._table: AppTable = {}
         self._starting: dict[str, Any] = {}  # {application: the controller of its starting version}
         self._failed: set[str] = set()  # applications whose last start failed
-        self._opened_port = False  # also False if replicas returned it after a restart
-        self._port_error = ""  # why the latest attempt to open it failed
+        self._opened_port = False  # stays False if replicas returned the socket after a restart
+        self._port_error = ""  # why the latest attempt to open the port failed
         self._version = 0
-        self._ended: dict[str, float] = {}  # {application: timestamp of the latest deleted version}
+        self._deleted_at: dict[str, float] = {}  # {application: timestamp of the latest deleted version}
         self._readers: dict[str, int] = {}  # {reader that polls the table: the version that it has}
         self._changed = asyncio.Condition()
         self._responders: set[asyncio.Task[None]] = set()  # for clients that find no application or no replica
         self._turn = 0
-        self._woken_version = -1  # of the table, when its applications were last asked for replicas
+        self._scale_up_version = -1  # the table version at which controllers were last asked to start replicas
         self._failover: FailoverManager | None = None
         self._joining = asyncio.Lock()
         self._has_joined = False
@@ -114,19 +117,19 @@ class Listener:
     async def _open(self) -> None:
         self._ensure_failover()
         path, http = os.path.join(self._directory, PORT_FILE), self._http
-        before = os.path.exists(path)
-        if before:
+        was_restarted = os.path.exists(path)
+        if was_restarted:
             with open(path, "rb") as file:
                 http = replace(http, port=int(file.read()))
         try:
-            self._adopt_socket(_open(http))
+            self._adopt_socket(_bind_port(http))
             self._opened_port = True
         except ConfigError:
-            if not before:
+            if not was_restarted:
                 raise
-            # the replicas still hold the previous listener's socket
+            # The port is in use because replicas still hold the previous listener's socket. Wait until one returns it.
             async with asyncio.timeout(SOCKET_HANDOVER_TIMEOUT_S):
-                await self._offered.wait()
+                await self._has_socket.wait()
         assert self._listening is not None
         with open(path, "wb") as file:
             file.write(b"%d" % self._listening.getsockname()[1])
@@ -145,7 +148,7 @@ class Listener:
         """Adopt a listening socket, unless this listener already has one."""
         if self._listening is None:
             self._listening = listening
-            self._offered.set()
+            self._has_socket.set()
         elif listening is not self._listening:
             listening.close()
 
@@ -210,16 +213,24 @@ class Listener:
 
     async def _join(self) -> None:
         listeners = await event_loop.in_thread(list, other_listeners())
-        replies = await asyncio.gather(*(one.controllers.remote() for _, one in listeners), return_exceptions=True)
-        found = {key: one for reply in replies if isinstance(reply, dict) for key, one in reply.items()}
+        replies = await asyncio.gather(
+            *(listener.controllers.remote() for _, listener in listeners), return_exceptions=True
+        )
+        controllers = {
+            key: controller for reply in replies if isinstance(reply, dict) for key, controller in reply.items()
+        }
         await asyncio.gather(
-            *(one.add_hosts.remote([this_host()]) for (name, _), one in found.items() if name not in self._table)
+            *(
+                controller.add_hosts.remote([this_host()])
+                for (name, _), controller in controllers.items()
+                if name not in self._table
+            )
         )
 
     async def begin_start(self, name: str, controller: Any) -> Any:
         """Record that a version is starting. Return the controller of another version that still is, or None."""
-        before, self._starting[name] = self._starting.get(name), controller
-        return None if before == controller else before
+        previous, self._starting[name] = self._starting.get(name), controller
+        return None if previous == controller else previous
 
     async def end_start(self, name: str, controller: Any, failed: bool = False) -> None:
         """Record that a version has started, or has failed to start."""
@@ -233,16 +244,16 @@ class Listener:
 
     async def new_timestamp(self, name: str) -> float:
         """Return a timestamp for a new version that is later than all known ones, even if the hosts' clocks differ."""
-        return max(time.time(), self._latest(name) + 0.001)
+        return max(time.time(), self._latest_timestamp(name) + 0.001)
 
-    def _latest(self, name: str) -> float:
-        return max(self._table[name]["created_at"] if name in self._table else 0.0, self._ended.get(name, 0.0))
+    def _latest_timestamp(self, name: str) -> float:
+        return max(self._table[name]["created_at"] if name in self._table else 0.0, self._deleted_at.get(name, 0.0))
 
     async def version_state(self, name: str, created_at: float) -> str:
         """Return "deleted" or "replaced" for an obsolete version of an application, or "" for the latest."""
-        if created_at <= self._ended.get(name, 0.0):
+        if created_at <= self._deleted_at.get(name, 0.0):
             return "deleted"
-        return "replaced" if created_at < self._latest(name) else ""
+        return "replaced" if created_at < self._latest_timestamp(name) else ""
 
     async def publish(self, name: str, entry: AppEntry) -> None:
         """Store an application's entry in the table. Of two versions, the older one is asked to retire.
@@ -252,19 +263,19 @@ class Listener:
         if await self.version_state(name, entry["created_at"]):
             entry["controller"].retire.remote(self._table[name]["sockets"] if name in self._table else ())
             return
-        before = self._table[name]["controller"] if name in self._table else None
+        old_controller = self._table[name]["controller"] if name in self._table else None
         async with self._changed:
             self._table = {**self._table, name: entry}
             self._version += 1
             self._changed.notify_all()
         self._update_accepting()
-        if before is not None and before != entry["controller"]:
-            before.retire.remote(entry["sockets"])
+        if old_controller is not None and old_controller != entry["controller"]:
+            old_controller.retire.remote(entry["sockets"])
 
     async def unpublish(self, name: str) -> Any:
         """Remove an application from the table. Return its controller, or None if it is not running or starting."""
         async with self._changed:
-            self._ended[name] = self._latest(name)
+            self._deleted_at[name] = self._latest_timestamp(name)
             self._failed.discard(name)
             self._table = {**self._table}
             entry = self._table.pop(name, None)
@@ -278,8 +289,8 @@ class Listener:
     async def members(self, known: list[str]) -> list[str]:
         """Long poll: return the IDs of all live hosts, this one first, as soon as they differ from `known`."""
         while True:
-            found: tuple[list[str], bool] = await event_loop.in_thread(_members)
-            members, may_change = found
+            membership: tuple[list[str], bool] = await event_loop.in_thread(_members)
+            members, may_change = membership
             if members != known:
                 return members
             await (asyncio.sleep(DISCOVERY_INTERVAL_S) if may_change else wait_forever())
@@ -298,7 +309,7 @@ class Listener:
         loop.remove_reader(self._listening.fileno())
         if entries and not any(entry["sockets"] for entry in entries):
             loop.add_reader(self._listening.fileno(), self._accept_waiting_client)
-        elif not entries and (self._opened_port or self._ended):
+        elif not entries and (self._opened_port or self._deleted_at):
             loop.add_reader(self._listening.fileno(), self._respond_without_app)
 
     def _accept_waiting_client(self) -> None:
@@ -312,7 +323,8 @@ class Listener:
     async def _hold(self, connection: socket.socket) -> None:
         """Pass a connection to the next replica, unread. Respond here to a health check, or if none will start.
 
-        Reading a TLS connection would tie it to this process, so its requests fail as soon as constructors do.
+        A TLS connection cannot be passed on once it has been read, so its health checks cannot be recognized here. It
+        therefore gets a 503 as soon as constructors fail, even if a replica has started before.
         """
         with connection:
             if (await _peek(connection)).startswith(HEALTH_CHECKS):
@@ -321,27 +333,30 @@ class Listener:
                 response = closing_response("200 OK" if status == 200 else "503 Service Unavailable", text)
                 await _respond(connection, DRAINING if is_draining() else response, self._http)
                 return
-            hopeless = {Outage.BROKEN, Outage.FAILING} if self._http.ssl_certfile else {Outage.BROKEN}
+            fatal_outages = {Outage.BROKEN, Outage.FAILING} if self._http.ssl_certfile else {Outage.BROKEN}
             while True:
-                version, entries = self._version, [one for one in self._table.values() if one["prefix"] is not None]
+                version, entries = (
+                    self._version,
+                    [entry for entry in self._table.values() if entry["prefix"] is not None],
+                )
                 paths = [path for entry in entries for path in entry["sockets"]]
                 self._turn += 1
                 for path in paths[self._turn % max(1, len(paths)) :] + paths:
                     with contextlib.suppress(OSError):  # the replica has died
                         send_connection(path, connection.fileno(), b"")
                         return
-                if hopeless.issuperset(ingress_outages(self._table)):
+                if fatal_outages.issuperset(ingress_outages(self._table)):
                     await _respond(connection, FAILED if entries else NOT_FOUND, self._http)
                     return
-                if not paths and version != self._woken_version:
-                    self._woken_version = version
+                if not paths and version != self._scale_up_version:
+                    self._scale_up_version = version
                     for entry in entries:
                         entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.table(version), PEEK_TIMEOUT_S if paths else None)
 
-    def _spawn_responder(self, steps: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(steps)
+    def _spawn_responder(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._responders.add(task)
         task.add_done_callback(self._responders.discard)
 
@@ -377,7 +392,7 @@ def is_draining() -> bool:
 
 
 def _members() -> tuple[list[str], bool]:
-    """Return the IDs of the nodes that can serve, and whether more can join. A private node stays alone."""
+    """Return the IDs of the nodes that can serve, and whether more can join. None can join a private node."""
     hosts = cluster.compatible_node_ids()
     return hosts, len(hosts) > 1 or cluster.nodes()[0]["NodeManagerPort"] != 0
 
@@ -396,7 +411,7 @@ async def _peek(connection: socket.socket) -> bytes:
 
 
 async def _respond(connection: socket.socket, response: bytes, http: HTTPOptions) -> None:
-    """Send `response` to any request, except that a host that merely has no application passes health checks."""
+    """Read one request and send `response`. If that is NOT_FOUND, a health check gets 200 instead."""
     reader = asyncio.StreamReader()
     transport: Any = None
     try:
@@ -415,19 +430,19 @@ async def _respond(connection: socket.socket, response: bytes, http: HTTPOptions
         (transport or connection).close()
 
 
-def _open(http: HTTPOptions) -> socket.socket:
+def _bind_port(http: HTTPOptions) -> socket.socket:
     family = socket.AF_INET6 if ":" in http.host else socket.AF_INET
     # Naming the protocol makes asyncio disable Nagle's algorithm, which delays responses by 40 ms.
-    made = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    listening = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
-        made.bind((http.host, http.port))
-        made.listen(BACKLOG)
+        listening.bind((http.host, http.port))
+        listening.listen(BACKLOG)
     except OSError as error:
-        made.close()
+        listening.close()
         text = f"cannot listen on {http.host}:{http.port}: {error.strerror}"
         if error.errno in (errno.EADDRINUSE, errno.EACCES):
             text += ". Use serve.start(http_options={'port': 0}) to select a free port"
         raise ConfigError(text) from None
-    made.setblocking(False)
-    return made
+    listening.setblocking(False)
+    return listening

@@ -29,8 +29,8 @@ class Reconfigurer:
     def __init__(self, servable: UserCallable, limiter: ConcurrencyLimiter) -> None:
         self._servable, self._limiter = servable, limiter
         self._lock = asyncio.Lock()
-        self._wait_s = 0.0  # what is left of the time to wait for running requests
-        self._cause = ""  # why requests must wait until the call returns, if they must
+        self._wait_s = 0.0  # remaining time for which new requests may be paused while running ones finish
+        self._hold_reason = ""  # why requests are paused until `reconfigure` returns, or "" if they are not
         self._held_at = 0.0
         self._has_warned = False
 
@@ -43,7 +43,7 @@ class Reconfigurer:
         """
         function, is_async = self._servable.function("reconfigure")
         async with self._lock:
-            self._wait_s, self._cause = wait_s, ""
+            self._wait_s, self._hold_reason = wait_s, ""
             rejecting = asyncio.create_task(self._limiter.reject_paused(limit_s))
             try:
                 state = RequestState(self._servable.object)
@@ -61,8 +61,11 @@ class Reconfigurer:
 
     @types.coroutine
     def _run_in_steps(self, start: Callable[[], Any], state: RequestState) -> Generator[Any, Any, None]:
-        def check_assignments() -> None:  # by a thread or task that `reconfigure` has started
-            if not self._cause and (name := state.reassigned()):
+        """Drive the coroutine that `start` returns, and run each of its steps while no request is running."""
+
+        def check_assignments() -> None:
+            """Detect assignments between steps, by a thread or task that `reconfigure` has started."""
+            if not self._hold_reason and (name := state.reassigned()):
                 self._hold(f"changed {name!r} before it had finished")
 
         self._limiter.watch(check_assignments)
@@ -70,21 +73,23 @@ class Reconfigurer:
         coroutine, wait_s = start(), self._wait_s
         error: BaseException | None = None
         while True:
-            if self._wait_s < wait_s / 2 and not self._cause:  # keep enough time to wait before the final assignment
+            if (
+                self._wait_s < wait_s / 2 and not self._hold_reason
+            ):  # keep enough time to wait before the final assignment
                 self._hold("awaited more often than running requests could finish")
                 self._wait_s = wait_s
             try:
                 yield from self._drain().__await__()
-            except asyncio.CancelledError as cancellation:  # possibly by a timeout within `reconfigure`
+            except asyncio.CancelledError as cancellation:  # pass it on: `reconfigure` may have set a timeout
                 error = cancellation
-            before = None if self._cause else state.snapshot()
+            before = None if self._hold_reason else state.snapshot()
             try:
                 awaited = coroutine.send(None) if error is None else coroutine.throw(error)
             except StopIteration:
                 return
             if before is not None and (name := state.changed_since(before)):
                 self._hold(f"changed {name!r} before an `await`")
-            if not self._cause:
+            if not self._hold_reason:
                 self._limiter.resume()
             try:
                 error = None
@@ -93,7 +98,7 @@ class Reconfigurer:
                 error = caught
 
     async def _skip_long_requests(self) -> None:
-        """Wait for the running requests without a pause. No step will wait for those that remain, such as streams."""
+        """Wait for the running requests while admitting new ones. Later steps ignore any that remain, like streams."""
         deadline = time.monotonic() + self._wait_s
         while self._limiter.earlier and time.monotonic() < deadline:
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -107,23 +112,24 @@ class Reconfigurer:
         """Queue new requests, and wait for the running ones."""
         self._limiter.pause()
         while self._limiter.running > self._limiter.earlier and self._wait_s > 0:
-            began = time.monotonic()
+            started_at = time.monotonic()
             await asyncio.sleep(POLL_INTERVAL_S)
-            self._wait_s -= time.monotonic() - began
+            self._wait_s -= time.monotonic() - started_at
             if self._wait_s <= 0 and self._limiter.running > self._limiter.earlier:
                 self._warn_of_long_requests()
 
     def _hold(self, cause: str) -> None:
-        self._cause, self._held_at = cause, time.monotonic()
+        """Queue new requests until `reconfigure` returns."""
+        self._hold_reason, self._held_at = cause, time.monotonic()
         self._limiter.pause()
 
     def _warn_if_slow(self) -> None:
         seconds = time.monotonic() - self._held_at
-        if self._cause and seconds > SLOW_PAUSE_S and self._limiter.has_queued and not self._has_warned:
+        if self._hold_reason and seconds > SLOW_PAUSE_S and self._limiter.has_queued and not self._has_warned:
             self._has_warned = True
             _log.warning(
                 "requests were paused for %.1f s because reconfigure() %s. To keep serving, load into local variables "
                 "in an `async def`, and assign them after the last `await`",
                 seconds,
-                self._cause,
+                self._hold_reason,
             )

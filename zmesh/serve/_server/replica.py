@@ -28,10 +28,10 @@ from zmesh.serve.config import LoggingConfig
 from zmesh.serve.context import ReplicaContext, ReplicaRank, RequestContext
 from zmesh.serve.exceptions import RayServeException, RetiredError
 
-THREADS_MAX = 64  # synchronous methods that run at once in a replica
+THREADS_MAX = 64  # maximum number of synchronous methods that run at once in a replica
 _log = logging.getLogger("zmesh.serve")
 STREAM_FETCH_TIMEOUT_S = 10.0  # how long the rest of a response waits for the forwarding host to fetch it
-TRANSFERS_MAX = 16  # requests that another host may forward at a time
+TRANSFERS_MAX = 16  # maximum number of requests that another host may forward at a time
 RECONFIGURE_WAIT_S = 5.0  # how long `reconfigure` waits for running requests; a stream may never end
 RECONFIGURE_PAUSE_S = 60.0  # how long requests wait for `reconfigure` at most before they are rejected
 RECONFIGURE_ID = "zmesh-reconfigure"  # the request ID of the handle calls that `reconfigure` makes
@@ -40,6 +40,9 @@ _GENERATORS = (GeneratorType, AsyncGeneratorType)
 
 class Replica:
     """The replica actor. All methods run in its event loop.
+
+    Handles and replicas of other releases call its public methods, so their names, arguments and results must stay
+    compatible.
 
     Args:
         app: Name of the application.
@@ -62,7 +65,7 @@ class Replica:
         self._metrics = RequestMetrics(app, settings["name"], log=self._logging.enable_access_log)
         self._servable: UserCallable | None = None
         self._http_server: Any = None
-        self._lifespan: Lifespan | None = None  # only without an HTTP server, which has its own
+        self._lifespan: Lifespan | None = None  # used only if there is no HTTP server to run the lifespan
         # {ID of a forwarded request: (the request, a timer that drops it if nobody fetches the rest)}
         self._unfinished: dict[int, tuple[forwarding.ForwardedRequest, asyncio.TimerHandle]] = {}
         self._retiring = False
@@ -112,12 +115,12 @@ class Replica:
 
             internal.use_default_time_slices()
             http, _ = await listener.settings.remote()
-            known = await router.get_router(this_host())
+            app_router = await router.get_router(this_host())
             app = self._context.app_name
             self._http_server = HTTPServer(
-                app, servable, self._limiter, known, http, self._settings, path, self._metrics, is_draining
+                app, servable, self._limiter, app_router, http, self._settings, path, self._metrics, is_draining
             )
-            with self._inputs.recording([]):  # an ASGI app loads its model in its lifespan
+            with self._inputs.recording([]):  # an ASGI app may load its model in its lifespan
                 await self._http_server.start()
         elif servable.asgi is not None:
             self._lifespan = Lifespan(servable.asgi)
@@ -157,7 +160,7 @@ class Replica:
         """Handle a call from a handle. The RequestContext arrives as separate fields, which pickle faster."""
         self._check_open()
         context.request.set(RequestContext(request_id, model_id, repeatable))
-        status, began = "error", time.perf_counter()
+        status, started_at = "error", time.perf_counter()
         try:
             limiter = self._limiter
             if not limiter.try_acquire():
@@ -173,7 +176,7 @@ class Replica:
             status = "ok"
             return value
         finally:
-            self._metrics.record("CALL", method, status, time.perf_counter() - began)
+            self._metrics.record("CALL", method, status, time.perf_counter() - started_at)
 
     async def stream(
         self, method: str, request_id: str, model_id: str, repeatable: bool, /, *args: Any, **kwargs: Any
@@ -181,7 +184,7 @@ class Replica:
         """Handle a streaming call from a handle."""
         self._check_open()
         context.request.set(RequestContext(request_id, model_id, repeatable))
-        status, began = "error", time.perf_counter()
+        status, started_at = "error", time.perf_counter()
         try:
             async with self._limiter_for(request_id):
                 assert self._servable is not None
@@ -193,7 +196,7 @@ class Replica:
                     await items.aclose()  # type: ignore[attr-defined]  # an async generator
             status = "ok"
         finally:
-            self._metrics.record("CALL", method, status, time.perf_counter() - began)
+            self._metrics.record("CALL", method, status, time.perf_counter() - started_at)
 
     async def handle_forwarded(self, scope: Any, first: Any, forward_id: int) -> tuple[list[Any], bool]:
         """Handle a forwarded HTTP request; see forwarding.py.
@@ -213,7 +216,7 @@ class Replica:
             forwarded.close()
             raise
         if not forwarded.is_complete:
-            timer = asyncio.get_running_loop().call_later(STREAM_FETCH_TIMEOUT_S, self._forget, forward_id)
+            timer = asyncio.get_running_loop().call_later(STREAM_FETCH_TIMEOUT_S, self._drop_forwarded, forward_id)
             self._unfinished[forward_id] = forwarded, timer
         return messages, forwarded.is_complete
 
@@ -225,9 +228,9 @@ class Replica:
             while not forwarded.is_complete:
                 yield await forwarded.next()
         finally:
-            self._forget(forward_id)
+            self._drop_forwarded(forward_id)
 
-    def _forget(self, forward_id: int) -> None:
+    def _drop_forwarded(self, forward_id: int) -> None:
         """Drop a forwarded request: it is complete, its client has disconnected, or the forwarding host has died."""
         forwarded, _ = self._unfinished.pop(forward_id)
         forwarded.close()
@@ -243,7 +246,7 @@ class Replica:
             forwarded.put_message(message)
 
     def _limiter_for(self, request_id: str) -> ConcurrencyLimiter:
-        """Let calls from `reconfigure` bypass the pause, which would otherwise wait for them."""
+        """Return the limiter for a call. Calls from `reconfigure` bypass the pause, which would otherwise deadlock."""
         return self._reconfigure_limiter if request_id == RECONFIGURE_ID and self._limiter.is_paused else self._limiter
 
     def _check_open(self) -> None:
@@ -265,7 +268,7 @@ class Replica:
             context.request.reset(token)
 
     async def is_outdated(self) -> bool:
-        """Return whether a module, or a file that the constructor read, has changed since."""
+        """Return whether a module, or a file that the constructor read, has changed since the replica started."""
         return bool(await event_loop.in_background_thread(self._inputs.have_changed))
 
     async def check_health(self) -> dict[str, int]:
@@ -285,22 +288,22 @@ class Replica:
 
         Args:
             timeout_s: The time limit for all of this.
-            stay_s: Keep rejecting calls for at least this long. A call that met the exit instead would count as one
-                that may have run, and could not be retried.
+            stay_s: Keep rejecting calls for at least this long. A rejected call is always retried, whereas a call that
+                fails because the actor has exited may have run, and cannot be.
             sockets: The sockets of the replicas that take over the connections.
         """
         self._retiring = True
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         if self._http_server is not None:
             await self._http_server.stop(timeout_s, sockets)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(began + timeout_s):
-                while self._limiter.ongoing or asyncio.get_running_loop().time() < began + stay_s:
+            async with asyncio.timeout_at(started_at + timeout_s):
+                while self._limiter.ongoing or asyncio.get_running_loop().time() < started_at + stay_s:
                     await asyncio.sleep(0.01)
         await self._send_lifespan_event("shutdown")
         if self._servable is not None and hasattr(type(self._servable.object), "__del__"):
             try:
-                await self._servable.call("__del__", (), {})  # it would not run otherwise, and may be async
+                await self._servable.call("__del__", (), {})  # exiting would not call it, and it may be async
             except Exception:
                 _log.exception("__del__ of %s failed", self._context.deployment)
         exit_actor()

@@ -19,15 +19,15 @@ def start_log(config: LoggingConfig, replica: ReplicaContext) -> None:
         os.makedirs(config.logs_dir, exist_ok=True)
         handler = logging.FileHandler(os.path.join(config.logs_dir, f"replica_{name}.log"))
     handler.setFormatter((_JsonFormatter if config.encoding == "JSON" else _TextFormatter)(config, replica, name))
-    for one in map(logging.getLogger, LOGGERS):
-        one.setLevel(config.log_level)
-        one.handlers, one.propagate = [handler], False
+    for logger in map(logging.getLogger, LOGGERS):
+        logger.setLevel(config.log_level)
+        logger.handlers, logger.propagate = [handler], False
 
 
 class _TextFormatter(logging.Formatter):
     def __init__(self, config: LoggingConfig, replica: ReplicaContext, name: str) -> None:
-        more = "".join(f" %({one})s" for one in config.additional_log_standard_attrs)
-        super().__init__(f"%(levelname)s %(asctime)s {name} %(request_id)s{more} -- %(message)s")
+        extra = "".join(f" %({attribute})s" for attribute in config.additional_log_standard_attrs)
+        super().__init__(f"%(levelname)s %(asctime)s {name} %(request_id)s{extra} -- %(message)s")
 
     def format(self, record: logging.LogRecord) -> str:
         record.request_id = request.get().request_id
@@ -37,7 +37,7 @@ class _TextFormatter(logging.Formatter):
 class _JsonFormatter(logging.Formatter):
     def __init__(self, config: LoggingConfig, replica: ReplicaContext, name: str) -> None:
         super().__init__()
-        self._more = ("levelname", "filename", "lineno", *config.additional_log_standard_attrs)
+        self._attributes = ("levelname", "filename", "lineno", *config.additional_log_standard_attrs)
         self._static_fields = {
             "application": replica.app_name,
             "deployment": replica.deployment,
@@ -45,7 +45,7 @@ class _JsonFormatter(logging.Formatter):
         }
 
     def format(self, record: logging.LogRecord) -> str:
-        fields = {name: getattr(record, name) for name in self._more}
+        fields = {name: getattr(record, name) for name in self._attributes}
         fields |= self._static_fields | {"request_id": request.get().request_id}
         fields |= {"asctime": self.formatTime(record), "message": record.getMessage()}
         if record.exc_info:

@@ -12,22 +12,19 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any, Protocol
 
 from zmesh._base.escaping import escape_unprintable
 from zmesh._base.tracebacks import shorten
 
-if TYPE_CHECKING:
-    from zmesh.serve._server.connection import Connection
-
-_LINES = {one.value: b"HTTP/1.1 %d %b" % (one.value, one.phrase.encode()) for one in HTTPStatus}
-_FRAMING = frozenset((b"content-length", b"connection", b"transfer-encoding"))
-_IN_NAMES = b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyz"  # Source: RFC 9110, 5.6.2
-_IN_VALUES = bytes([9, *range(32, 127), *range(128, 256)])  # Source: RFC 9110, 5.5
+_STATUS_LINES = {status.value: b"HTTP/1.1 %d %b" % (status.value, status.phrase.encode()) for status in HTTPStatus}
+_FRAMING_HEADERS = frozenset((b"content-length", b"connection", b"transfer-encoding"))
+_HEADER_NAME_BYTES = b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyz"  # Source: RFC 9110, 5.6.2
+_HEADER_VALUE_BYTES = bytes([9, *range(32, 127), *range(128, 256)])  # Source: RFC 9110, 5.5
 _WITHOUT_BODY = (204, 304)  # Source: RFC 9112, 6.3
-SPOOLED_BYTES_MAX = 1_000_000_000  # for all spooled bodies of a replica; beyond it, the app reads from the client
-PIECE_BYTES = 256 * 1024  # an app receives a spooled body in chunks of this size
-_FAILED = b"Internal Server Error"
+SPOOLED_BYTES_MAX = 1_000_000_000  # total for a replica; beyond it, the app reads directly from the client
+CHUNK_BYTES = 256 * 1024  # an app receives a spooled body in chunks of this size
+_ERROR_BODY = b"Internal Server Error"
 
 _log = logging.getLogger("zmesh.serve")
 
@@ -45,10 +42,10 @@ def ends_response(message: Any) -> bool:
 
 def log_failure(text: str, error: Exception) -> None:
     """Log an exception from user code, with a traceback that starts in that code."""
-    last = error.__traceback__
+    full_traceback = error.__traceback__
     shorten(error)
-    if error.__traceback__ is None:  # it was raised by zmesh
-        BaseException.with_traceback(error, last)  # it may be a frozen dataclass
+    if error.__traceback__ is None:  # no frame belongs to user code, so restore the full traceback
+        BaseException.with_traceback(error, full_traceback)  # assignment would fail for a frozen dataclass
     _log.error("%s", escape_unprintable(text), exc_info=error)
 
 
@@ -62,7 +59,7 @@ class Spool:
     all_bytes = 0  # in this process
 
     def __init__(self) -> None:
-        self.nbytes = self._at = 0
+        self.nbytes = self._read_offset = 0
         self._file: IO[bytes] | None = None
 
     def write(self, data: bytes) -> bool:
@@ -83,9 +80,9 @@ class Spool:
         """Return the next chunk, or b"" after the last one."""
         if self._file is None:
             return b""
-        piece = os.pread(self._file.fileno(), min(PIECE_BYTES, self.nbytes - self._at), self._at)
-        self._at += len(piece)
-        return piece
+        chunk = os.pread(self._file.fileno(), min(CHUNK_BYTES, self.nbytes - self._read_offset), self._read_offset)
+        self._read_offset += len(chunk)
+        return chunk
 
     def close(self) -> None:
         """Remove the file."""
@@ -93,6 +90,35 @@ class Spool:
             self._file.close()
             self._file = None
             Spool.all_bytes -= self.nbytes
+
+
+class _DateSource(Protocol):
+    @property
+    def date(self) -> bytes:
+        """The current Date header line."""
+
+
+class ClientConnection(Protocol):
+    """What a request needs from its connection. `Connection` implements it."""
+
+    transport: Any
+    drained: asyncio.Event | None
+
+    @property
+    def server(self) -> _DateSource:
+        """The HTTP server that accepted the connection."""
+
+    def resume_body(self) -> None:
+        """Resume reading the request body."""
+
+    def send_continue(self) -> None:
+        """Send 100 Continue."""
+
+    def write(self, data: bytes, *, last: bool) -> None:
+        """Write a part of the response."""
+
+    def finish_response(self, *, keep_alive: bool) -> None:
+        """Continue with the next request, or close the connection."""
 
 
 class RequestCycle:
@@ -111,16 +137,16 @@ class RequestCycle:
 
     __slots__ = (
         "_body",
+        "_body_consumed",
         "_complete",
         "_connection",
         "_head",
         "_is_chunked",
         "_is_stream",
         "_keep_alive",
-        "_left",
         "_receivable",
+        "_remaining_bytes",
         "_spool",
-        "_taken",
         "body_complete",
         "expects_continue",
         "is_disconnected",
@@ -129,26 +155,27 @@ class RequestCycle:
         "status",
     )
 
-    def __init__(self, connection: "Connection", scope: dict[str, Any], keep_alive: bool) -> None:
+    def __init__(self, connection: ClientConnection, scope: dict[str, Any], keep_alive: bool) -> None:
         self.scope = scope
         self.request_id = b""
         self.status = 0
-        expects = dict(scope["headers"]).get(b"expect")  # Source: RFC 9110, 10.1.1, for the case and for HTTP/1.0
+        # The value is case-insensitive, and is ignored in HTTP/1.0. Source: RFC 9110, 10.1.1.
+        expects = dict(scope["headers"]).get(b"expect")
         self.expects_continue = (
             expects is not None and expects.lower() == b"100-continue" and scope["http_version"] != "1.0"
         )
         self.body_complete = False
         self._connection = connection
         self._keep_alive = keep_alive
-        self._body = b""  # what the app has not received yet
+        self._body = b""  # buffered body that the app has not received yet
         self._spool: Spool | None = None  # the part of the body before `_body`
-        self._taken = False  # the app has received the whole body
+        self._body_consumed = False  # the app has received the whole body
         self.is_disconnected = self._complete = False
         self._receivable: asyncio.Event | None = None  # set when there is something to receive
         self._head = b""  # response headers that are not written yet
-        self._left = 0  # remaining bytes of the response body
+        self._remaining_bytes = 0  # remaining bytes of the response body
         self._is_stream = False  # the response has no Content-Length
-        self._is_chunked = False  # and uses chunks; in HTTP/1.0 it ends when the connection closes
+        self._is_chunked = False  # the stream is chunked; in HTTP/1.0, closing the connection ends it instead
 
     # The request, as the connection reads it.
 
@@ -203,8 +230,8 @@ class RequestCycle:
         try:
             await app(self._connection, self.scope, self.receive, self)
         except Exception as error:
-            how = "failed" if self._complete else "failed while sending its response"  # it may raise after responding
-            log_failure(f"request {self.request_id.decode('latin-1')} to {self.scope['path']} {how}", error)
+            outcome = "failed" if self._complete else "failed while sending its response"  # e.g. in a background task
+            log_failure(f"request {self.request_id.decode('latin-1')} to {self.scope['path']} {outcome}", error)
         if self.is_disconnected or self._complete:
             return
         if self.status:
@@ -214,9 +241,9 @@ class RequestCycle:
             "request %s: the application returned without sending a response",
             escape_unprintable(self.request_id.decode("latin-1")),
         )
-        headers = [(b"content-length", b"%d" % len(_FAILED))]
+        headers = [(b"content-length", b"%d" % len(_ERROR_BODY))]
         await self.send({"type": "http.response.start", "status": 500, "headers": headers})
-        await self.send({"type": "http.response.body", "body": _FAILED})
+        await self.send({"type": "http.response.body", "body": _ERROR_BODY})
 
     async def receive(self) -> dict[str, Any]:
         """Return the next part of the body. After the last one, wait until the client disconnects."""
@@ -225,13 +252,13 @@ class RequestCycle:
             self.send_continue()
         if self._spool is not None:
             await asyncio.sleep(0)  # otherwise other requests would wait for the whole file
-            if self._spool is not None and (piece := self._spool.read()):
-                return {"type": "http.request", "body": piece, "more_body": True}
+            if self._spool is not None and (chunk := self._spool.read()):
+                return {"type": "http.request", "body": chunk, "more_body": True}
             self._drop_spool()
         while not (self.is_disconnected or self._complete):
-            if self._body or (self.body_complete and not self._taken):
+            if self._body or (self.body_complete and not self._body_consumed):
                 body, self._body = self._body, b""
-                self._taken = self.body_complete
+                self._body_consumed = self.body_complete
                 return {"type": "http.request", "body": body, "more_body": not self.body_complete}
             connection.resume_body()
             self._receivable = self._receivable or asyncio.Event()
@@ -250,31 +277,33 @@ class RequestCycle:
         if connection.drained is not None:
             await connection.drained.wait()
         if self.is_disconnected:
-            raise ConnectionResetError("the client disconnected")  # so a stream needs no task that watches for this
+            # Raising here ends a streaming response, so it needs no separate task that watches for a disconnect.
+            raise ConnectionResetError("the client disconnected")
         kind = message["type"]
         if not self.status:
             if kind != "http.response.start":
                 raise RuntimeError(f"expected the ASGI message http.response.start; got {kind}")
-            self._begin(message["status"], message.get("headers", ()))
+            self._start_response(message["status"], message.get("headers", ()))
             return
         if self._complete and kind == "http.response.body" and not message.get("body"):
-            return  # the end of a body that was complete by its length
+            return  # an empty final message, after the body has reached its Content-Length
         if self._complete or kind != "http.response.body":
             expected = "no further ASGI message" if self._complete else "the ASGI message http.response.body"
             raise RuntimeError(f"expected {expected}; got {kind}")
         body, more = message.get("body", b""), message.get("more_body")
         if self._is_chunked:
-            body = b"%x\r\n%b\r\n" % (len(body), body) if body else b""  # an empty one would be the last
+            body = b"%x\r\n%b\r\n" % (len(body), body) if body else b""  # an empty chunk would end the body
             if not more:
                 body += b"0\r\n\r\n"
         else:
             if self.scope["method"] == "HEAD" or self.status in _WITHOUT_BODY:
                 body = b""
             elif not self._is_stream:
-                self._left = left = self._left - len(body)
-                if left and (left < 0 or not more):
+                self._remaining_bytes = remaining = self._remaining_bytes - len(body)
+                if remaining and (remaining < 0 or not more):
                     raise RuntimeError("the length of the response body does not match its Content-Length")
-                more = more and left  # the client may close before the app's last message
+                # The response ends at its Content-Length, as the client may close before the app's last message.
+                more = more and remaining
             body, self._head = self._head + body, b""
         if more:
             connection.write(body, last=False)
@@ -287,18 +316,18 @@ class RequestCycle:
             self._receivable.set()
         connection.finish_response(keep_alive=self._keep_alive)
 
-    def _begin(self, status: int, headers: Any) -> None:
+    def _start_response(self, status: int, headers: Any) -> None:
         if not 100 <= status <= 999:
             raise RuntimeError(f"{status!r} is not a valid HTTP status")
-        lines = [_LINES.get(status) or b"HTTP/1.1 %d " % status, self._connection.server.date]
+        lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status, self._connection.server.date]
         if self.request_id:
             lines.append(b"x-request-id: " + self.request_id)
         length = None
         for name, value in headers:
             name = name.lower()
-            if not name or name.translate(None, _IN_NAMES):
+            if not name or name.translate(None, _HEADER_NAME_BYTES):
                 raise RuntimeError(f"{name!r} is not a valid response header name")
-            if name in _FRAMING:
+            if name in _FRAMING_HEADERS:
                 if name == b"content-length":
                     if status == 204:  # Source: RFC 9110, 8.6
                         continue
@@ -311,9 +340,9 @@ class RequestCycle:
                     self._keep_alive = self._keep_alive and b"close" not in value.lower()
                     continue
                 elif value.lower() == b"chunked":
-                    continue  # see below
+                    continue  # added below if the response is chunked
             lines.append(b": ".join((name, value)))
-        # otherwise the client could not know whether to send the body
+        # A client that still waits for 100 Continue may or may not send its body, so the connection cannot be reused.
         if self.expects_continue or not self._keep_alive:
             self._keep_alive = False
             lines.append(b"connection: close")
@@ -321,9 +350,9 @@ class RequestCycle:
         is_chunked = is_stream and self.scope["http_version"] != "1.0"
         if is_chunked:
             lines.append(b"transfer-encoding: chunked")
-        if b"".join(lines).translate(None, _IN_VALUES):
+        if b"".join(lines).translate(None, _HEADER_VALUE_BYTES):
             raise RuntimeError("a response header contains a line break or another control character")
-        self._left = length or 0
+        self._remaining_bytes = length or 0
         self.status, head = status, b"\r\n".join(lines) + b"\r\n\r\n"
         if is_stream:
             self._is_stream, self._is_chunked = True, is_chunked

@@ -1,4 +1,4 @@
-"""Tells whether `reconfigure` may have changed the variables that a deployment's requests use."""
+"""Detects, by inspecting bytecode, whether `reconfigure` may have changed variables that request handlers use."""
 
 import contextlib
 import dis
@@ -13,7 +13,7 @@ from types import CodeType, MemberDescriptorType, ModuleType
 from typing import Any
 
 _IMMUTABLE = (int, float, str, bytes, type(None), type, ModuleType, PurePath, logging.Logger, property)
-_NOT_FOR_REQUESTS = ("__init__", "__del__", "reconfigure", "check_health")
+_LIFECYCLE_METHODS = ("__init__", "__del__", "reconfigure", "check_health")
 _REFLECTION = frozenset(("getattr", "vars", "__dict__", "attrgetter"))
 
 
@@ -25,7 +25,7 @@ class _Usage:
     read: set[str] = field(default_factory=set)
     assigned: set[str] = field(default_factory=set)
     globals: dict[str, dict[str, Any]] = field(default_factory=dict)  # {name: the namespace that it is in}
-    is_complete: bool = True  # otherwise they may use any attribute
+    is_complete: bool = True  # False if they may use other attributes too, for example through `getattr`
 
 
 class RequestState:
@@ -37,10 +37,10 @@ class RequestState:
         handlers = [
             name
             for name, value in members.items()
-            if name not in _NOT_FOR_REQUESTS and (callable(value) or not name.startswith("__"))
+            if name not in _LIFECYCLE_METHODS and (callable(value) or not name.startswith("__"))
         ]
         reconfiguring = self._reconfiguring = _usage(members, ["reconfigure"])
-        # Any method may be a route or be called through a handle, but a private helper of `reconfigure` hardly is.
+        # Any method may be a route or be called through a handle. Only private helpers of `reconfigure` are left out.
         self._usage = _usage(members, [name for name in handlers if name[0] != "_" or name not in reconfiguring.names])
         if any(map(inspect.isroutine, getattr(target, "__dict__", {}).values())):  # such as a closure over the object
             self._usage.is_complete = False
@@ -52,7 +52,7 @@ class RequestState:
         return getattr(self._target, name, None) if isinstance(value, MemberDescriptorType) else value
 
     def reassigned(self) -> str:
-        """Return a variable that only `reconfigure` assigns and that has a new value, or "". This is fast."""
+        """Return the name of a changed variable that only `reconfigure` assigns, or "". This runs for each request."""
         return next((name for name, value in self._assigned.items() if _identity(self._value(name)) != value), "")
 
     def _used_by_requests(self) -> list[str]:
@@ -60,7 +60,7 @@ class RequestState:
         return sorted({*self._usage.names, *others})
 
     def exposed(self) -> str:
-        """Return a mutable object that both requests and `reconfigure` use, or "".
+        """Return the name of a mutable object that both requests and `reconfigure` use, or "".
 
         A change in place cannot be detected in time, because it may be made by native code or in another thread.
         """
@@ -69,11 +69,11 @@ class RequestState:
         return next((name for name in names if not _is_immutable(self._value(name))), "")
 
     def snapshot(self) -> dict[str, object]:
-        """Return what the variables are bound to."""
+        """Return the identity of the value of each variable that requests use."""
         return {name: _identity(value) for name in self._used_by_requests() if (value := self._value(name)) is not None}
 
     def changed_since(self, before: dict[str, object]) -> str:
-        """Return a variable that was assigned since a snapshot, or ""."""
+        """Return the name of a variable that was assigned since a snapshot, or ""."""
         now = self.snapshot()
         return next((name for name in before | now if before.get(name) != now.get(name)), "")
 
@@ -89,9 +89,9 @@ def _usage(members: dict[str, Any], methods: Iterable[str]) -> _Usage:
         pending += [inspect.getattr_static(value, name, None) for name in ("__wrapped__", "func")]
         if isinstance(value, property | staticmethod | classmethod):
             pending.append(value.fget if isinstance(value, property) else value.__func__)
-        if not inspect.isfunction(value) or _is_in(value.__module__, "zmesh"):
+        if not inspect.isfunction(value) or _is_library_module(value.__module__, "zmesh"):
             continue
-        for cell in value.__closure__ or ():  # a decorator's function
+        for cell in value.__closure__ or ():  # a decorator holds the wrapped function in its closure
             with contextlib.suppress(ValueError):
                 pending.append(cell.cell_contents)
         for instruction in _instructions(value.__code__):
@@ -114,7 +114,7 @@ def _instructions(code: CodeType) -> Iterable[dis.Instruction]:
     return chain(dis.get_instructions(code), *nested)
 
 
-def _is_in(module: str | None, package: str) -> bool:
+def _is_library_module(module: str | None, package: str) -> bool:
     """Return whether a module belongs to a package or to the standard library."""
     top = (module or "").partition(".")[0]
     return top == package or top in sys.stdlib_module_names

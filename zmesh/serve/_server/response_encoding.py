@@ -26,36 +26,36 @@ def encode_body(value: Any) -> tuple[bytes, bytes]:
     if isinstance(value, str):
         return value.encode(), TEXT
     try:
-        return _json_of(value), JSON
+        return _encode_json(value), JSON
     except TypeError:
-        return _json_of(_with_plain_keys(value)), JSON
+        return _encode_json(_with_json_keys(value)), JSON
 
 
-def _json_of(value: Any) -> bytes:
+def _encode_json(value: Any) -> bytes:
     """Return a value as JSON, with null for NaN and infinity, which JSON lacks."""
     try:
         return _ENCODER.encode(value).encode()
     except ValueError:
-        finite = json.loads(json.dumps(value, default=_plain), parse_constant=lambda _: None)
+        finite = json.loads(json.dumps(value, default=_to_json_type), parse_constant=lambda _: None)
         return _ENCODER.encode(finite).encode()
 
 
-def _with_plain_keys(value: Any) -> Any:
+def _with_json_keys(value: Any) -> Any:
     """Return nested dicts and lists with keys that JSON rejects, such as NumPy scalars, converted."""
     if isinstance(value, list | tuple):
-        return [*map(_with_plain_keys, value)]
+        return [*map(_with_json_keys, value)]
     if not isinstance(value, dict):
         return value
-    keys = [key if isinstance(key, str | int | float | None) else _plain(key) for key in value]
-    return dict(zip(keys, map(_with_plain_keys, value.values()), strict=True))
+    keys = [key if isinstance(key, str | int | float | None) else _to_json_type(key) for key in value]
+    return dict(zip(keys, map(_with_json_keys, value.values()), strict=True))
 
 
-def _plain(value: Any) -> Any:
+def _to_json_type(value: Any) -> Any:
     """Convert a value to one that JSON supports: an array to a list, a model to a dict, a date to a string."""
     if hasattr(value, "model_dump"):
         return value.model_dump(mode="json", by_alias=True)  # as FastAPI does
     if _is_a(value, "pandas", "DataFrame") or _is_a(value, "pandas", "Series"):
-        return _with_plain_keys(value.to_dict("records") if value.ndim == 2 else value.to_dict())
+        return _with_json_keys(value.to_dict("records") if value.ndim == 2 else value.to_dict())
     for name in ("tolist", "_asdict", "isoformat", "decode"):
         method = getattr(value, name, None)
         if method is not None:
@@ -63,7 +63,7 @@ def _plain(value: Any) -> Any:
     if hasattr(value, "__dataclass_fields__"):
         return {name: getattr(value, name) for name in value.__dataclass_fields__}
     if isinstance(value, Mapping):
-        return _with_plain_keys(dict(value))
+        return _with_json_keys(dict(value))
     if isinstance(value, Set | tuple | deque | range | UserList | ValuesView):
         return list(value)
     if isinstance(value, Enum):
@@ -84,4 +84,4 @@ def _is_a(value: Any, module: str, name: str) -> bool:
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
-_ENCODER = json.JSONEncoder(default=_plain, separators=(",", ":"), allow_nan=False)
+_ENCODER = json.JSONEncoder(default=_to_json_type, separators=(",", ":"), allow_nan=False)

@@ -32,13 +32,13 @@ def _dependants_of(app: Any) -> Iterator[Any]:
 
     apps = nested_apps(app)
     routes = [route for nested in apps if is_router(nested) for route in nested.routes]
-    included = {id(getattr(route, "original_router", None)) for route in routes}  # checked with what includes them
+    included = {id(getattr(route, "original_router", None)) for route in routes}  # checked through their parents
     for nested in apps:
         if is_router(nested) and id(nested) not in included:
             yield from _dependants_of_routes(nested)
         for override in getattr(nested, "dependency_overrides", {}).values():
             router = APIRouter()
-            with contextlib.suppress(Exception):  # FastAPI analyzes it only for a request that needs it
+            with contextlib.suppress(Exception):  # FastAPI accepts an invalid override until a request uses it
                 router.add_api_route("/", lambda: None, dependencies=[Depends(override)])
             yield from _dependants_of_routes(router)
 

@@ -12,7 +12,7 @@ from zmesh.serve._server.listener import WAITING_CLIENT
 from zmesh.serve._system_actors import this_host
 
 REPLICA_START_TIMEOUT_S = 60.0  # how long a client waits for the first replica of an application
-ROUTE_CACHE_MAX = 256  # the number of cached paths, and the length of each
+ROUTE_CACHE_MAX = 256  # limits both the number of cached paths and the length of each
 
 
 class Route(NamedTuple):
@@ -51,7 +51,8 @@ class RouteTable:
     def _rebuild(self) -> None:
         table = self._table = self._router.table
         routes = []
-        if self._app not in table and self._prefix is not None:  # other processes may learn of it before this one does
+        # Other replicas may learn of this application, and transfer requests here, before this table lists it.
+        if self._app not in table and self._prefix is not None:
             routes.append(Route(self._prefix, self._app, []))
         for app in sorted(table, key=lambda name: table[name]["created_at"]):  # if two share a prefix, the newer wins
             prefix = table[app]["prefix"]
@@ -66,7 +67,7 @@ class RouteTable:
         if self._router.table is not self._table:
             self._rebuild()
         if path not in self._cache:
-            prefix = path[: self._prefix_max + 1]  # a client may send thousands of slashes
+            prefix = path[: self._prefix_max + 1]  # bounds the loop for a path with thousands of slashes
             while prefix and prefix not in self._routes:
                 prefix = prefix.rpartition("/")[0]
             if len(self._cache) >= ROUTE_CACHE_MAX or len(path) > ROUTE_CACHE_MAX:

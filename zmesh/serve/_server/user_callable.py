@@ -36,7 +36,7 @@ class UserCallable:
     def __init__(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, inline: bool = False) -> None:
         self.asgi: Any = None
         self._methods: dict[str, tuple[Callable[..., Any], bool]] = {}  # {name: (method, whether it is `async def`)}
-        self._takes_request: bool | None = None  # `__call__` has a parameter
+        self._takes_request: bool | None = None  # whether `__call__` has a parameter; None until the first request
         self.init: Coroutine[Any, Any, None] | None = None
         if inspect.isclass(target):
             if inspect.iscoroutinefunction(target.__init__):
@@ -65,17 +65,17 @@ class UserCallable:
         Raises:
             AttributeError: There is no such method. The message lists the existing ones.
         """
-        known = self._methods.get(method)
-        if known is not None:
-            return known
-        found: Any = self.object if method == "__call__" else getattr(self.object, method, None)
-        if not callable(found):
+        cached = self._methods.get(method)
+        if cached is not None:
+            return cached
+        function: Any = self.object if method == "__call__" else getattr(self.object, method, None)
+        if not callable(function):
             kind = getattr(self.object, "__name__", type(self.object).__name__)
             names = ", ".join(
                 name for name in dir(self.object) if not name.startswith("_") and callable(getattr(self.object, name))
             )
             raise AttributeError(f"deployment {kind} has no method {method!r}; its methods: {names or 'none'}")
-        self._methods[method] = found, _is_async(found)
+        self._methods[method] = function, _is_async(function)
         return self._methods[method]
 
     async def call(self, method: str, args: Any, kwargs: Any) -> Any:
@@ -107,30 +107,30 @@ class UserCallable:
         """Handle an HTTP request with the object's `__call__`. This is an ASGI app."""
         if scope["type"] != "http":
             raise ConfigError("this deployment does not support WebSockets; use @serve.ingress(app) with an ASGI app")
-        request_class, response_class = _classes()
+        request_class, response_class = _starlette_classes()
         function, is_async = self.function("__call__")
         if self._takes_request is None:
             self._takes_request = _takes_an_argument(function)
         request = request_class(scope, receive, send)
         args = (request,) if self._takes_request else ()
         if not is_async and args:
-            await request.body()  # preload it for synchronous code, although `request.json()` stays a coroutine
+            await request.body()  # read the body in the event loop, because the handler runs in a thread
         value = await (function(*args) if is_async else self.call("__call__", args, {}))
         if isinstance(value, response_class):
             await value(scope, receive, send)
         elif hasattr(value, "__anext__") or hasattr(value, "__next__"):
             await _send_stream(iterate(value), send)
         else:
-            body, kind = encode_body(value)
+            body, content_type = encode_body(value)
             headers = [(b"content-length", b"%d" % len(body))]
-            if kind:
-                headers.append((b"content-type", kind))
+            if content_type:
+                headers.append((b"content-type", content_type))
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await send({"type": "http.response.body", "body": body})
 
 
 @functools.cache
-def _classes() -> tuple[Any, Any]:
+def _starlette_classes() -> tuple[Any, Any]:
     """Return Starlette's Request and Response classes. They are imported late, because handles do not need them."""
     from starlette.requests import Request
     from starlette.responses import Response
@@ -139,8 +139,8 @@ def _classes() -> tuple[Any, Any]:
 
 
 def _is_async(function: Any) -> bool:
-    found = function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
-    return inspect.iscoroutinefunction(found)
+    routine = function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
+    return inspect.iscoroutinefunction(routine)
 
 
 def _takes_an_argument(function: Any) -> bool:
@@ -160,13 +160,13 @@ async def iterate(items: Any) -> AsyncIterator[Any]:
             if hasattr(items, "aclose"):
                 await items.aclose()
         return
-    steps = iter(items)
+    iterator = iter(items)
     try:
-        while (item := await event_loop.in_method_thread(next, steps, _END)) is not _END:
+        while (item := await event_loop.in_method_thread(next, iterator, _END)) is not _END:
             yield item
     finally:
-        if hasattr(steps, "close"):
-            steps.close()
+        if hasattr(iterator, "close"):
+            iterator.close()
 
 
 async def _send_stream(items: AsyncIterator[Any], send: Any) -> None:
