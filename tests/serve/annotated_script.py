@@ -103,7 +103,7 @@ def main():
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
 
-    def ask(path, body=None):
+    def fetch(path, body=None):
         client = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
         headers = {"user": "bob", "cookie": "user=bob", "content-type": "application/json"}
         client.request("POST" if body else "GET", path, body and json.dumps(body), headers)
@@ -113,9 +113,9 @@ def main():
     serve.start(http_options={"port": port})
     serve.run(serve.deployment(make_class()).bind())
     serve.run(serve.deployment(serve.ingress(make_app)()).bind(), name="factory", route_prefix="/factory")
-    users = {path: ask(path) for path in ("/header", "/quoted", "/function", "/class", "/router", "/factory/header")}
-    body = ask("/body", {"model": {"size": 1}, "record": {"size": 2}, "row": {"size": 3}, "pair": [4]})
-    print(json.dumps([users, body, ask("/openapi.json")]))
+    users = {path: fetch(path) for path in ("/header", "/quoted", "/function", "/class", "/router", "/factory/header")}
+    body = fetch("/body", {"model": {"size": 1}, "record": {"size": 2}, "row": {"size": 3}, "pair": [4]})
+    print(json.dumps([users, body, fetch("/openapi.json")]))
     serve.shutdown()
 
 

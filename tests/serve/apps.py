@@ -1,4 +1,4 @@
-"""Deployments for the tests, in a module of their own, as users have them."""
+"""Deployments for the tests, in an importable module, as in a user's project."""
 
 import asyncio
 import logging
@@ -53,11 +53,11 @@ class Front:
 
 
 @serve.deployment(max_ongoing_requests=100)
-class Endless:
-    """Streams until its client leaves, and notes in an actor that it has heard of that."""
+class EndlessStream:
+    """Streams until its client disconnects, and then records that in an event log."""
 
-    def __init__(self, notes: Any) -> None:
-        self.notes = notes
+    def __init__(self, events: Any) -> None:
+        self.events = events
 
     async def __call__(self, request: Request) -> StreamingResponse:
         return StreamingResponse(self.steps())
@@ -68,34 +68,34 @@ class Endless:
                 yield "step\n"
                 await asyncio.sleep(0.01)
         finally:
-            self.notes.append.remote("closed")
+            self.events.append.remote("closed")
 
 
 @zmesh.remote
-class Notes:
+class EventLog:
     def __init__(self) -> None:
-        self.all: list[Any] = []
+        self.entries: list[Any] = []
 
-    def append(self, note: Any) -> None:
-        self.all.append(note)
+    def append(self, event: Any) -> None:
+        self.entries.append(event)
 
     def read(self) -> list[Any]:
-        return self.all
+        return self.entries
 
 
 @serve.deployment
-class Leaving:
-    """Notes its end in an actor."""
+class WithDestructor:
+    """Records the call of its destructor in an event log."""
 
-    def __init__(self, notes: Any) -> None:
-        self.notes = notes
+    def __init__(self, events: Any) -> None:
+        self.events = events
 
     async def __del__(self) -> None:
-        await self.notes.append.remote("left")
+        await self.events.append.remote("left")
 
 
 @serve.deployment(idempotent=True, num_replicas=2)
-class Setting:
+class Versioned:
     def __init__(self, version: int = 0) -> None:
         if version < 0:
             raise ValueError(f"no version {version}")
@@ -110,16 +110,16 @@ class Setting:
 
 
 @serve.deployment(max_ongoing_requests=1, max_queued_requests=1)
-class Stored:
+class ReadsRef:
     """Gets a value from the store in its constructor."""
 
     def __init__(self, refs: list[Any]) -> None:
         self.value = zmesh.get(refs[0])
 
     async def compute(self) -> None:
-        """Hold up the event loop."""
-        enough = time.thread_time() + 0.5
-        while time.thread_time() < enough:
+        """Block the event loop."""
+        deadline = time.thread_time() + 0.5
+        while time.thread_time() < deadline:
             pass
 
     async def __call__(self, wait: bool = False) -> Any:
@@ -127,36 +127,36 @@ class Stored:
 
 
 @serve.deployment
-class Patient:
-    """Answers when there is a note."""
+class WaitsForEvent:
+    """Responds once the event log has an entry."""
 
-    def __init__(self, notes: Any) -> None:
-        self.notes = notes
+    def __init__(self, events: Any) -> None:
+        self.events = events
 
     async def __call__(self, request: Request) -> str:
-        while not await self.notes.read.remote():
+        while not await self.events.read.remote():
             await asyncio.sleep(0.05)
         return "done"
 
 
 @serve.deployment(num_replicas=2, max_ongoing_requests=1)
-class Meeting:
-    """Answers `/meet` when two such requests run at once."""
+class Rendezvous:
+    """Responds to `/meet` only when two such requests run at the same time."""
 
-    def __init__(self, notes: Any) -> None:
-        self.notes = notes
+    def __init__(self, events: Any) -> None:
+        self.events = events
 
     async def __call__(self, request: Request) -> int:
         if request.url.path == "/meet":
-            await self.notes.append.remote(os.getpid())
-            while len(await self.notes.read.remote()) < 2:
+            await self.events.append.remote(os.getpid())
+            while len(await self.events.read.remote()) < 2:
                 await asyncio.sleep(0.01)
         return os.getpid()
 
 
 @serve.deployment
-class Many:
-    async def __init__(self) -> None:  # type: ignore[misc]  # Ray's name for what is awaited before the first request
+class Multiplexed:
+    async def __init__(self) -> None:  # type: ignore[misc]  # Ray allows an async constructor
         self.loads: list[str] = []
         await self.load("first")
 
@@ -170,7 +170,7 @@ class Many:
 
 
 @serve.deployment
-class Deadly:
+class Crashing:
     async def __call__(self, request: Request) -> str:
         if "die" in request.query_params or (await request.json())["die"]:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -190,13 +190,13 @@ class DiesOnce:
 
 
 @serve.deployment
-class Loading:
-    async def __init__(self) -> None:  # type: ignore[misc]  # as above
+class NeverStarts:
+    async def __init__(self) -> None:  # type: ignore[misc]  # Ray allows an async constructor
         await asyncio.Event().wait()
 
 
 @serve.deployment
-class Passing:
+class Delegating:
     def __init__(self, inner: Any) -> None:
         self.inner = inner
 
@@ -205,14 +205,14 @@ class Passing:
 
 
 @serve.deployment
-class Talking:
+class Logs:
     async def __call__(self, request: Request) -> str:
         logging.getLogger("ray.serve").debug("a request")
         return "said"
 
 
 def named(args: dict[str, str]) -> serve.Application:
-    """Build an application that answers with its name."""
+    """Build an application that responds with its name."""
 
     async def name(request: Request) -> str:
         return args["name"]

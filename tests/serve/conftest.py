@@ -1,4 +1,4 @@
-"""Fixtures of the tests whose module has one mesh for all."""
+"""Fixtures for test modules whose tests share one mesh."""
 
 from collections.abc import Iterator
 
@@ -8,8 +8,8 @@ from zmesh import serve
 
 
 @pytest.fixture
-def nothing_else() -> Iterator[None]:
-    """End the applications of a test, so that the next one finds none."""
+def delete_applications() -> Iterator[None]:
+    """Delete the applications that a test has deployed, so that the next test starts without any."""
     yield
     for name in serve.status().applications:
         serve.delete(name)

@@ -1,4 +1,7 @@
-"""Factories whose routes need a token. The driver never imports FastAPI. Prints the outcome of each as JSON."""
+"""Deploys app factories whose routes require authentication, and prints the outcomes as JSON.
+
+The driver never imports FastAPI.
+"""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ HANDLERS = (
     ("", "getattr(app.state, 'model', 'unset')"),
     ("", "len(calls)"),
 )
-# How an app is deployed: {name: (whether it is in a module, the form of its routes, the argument of serve.run)}
+# The ways to deploy an app: {name: (whether it is in a module, the form of its routes, the argument of serve.run)}
 WAYS = {
     "module": (True, "functions", "app"),
     "module, ingress": (True, "functions", "serve.deployment(serve.ingress(app)()).bind()"),
@@ -61,7 +61,7 @@ WAYS = {
 
 
 class GeneratedApp(NamedTuple):
-    sources: dict[str, str]  # by the form of the routes
+    sources: dict[str, str]  # {"functions", "methods" or "factory": the app's source in that form}
     requests: list[tuple[str, str]]  # (path, key)
 
 

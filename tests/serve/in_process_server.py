@@ -6,7 +6,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -16,22 +16,32 @@ from zmesh.serve._server.listener import LISTEN
 from zmesh.serve._server.user_callable import UserCallable
 from zmesh.serve.config import HTTPOptions
 
-web = pytest.importorskip("zmesh.serve._server.http_server", reason="uvicorn is in the extra `libraries`")
+http_server = pytest.importorskip("zmesh.serve._server.http_server", reason="uvicorn is in the extra `libraries`")
 
 SETTINGS = {"name": "app", "idempotent": False, "backpressure": {"retry_after_s": 7}, "queued_max": 0, "prefix": "/"}
-Client = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class Client(NamedTuple):
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+
+class Response(NamedTuple):
+    status: int
+    headers: dict[str, str]
+    body: bytes
 
 
 class App:
     def __init__(self) -> None:
         self.running = 0
-        self.go_on = asyncio.Event()
+        self.release = asyncio.Event()
 
     async def __call__(self, request: Any) -> Any:
         self.running += 1
         try:
             if request.url.path == "/wait":
-                await self.go_on.wait()
+                await self.release.wait()
             return (await request.json())["number"] if request.method == "POST" else "ok"
         finally:
             self.running -= 1
@@ -44,7 +54,7 @@ async def serving(folder: pathlib.Path, app: Any, asgi: Any = None, **http: Any)
     servable.asgi = asgi or servable.asgi
     path = str(folder / "replica")
     router: Any = SimpleNamespace(table={"app": {"prefix": "/", "sockets": [path], "created_at": 0.0}})
-    server = web.HTTPServer(
+    server = http_server.HTTPServer(
         "app",
         servable,
         ConcurrencyLimiter(2),
@@ -65,7 +75,7 @@ async def serving(folder: pathlib.Path, app: Any, asgi: Any = None, **http: Any)
         clients: list[Client] = []
 
         async def connect() -> Client:
-            clients.append(await asyncio.open_connection(*listening.getsockname()))
+            clients.append(Client(*await asyncio.open_connection(*listening.getsockname())))
             return clients[-1]
 
         connect.address, connect.server = listening.getsockname(), server
@@ -78,13 +88,13 @@ async def serving(folder: pathlib.Path, app: Any, asgi: Any = None, **http: Any)
                 await server.stop(0.0, [])
 
 
-async def ask(client: Client, head: str, body: bytes = b"") -> tuple[int, dict[str, str], bytes]:
-    """Send a request, and return (status, headers, body) of the answer."""
-    client[1].write(head.encode() + b"\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % len(body) + body)
-    return await answer(client)
+async def fetch(client: Client, head: str, body: bytes = b"") -> Response:
+    """Send a request and read its response. `head` is the request line, optionally followed by headers."""
+    client.writer.write(head.encode() + b"\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % len(body) + body)
+    return await read_response(client)
 
 
-async def answer(client: Client) -> tuple[int, dict[str, str], bytes]:
-    lines = (await client[0].readuntil(b"\r\n\r\n")).decode().split("\r\n")
+async def read_response(client: Client) -> Response:
+    lines = (await client.reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
     headers = dict(line.lower().split(": ", 1) for line in lines[1:] if line)
-    return int(lines[0].split()[1]), headers, await client[0].readexactly(int(headers["content-length"]))
+    return Response(int(lines[0].split()[1]), headers, await client.reader.readexactly(int(headers["content-length"])))

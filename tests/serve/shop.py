@@ -1,4 +1,4 @@
-"""A FastAPI app for the tests, alone in its module: replicas take a second of CPU time to import FastAPI."""
+"""A FastAPI app for the tests. It is kept out of apps.py, because each replica takes a second to import FastAPI."""
 
 import os
 import threading
@@ -18,8 +18,8 @@ async def plain(number: int) -> dict[str, int]:
     return {"number": number}
 
 
-class Open:
-    """Has a route that a class inherits."""
+class OpeningHours:
+    """Defines a route that `Shop` inherits."""
 
     @web.get("/hours")
     async def hours(self) -> str:
@@ -28,7 +28,7 @@ class Open:
 
 @serve.deployment
 @serve.ingress(web)
-class Shop(Open):
+class Shop(OpeningHours):
     def __init__(self, prices: dict[str, int]) -> None:
         self.prices = prices
 

@@ -43,7 +43,7 @@ def test_routes_of_a_script_with_postponed_annotations():
 
 
 @pytest.mark.slow
-def test_a_dependency_in_a_factory_either_runs_or_fails_the_deployment():
+def test_a_dependency_in_an_app_factory_either_runs_or_fails_the_deployment():
     pytest.importorskip("fastapi", reason="in the extra `libraries`")
     script = Path(__file__).with_name("factory_script.py")
     output = subprocess.check_output([sys.executable, script], text=True, timeout=240)

@@ -11,12 +11,12 @@ from zmesh.serve.batching import batch_size_of
 class Recorder:
     def __init__(self) -> None:
         self.batches: list[list[int]] = []
-        self.go_on = asyncio.Event()
+        self.release = asyncio.Event()
 
     @serve.batch(max_batch_size=3)
     async def double(self, numbers: list[int]) -> list[Any]:
         self.batches.append(numbers)
-        await self.go_on.wait()
+        await self.release.wait()
         return [2 * number if number else ZeroDivisionError("none") for number in numbers]
 
     @serve.batch
@@ -29,21 +29,21 @@ class Recorder:
             yield [number * step for number in numbers]
 
 
-def test_a_lone_call_does_not_wait_and_the_others_gather_meanwhile() -> None:
+def test_a_single_call_starts_at_once_and_later_calls_form_the_next_batch() -> None:
     async def calls() -> None:
-        one = Recorder()
-        first = asyncio.create_task(one.double(1))
-        while not one.batches:
+        recorder = Recorder()
+        first = asyncio.create_task(recorder.double(1))
+        while not recorder.batches:
             await asyncio.sleep(0)
-        rest = [asyncio.create_task(one.double(number)) for number in (2, 3, 4, 5, 0)]
+        rest = [asyncio.create_task(recorder.double(number)) for number in (2, 3, 4, 5, 0)]
         await asyncio.sleep(0)
-        gone = rest.pop(1)
-        gone.cancel()
-        one.go_on.set()
-        found = await asyncio.gather(first, *rest, return_exceptions=True)
-        assert found[:4] == [2, 4, 8, 10]
-        assert isinstance(found[4], ZeroDivisionError)
-        assert one.batches == [[1], [2, 4, 5], [0]]
+        cancelled = rest.pop(1)
+        cancelled.cancel()
+        recorder.release.set()
+        results = await asyncio.gather(first, *rest, return_exceptions=True)
+        assert results[:4] == [2, 4, 8, 10]
+        assert isinstance(results[4], ZeroDivisionError)
+        assert recorder.batches == [[1], [2, 4, 5], [0]]
 
     asyncio.run(calls())
 
@@ -52,7 +52,7 @@ async def echo_batch(numbers: list[int]) -> list[list[int]]:
     return [numbers] * len(numbers)
 
 
-def test_a_batch_that_gets_full_waits_no_longer() -> None:
+def test_a_full_batch_starts_before_the_wait_timeout() -> None:
     batched = serve.batch(max_batch_size=2, batch_wait_timeout_s=3600)(echo_batch)
 
     async def scenario() -> None:
@@ -65,7 +65,7 @@ def test_a_batch_that_gets_full_waits_no_longer() -> None:
     asyncio.run(scenario())
 
 
-def test_calls_of_rounds_that_follow_each_other_are_one_batch() -> None:
+def test_calls_from_consecutive_loop_iterations_share_a_batch() -> None:
     batched = serve.batch(max_batch_size=8)(echo_batch)
 
     async def later(number: int) -> list[int]:
@@ -79,24 +79,24 @@ def test_calls_of_rounds_that_follow_each_other_are_one_batch() -> None:
     asyncio.run(scenario())
 
 
-def test_a_list_of_another_length_is_an_error_for_each_caller() -> None:
+def test_a_result_list_of_the_wrong_length_fails_every_call() -> None:
     async def calls() -> None:
-        one = Recorder()
-        found = await asyncio.gather(one.wrong(1), one.wrong(2), return_exceptions=True)
-        assert ["got 1 results for 2 calls" in str(error) for error in found] == [True, True]
-        assert [step async for step in one.steps(5)] == [0, 5]
+        recorder = Recorder()
+        results = await asyncio.gather(recorder.wrong(1), recorder.wrong(2), return_exceptions=True)
+        assert ["got 1 results for 2 calls" in str(error) for error in results] == [True, True]
+        assert [step async for step in recorder.steps(5)] == [0, 5]
 
     asyncio.run(calls())
 
 
-def test_a_batch_has_calls_for_one_model_and_with_the_same_parameters() -> None:
+def test_calls_share_a_batch_only_with_the_same_model_and_parameters() -> None:
     @serve.batch
-    async def told(numbers: list[int], more: list[int] | None = None) -> list[Any]:
+    async def describe(numbers: list[int], more: list[int] | None = None) -> list[Any]:
         return [(serve.get_multiplexed_model_id(), numbers, more)] * len(numbers)
 
     async def call(model_id: str, number: int, **more: int) -> Any:
         context.request.set(context.RequestContext(model_id=model_id))
-        return await told(number, **more)
+        return await describe(number, **more)
 
     async def calls() -> Any:
         return await asyncio.gather(call("a", 1), call("b", 2), call("a", 3), call("a", 4, more=5))
@@ -104,31 +104,19 @@ def test_a_batch_has_calls_for_one_model_and_with_the_same_parameters() -> None:
     assert asyncio.run(calls()) == [("a", [1, 3], None), ("b", [2], None), ("a", [1, 3], None), ("a", [4], [5])]
 
 
-def test_a_full_batch_does_not_wait() -> None:
-    @serve.batch(max_batch_size=2, batch_wait_timeout_s=1000)
-    async def same(numbers: list[int]) -> list[int]:
-        return numbers
-
-    async def calls() -> Any:
-        first = asyncio.create_task(same(1))
-        for _ in range(5):
-            await asyncio.sleep(0)
-        return await asyncio.wait_for(asyncio.gather(first, same(2)), 5)
-
-    assert asyncio.run(calls()) == [1, 2]
-
-
-def test_a_call_whose_size_cannot_be_told_fails_alone() -> None:
+def test_an_error_in_batch_size_fn_fails_only_the_offending_call() -> None:
     @serve.batch(batch_size_fn=sum)
-    async def same(numbers: list[int]) -> list[int]:
+    async def identity(numbers: list[int]) -> list[int]:
         return numbers
 
     async def calls() -> Any:
-        return await asyncio.wait_for(asyncio.gather(same(1), same("x"), same(2), return_exceptions=True), 5)
+        return await asyncio.wait_for(
+            asyncio.gather(identity(1), identity("x"), identity(2), return_exceptions=True), 5
+        )
 
     first, wrong, last = asyncio.run(calls())
     assert (first, type(wrong), last) == (1, TypeError, 2)
 
 
-def test_an_inherited_batch_counts_for_the_places_of_a_replica() -> None:
-    assert batch_size_of(type("Heir", (Recorder,), {})) == 10
+def test_batch_size_of_includes_inherited_methods() -> None:
+    assert batch_size_of(type("Subclass", (Recorder,), {})) == 10

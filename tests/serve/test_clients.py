@@ -1,4 +1,4 @@
-"""What browsers, proxies, load balancers and TLS clients need from a replica's web server."""
+"""What browsers, proxies, load balancers and TLS clients need from a replica's HTTP server."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ import subprocess
 import numpy
 import pytest
 
-from tests.serve.in_process_server import App, ask, serving
+from tests.serve.in_process_server import App, fetch, serving
 from zmesh.serve._server import accept_loop
 from zmesh.serve._server.response_encoding import encode_body
 
@@ -27,7 +27,7 @@ PREFLIGHT = (
 
 
 @pytest.mark.parametrize("cors", ["added", "wrapped", "none"])
-def test_with_a_token_the_cors_middleware_answers_preflights_and_nothing_else_runs(tmp_path, cors):
+def test_cors_preflights_need_no_token_and_reach_only_the_middleware(tmp_path, cors):
     ran = []
 
     async def endpoint(request):
@@ -45,23 +45,23 @@ def test_with_a_token_the_cors_middleware_answers_preflights_and_nothing_else_ru
     async def browser():
         async with serving(tmp_path, App(), asgi=app, token="t") as connect:
             client = await connect()
-            status, headers, _ = await ask(client, PREFLIGHT.format("ours"))
+            status, headers, _ = await fetch(client, PREFLIGHT.format("ours"))
             allowed = (401, None) if cors == "none" else (200, "https://ours.example")
             assert (status, headers.get("access-control-allow-origin")) == allowed
-            assert "access-control-allow-origin" not in (await ask(client, PREFLIGHT.format("other")))[1]
-            assert (await ask(client, "OPTIONS / HTTP/1.1\r\norigin: https://ours.example"))[0] == 401
-            assert (await ask(client, PREFLIGHT.format("ours").replace("OPTIONS", "POST")))[0] == 401
+            assert "access-control-allow-origin" not in (await fetch(client, PREFLIGHT.format("other"))).headers
+            assert (await fetch(client, "OPTIONS / HTTP/1.1\r\norigin: https://ours.example")).status == 401
+            assert (await fetch(client, PREFLIGHT.format("ours").replace("OPTIONS", "POST"))).status == 401
             assert not ran
-            assert (await ask(client, "POST / HTTP/1.1\r\nauthorization: Bearer t"))[2] == b"secret"
+            assert (await fetch(client, "POST / HTTP/1.1\r\nauthorization: Bearer t")).body == b"secret"
 
     asyncio.run(browser())
 
 
 @pytest.mark.parametrize(("proxies", "client"), [(["127.0.0.0/8"], b"192.0.2.7"), (["10.0.0.0/8"], b"127.0.0.1")])
-def test_networks_of_proxies_are_trusted(tmp_path, proxies, client):
+def test_forwarded_allow_ips_accepts_networks(tmp_path, proxies, client):
     async def proxy():
         async with serving(tmp_path, lambda request: request.client.host, forwarded_allow_ips=proxies) as connect:
-            assert (await ask(await connect(), "GET / HTTP/1.1\r\nx-forwarded-for: 192.0.2.7"))[2] == client
+            assert (await fetch(await connect(), "GET / HTTP/1.1\r\nx-forwarded-for: 192.0.2.7")).body == client
 
     asyncio.run(proxy())
 
@@ -87,7 +87,7 @@ def test_a_tls_client_that_sends_before_it_reads_gets_the_413(tmp_path):
     asyncio.run(run())
 
 
-def test_out_of_descriptors_accepting_pauses_and_resumes(tmp_path, monkeypatch, caplog):
+def test_accepting_pauses_and_resumes_when_file_descriptors_run_out(tmp_path, monkeypatch, caplog):
     attempts, accept = [], socket.socket.accept
 
     def exhausted(listening):
@@ -98,7 +98,7 @@ def test_out_of_descriptors_accepting_pauses_and_resumes(tmp_path, monkeypatch, 
 
     async def run():
         async with serving(tmp_path, App()) as connect:
-            assert (await ask(await connect(), "GET / HTTP/1.1"))[0] == 200
+            assert (await fetch(await connect(), "GET / HTTP/1.1")).status == 200
 
     monkeypatch.setattr(accept_loop, "_warned_s", -math.inf)
     monkeypatch.setattr(socket.socket, "accept", exhausted)
@@ -107,7 +107,7 @@ def test_out_of_descriptors_accepting_pauses_and_resumes(tmp_path, monkeypatch, 
     assert caplog.text.count("Too many open files") == 1
 
 
-def test_numbers_that_json_lacks_are_null():
+def test_nan_and_infinity_are_encoded_as_null():
     value = {"score": math.nan, "all": numpy.array([1.5, -math.inf]), "text": "NaN", numpy.int64(1): math.inf}
     assert json.loads(encode_body(value)[0]) == {"score": None, "all": [1.5, None], "text": "NaN", "1": None}
     assert encode_body([math.nan])[0] == b"[null]"
@@ -116,14 +116,14 @@ def test_numbers_that_json_lacks_are_null():
 @pytest.mark.parametrize(
     "headers", [[(b"", b"1")], [(b"content-length", b"-1")], [(b"content-length", b"1"), (b"content-length", b"2")]]
 )
-def test_a_response_that_a_proxy_could_misread_becomes_500(tmp_path, headers):
+def test_invalid_or_ambiguous_response_headers_give_500(tmp_path, headers):
     async def app(scope, receive, send):
         if scope["type"] == "http":
             await send({"type": "http.response.start", "status": 200, "headers": headers})
 
     async def run():
         async with serving(tmp_path, App(), asgi=app) as connect:
-            assert (await ask(await connect(), "GET / HTTP/1.1"))[0] == 500
+            assert (await fetch(await connect(), "GET / HTTP/1.1")).status == 500
 
     asyncio.run(run())
 
@@ -134,9 +134,9 @@ WEBSOCKET = (
 )
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # between some versions of uvicorn and websockets
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # some uvicorn versions use deprecated websockets APIs
 @pytest.mark.parametrize("is_supported", [True, False])
-def test_websockets_use_private_names_of_uvicorn(tmp_path, monkeypatch, caplog, is_supported):
+def test_websockets_work_or_report_an_unsupported_uvicorn(tmp_path, monkeypatch, caplog, is_supported):
     async def app(scope, receive, send):
         if scope["type"] == "websocket":
             await receive()

@@ -1,4 +1,4 @@
-"""Config files whose settings could be lost, or that are too large to handle."""
+"""Parsing of config files: no setting may be lost silently, and their size and depth are limited."""
 
 import pytest
 
@@ -49,7 +49,7 @@ def aliases(levels, form):
 
 
 @pytest.mark.parametrize("form", ["[%s]", "{<<: [%s]}"])
-def test_aliases_are_limited(tmp_path, form):
+def test_yaml_alias_expansion_is_limited(tmp_path, form):
     path = tmp_path / "config.yaml"
     path.write_text(aliases(3, form))
     assert parse_file(str(path)) == yaml.safe_load(path.read_text())
@@ -92,7 +92,7 @@ def test_other_duplicate_keys_warn_unless_they_override_a_merge(tmp_path, caplog
 
 
 @pytest.mark.parametrize("rest", [": *hunter2", ": !hunter2", ": !hunter2!x", ":hunter2", "=hunter2"])
-def test_a_mistyped_token_is_not_shown(tmp_path, rest):
+def test_an_error_does_not_reveal_a_mistyped_token(tmp_path, rest):
     path = tmp_path / "serve.yaml"
     path.write_text(f"http_options: {{token{rest} }}")
     with pytest.raises(ConfigError, match=r"quote values|no option 'token.\*\*\*'") as caught:
@@ -100,7 +100,7 @@ def test_a_mistyped_token_is_not_shown(tmp_path, rest):
     assert "hunter2" not in str(caught.value).replace(str(path), "")
 
 
-def test_a_token_loses_its_line_ending():
+def test_a_trailing_newline_is_stripped_from_the_token():
     assert serve.HTTPOptions(token="secret\r\n").token == "secret"
     with pytest.raises(ConfigError, match="non-empty"):
         serve.HTTPOptions(token="\n")

@@ -1,4 +1,4 @@
-"""How `batch`, `multiplexed` and `ingress` bind methods and keep their limits."""
+"""How `batch`, `multiplexed` and `ingress` bind methods and enforce their limits."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ class Concurrency:
 
 
 @pytest.mark.parametrize("limit", [1, 2])
-def test_loads_wait_for_a_place_in_the_cache(limit):
+def test_concurrent_model_loads_are_limited_to_the_cache_size(limit):
     loads = Concurrency()
 
     @serve.multiplexed(max_num_models_per_replica=limit)
@@ -40,7 +40,7 @@ def test_loads_wait_for_a_place_in_the_cache(limit):
     assert loads.peak == limit
 
 
-def test_a_load_may_need_another_model():
+def test_a_model_loader_can_load_another_model_without_deadlock():
     @serve.multiplexed(max_num_models_per_replica=1)
     async def load(name):
         return name if name == "base" else f"{await load('base')}+{name}"
@@ -60,7 +60,7 @@ def test_batches_run_concurrently_up_to_their_limit():
     assert batches.peak == 3
 
 
-def test_an_override_calls_the_method_of_its_base():
+def test_a_batched_override_can_call_the_batched_base_method():
     class Base:
         @serve.batch
         async def shout(self, words):

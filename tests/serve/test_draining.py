@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 pytest.importorskip("httptools")
 
 
-def test_the_health_check_fails_while_the_host_drains(tmp_path):
+def test_the_health_check_returns_503_while_the_host_drains(tmp_path):
     def health():
         with closing(http.client.HTTPConnection("127.0.0.2", port, timeout=60)) as client:
             client.request("GET", "/-/healthz")

@@ -1,4 +1,4 @@
-"""What becomes of the connections of replicas that die: the listener's part, with stub replicas."""
+"""How the listener reassigns the connections of dead replicas, tested with stub replicas."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ from zmesh.serve._server.journal import STATE, WAITING, RequestJournal
 
 
 class Replica:
-    """What the listener sees of one: a process, a board, and a socket for connections."""
+    """A stub with what the listener sees of a replica: a process, a journal, and a socket that receives connections."""
 
     def __init__(self, folder: pathlib.Path, name: str, stack: contextlib.ExitStack) -> None:
         self.path = str(folder / name)
@@ -28,33 +28,33 @@ class Replica:
         self.listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         self.listener.connect(str(folder / "door"))
         pidfd = os.pidfd_open(self.process.pid)
-        self.tell(HELLO, 0, pidfd, f"{self.path}\napp")
+        self.notify(HELLO, 0, pidfd, f"{self.path}\napp")
         os.close(pidfd)
 
-    def tell(self, kind: bytes, slot: int, descriptor: int, text: str) -> None:
+    def notify(self, kind: bytes, slot: int, descriptor: int, text: str) -> None:
         socket.send_fds(self.listener, [kind, slot.to_bytes(4, "little"), text.encode()], [descriptor])
 
     def die(self) -> None:
         self.process.kill()
         self.process.communicate()
 
-    async def given(self) -> tuple[bytes, socket.socket]:
-        """Wait for a connection, and return (what was read of its request, the connection)."""
-        there = asyncio.Event()
-        asyncio.get_running_loop().add_reader(self.inbox.fileno(), there.set)
-        await there.wait()
+    async def next_connection(self) -> tuple[bytes, socket.socket]:
+        """Wait for a connection, and return (the bytes read of its request, the connection)."""
+        readable = asyncio.Event()
+        asyncio.get_running_loop().add_reader(self.inbox.fileno(), readable.set)
+        await readable.wait()
         asyncio.get_running_loop().remove_reader(self.inbox.fileno())
         data, (descriptor,), *_ = socket.recv_fds(self.inbox, 4096, 1)
         return data[1:], self._stack.enter_context(socket.socket(fileno=descriptor))
 
 
 @pytest.mark.parametrize("dies", [True, False])
-def test_a_connection_given_to_a_replica_that_dies_before_it_reads_goes_to_the_next(
+def test_a_connection_is_reassigned_if_its_receiver_dies_before_confirming_it(
     tmp_path: pathlib.Path, *, dies: bool
 ) -> None:
-    """The first replica dies, or is busy and has its connection moved."""
+    """The connection leaves the first replica because that one either dies or transfers it."""
 
-    async def steps(stack: contextlib.ExitStack) -> None:
+    async def scenario(stack: contextlib.ExitStack) -> None:
         listener = FailoverManager(str(tmp_path / "door"), lambda listening: None)
         first, second, third = replicas = [Replica(tmp_path, name, stack) for name in ("1", "2", "3")]
         with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -62,7 +62,7 @@ def test_a_connection_given_to_a_replica_that_dies_before_it_reads_goes_to_the_n
             connection, _ = listening.accept()
         slot = first.journal.allocate()
         first.journal.counters(slot)[STATE] = WAITING
-        first.tell(KEEP, slot, connection.fileno(), first.path)
+        first.notify(KEEP, slot, connection.fileno(), first.path)
         connection.close()
         listener.set_replicas("app", [second.path, third.path])
         if dies:
@@ -70,17 +70,17 @@ def test_a_connection_given_to_a_replica_that_dies_before_it_reads_goes_to_the_n
         else:
             text = f"{first.path}\n{second.path}".encode()
             first.listener.send(b"".join([MOVE, slot.to_bytes(4, "little"), text, b"\0", b"GET /"]))
-        head, _ = await second.given()  # it has the message, but does not say that it keeps the connection
+        head, _ = await second.next_connection()  # it receives the connection, but never confirms that
         assert head == (b"" if dies else b"GET /")
         second.die()
-        head, found = await third.given()
-        found.send(b"answer")
+        head, received = await third.next_connection()
+        received.send(b"answer")
         assert client.recv(100) == b"answer"
-        third.tell(KEEP, third.journal.allocate(), found.fileno(), third.path)
+        third.notify(KEEP, third.journal.allocate(), received.fileno(), third.path)
         third.die()
         first.die()
         listener.close()
-        assert [one.process.returncode for one in replicas] == [-9, -9, -9]
+        assert [replica.process.returncode for replica in replicas] == [-9, -9, -9]
 
     with contextlib.ExitStack() as stack:
-        asyncio.run(asyncio.wait_for(steps(stack), 60))
+        asyncio.run(asyncio.wait_for(scenario(stack), 60))

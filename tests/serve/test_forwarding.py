@@ -10,9 +10,9 @@ from zmesh.serve._server.forwarding import ForwardedRequest
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2, 100])
-def test_the_app_of_a_client_of_another_host_hears_at_once_that_it_left(steps: int) -> None:
-    """Also if it was about to send; its generator must not need a garbage collection."""
-    over = []
+def test_a_disconnect_closes_the_generator_of_a_forwarded_request(steps: int) -> None:
+    """This holds even if the app is blocked in `send`, and must not depend on garbage collection."""
+    closed = []
 
     async def count() -> AsyncIterator[int]:
         try:
@@ -20,26 +20,26 @@ def test_the_app_of_a_client_of_another_host_hears_at_once_that_it_left(steps: i
                 yield 1
                 await asyncio.sleep(0)
         finally:
-            over.append(True)
+            closed.append(True)
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
-        async for number in kept:
+        async for number in generator:
             await send({"type": "http.response.body", "body": b"%d" % number, "more_body": True})
 
-    async def leave() -> None:
-        answers = ForwardedRequest(app, {}, {})
-        await answers.next()
+    async def disconnect() -> None:
+        forwarded = ForwardedRequest(app, {}, {})
+        await forwarded.next()
         for _ in range(steps):
             await asyncio.sleep(0)
-        answers.close()
-        await asyncio.wait([answers._task])
+        forwarded.close()
+        await asyncio.wait([forwarded._task])
 
-    kept = count()
-    asyncio.run(asyncio.wait_for(leave(), 60))
-    assert over
+    generator = count()
+    asyncio.run(asyncio.wait_for(disconnect(), 60))
+    assert closed
 
 
-def test_background_work_for_a_client_of_another_host_outlives_the_response():
+def test_background_tasks_of_a_forwarded_request_outlive_the_response():
     async def main():
         finished = asyncio.Event()
 
@@ -48,9 +48,9 @@ def test_background_work_for_a_client_of_another_host_outlives_the_response():
             await asyncio.sleep(0.05)
             finished.set()
 
-        answers = ForwardedRequest(app, {}, None)
-        await answers.next()
-        answers.close()
+        forwarded = ForwardedRequest(app, {}, None)
+        await forwarded.next()
+        forwarded.close()
         await asyncio.wait_for(finished.wait(), 60)
 
     asyncio.run(main())

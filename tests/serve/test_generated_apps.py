@@ -1,4 +1,4 @@
-"""Generated apps respond as under uvicorn, however they are deployed and whichever host a request enters by."""
+"""Generated apps respond as under uvicorn, however they are deployed and whichever host receives the request."""
 
 import contextlib
 import http.client
@@ -19,7 +19,7 @@ uvicorn = pytest.importorskip("uvicorn")
 pytest.importorskip("fastapi", reason="in the extra `libraries`")
 pytestmark = pytest.mark.slow
 
-SEEDS = range(int(os.environ.get("APP_SEEDS", len(WAYS))))  # set it for a longer run
+SEEDS = range(int(os.environ.get("APP_SEEDS", len(WAYS))))  # raise APP_SEEDS for a longer run
 DEPLOY = """
 import zmesh
 from zmesh import serve

@@ -1,4 +1,4 @@
-"""Requests that one replica sends to another."""
+"""Handle calls, mostly from one replica to another."""
 
 import asyncio
 import dataclasses
@@ -17,7 +17,7 @@ from zmesh import serve
 from zmesh.exceptions import SerializationError
 from zmesh.serve.exceptions import DeploymentUnavailableError, RequestCancelledError
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_else")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("delete_applications")]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -33,14 +33,14 @@ class Back:
             raise value
         return value
 
-    async def die(self, once: pathlib.Path) -> str:
-        if not once.exists():
-            once.touch()
+    async def die(self, marker: pathlib.Path) -> str:
+        if not marker.exists():
+            marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         return "alive"
 
-    async def stay(self, begun: pathlib.Path) -> None:
-        begun.touch()
+    async def stay(self, started: pathlib.Path) -> None:
+        started.touch()
         await asyncio.Event().wait()
 
 
@@ -48,83 +48,81 @@ class Front:
     def __init__(self, back: Any) -> None:
         self.back = back
 
-    async def __call__(self, steps: Any, method: str, *args: Any) -> Any:
+    async def __call__(self, scenario: Any, method: str, *args: Any) -> Any:
         await self.back.remote()
         handle = self.back.options(method_name=method)
-        await handle._pool()  # as after its first request
-        return await steps(handle, *args)
+        await handle._pool()  # cache the pool, as a first request would, to enable the fast path
+        return await scenario(handle, *args)
 
 
-def in_a_replica(steps: Any, *args: Any, method: str = "__call__", **options: Any) -> Any:
-    """Return what `steps(handle, *args)` does there. The deployment of the handle has one place."""
+def in_a_replica(scenario: Any, *args: Any, method: str = "__call__", **options: Any) -> Any:
+    """Run `scenario(handle, *args)` in a replica and return its result. The handle's deployment has one slot."""
     back = serve.deployment(max_ongoing_requests=1, **options)(Back).bind()
-    return serve.run(serve.deployment(Front).bind(back), route_prefix=None).remote(steps, method, *args).result(60)
+    return serve.run(serve.deployment(Front).bind(back), route_prefix=None).remote(scenario, method, *args).result(60)
 
 
-def test_a_request_that_has_a_place_needs_no_task_and_the_others_wait_for_it() -> None:
-    async def steps(handle: Any) -> Any:
+def test_a_call_with_a_free_slot_creates_no_task_and_further_calls_queue() -> None:
+    async def scenario(handle: Any) -> Any:
         before = asyncio.all_tasks()
         first = handle.remote(1)
         tasks = len(asyncio.all_tasks() - before)
         return tasks, await asyncio.gather(first, handle.remote(2), handle.remote(first))
 
-    assert in_a_replica(steps) == (0, [1, 2, 1])
+    assert in_a_replica(scenario) == (0, [1, 2, 1])
 
 
-def test_errors_come_with_the_answer_and_cost_no_place() -> None:
-    async def steps(handle: Any) -> Any:
+def test_errors_are_raised_by_the_response_and_release_the_slot() -> None:
+    async def scenario(handle: Any) -> Any:
         for value, kind in ((KeyError("own"), KeyError), (threading.Lock(), SerializationError)):
             response = handle.remote(value)
             with pytest.raises(kind):
                 await response
         return await handle.remote(bytes(1_000_000)) == bytes(1_000_000), await handle.remote(3)
 
-    assert in_a_replica(steps) == (True, 3)
+    assert in_a_replica(scenario) == (True, 3)
 
 
-def test_a_request_that_is_cancelled_frees_its_place_in_both_replicas(tmp_path: pathlib.Path) -> None:
-    async def steps(handle: Any, begun: pathlib.Path) -> Any:
-        response = handle.remote(begun)
-        while not begun.exists():
+def test_cancelling_a_call_releases_its_slot_in_caller_and_callee(tmp_path: pathlib.Path) -> None:
+    async def scenario(handle: Any, started: pathlib.Path) -> Any:
+        response = handle.remote(started)
+        while not started.exists():
             await asyncio.sleep(0.01)
         response.cancel()
         with pytest.raises(RequestCancelledError):
             await response
         return await handle.options(method_name="__call__").remote(1)
 
-    assert in_a_replica(steps, tmp_path / "begun", method="stay") == 1
+    assert in_a_replica(scenario, tmp_path / "begun", method="stay") == 1
 
 
 @pytest.mark.parametrize("idempotent", [True, False])
-def test_a_request_whose_replica_dies_is_sent_again_if_it_may_run_twice(
-    idempotent: bool, tmp_path: pathlib.Path
-) -> None:
-    async def steps(handle: Any, once: pathlib.Path) -> Any:
+def test_a_call_whose_replica_dies_is_retried_only_if_idempotent(idempotent: bool, tmp_path: pathlib.Path) -> None:
+    async def scenario(handle: Any, marker: pathlib.Path) -> Any:
         try:
-            return await handle.remote(once)
+            return await handle.remote(marker)
         except DeploymentUnavailableError:
             return "may have run"
 
-    found = in_a_replica(steps, tmp_path / "once", method="die", idempotent=idempotent)
-    assert found == ("alive" if idempotent else "may have run")
+    result = in_a_replica(scenario, tmp_path / "once", method="die", idempotent=idempotent)
+    assert result == ("alive" if idempotent else "may have run")
 
 
-def test_a_request_that_one_replica_never_answers_is_answered_by_another(tmp_path: pathlib.Path) -> None:
+def test_a_hedged_call_gets_the_second_replicas_result_if_the_first_hangs(tmp_path: pathlib.Path) -> None:
     @serve.deployment(num_replicas=2, idempotent=True)
-    class Moody:
-        async def __call__(self, once: pathlib.Path | None = None) -> str:
-            if once is not None:
+    class HangsOnce:
+        async def __call__(self, marker: pathlib.Path | None = None) -> str:
+            if marker is not None:
                 try:
-                    once.touch(exist_ok=False)
+                    marker.touch(exist_ok=False)
                 except FileExistsError:
                     return "second"
                 try:
                     await asyncio.Event().wait()
                 finally:
-                    once.unlink()
+                    marker.unlink()
             return "first"
 
-    handle = serve.run(Moody.bind(), route_prefix=None).options(hedge=True)
+    handle = serve.run(HangsOnce.bind(), route_prefix=None).options(hedge=True)
     for _ in range(20):
         handle.remote().result(60)
     assert handle.remote(tmp_path / "once").result(60) == "second"
@@ -136,18 +134,18 @@ def test_an_application_in_a_dataclass_becomes_a_handle() -> None:
     class Parts:
         back: Any
 
-    class Whole:
+    class Consumer:
         def __init__(self, parts: Parts) -> None:
             self.back = parts.back
 
         async def __call__(self) -> Any:
             return await self.back.remote(5)._to_object_ref()
 
-    handle = serve.run(serve.deployment(Whole).bind(Parts(serve.deployment(Back).bind())), route_prefix=None)
+    handle = serve.run(serve.deployment(Consumer).bind(Parts(serve.deployment(Back).bind())), route_prefix=None)
     assert zmesh.get(handle.remote().result()) == 5
 
 
-def test_a_response_outlives_a_cancelled_request_whose_argument_it_is() -> None:
+def test_cancelling_a_call_does_not_cancel_a_response_passed_as_its_argument() -> None:
     class Gate:
         def __init__(self) -> None:
             self.is_open = asyncio.Event()
@@ -172,7 +170,9 @@ def test_a_response_outlives_a_cancelled_request_whose_argument_it_is() -> None:
 
 
 @pytest.mark.parametrize("change", ["update", "rename", "delete"])
-def test_a_request_ends_with_the_version_with_which_it_began(tmp_path: pathlib.Path, change: str) -> None:
+def test_a_running_request_keeps_calling_the_deployments_of_its_own_version(
+    tmp_path: pathlib.Path, change: str
+) -> None:
     class Twice:
         def __init__(self, model: Any) -> None:
             self.model = model
@@ -203,14 +203,14 @@ def test_a_request_ends_with_the_version_with_which_it_began(tmp_path: pathlib.P
 
 
 def test_requests_that_come_one_by_one_go_to_all_replicas() -> None:
-    """Else those of several processes would wait at the same one."""
+    """Otherwise the requests of several processes would all queue at the same replica."""
     handle = serve.run(lambda: os.getpid(), num_replicas=3, route_prefix=None)
     assert len({handle.remote().result() for _ in range(3)}) == 3
 
 
-def test_a_constructor_may_ask_the_deployments_of_its_version() -> None:
+def test_a_constructor_can_call_the_deployments_of_its_own_version() -> None:
     class Warm:
-        async def __init__(self, model: Any) -> None:  # type: ignore[misc]  # as Ray allows
+        async def __init__(self, model: Any) -> None:  # type: ignore[misc]  # Ray allows an async constructor
             self.seen = await model.remote()
 
         async def __call__(self) -> Any:
@@ -221,7 +221,7 @@ def test_a_constructor_may_ask_the_deployments_of_its_version() -> None:
         assert serve.run(serve.deployment(Warm).bind(model), route_prefix=None).remote().result() == version
 
 
-def test_a_plain_constructor_may_wait_for_answers_and_still_has_the_event_loop() -> None:
+def test_a_synchronous_constructor_can_block_on_responses_and_use_the_event_loop() -> None:
     class Warm:
         def __init__(self, model: Any) -> None:
             self.model = model
@@ -239,14 +239,14 @@ def test_a_plain_constructor_may_wait_for_answers_and_still_has_the_event_loop()
 
     for step in (1, 2):
         model = serve.deployment(lambda number, step=step: number + step).bind()
-        found = serve.run(serve.deployment(Warm).bind(model), route_prefix=None).remote().result()
-        assert found == [1 + 2 * step, 10 + step, 20 + step, 30 + step, 40 + step]
+        result = serve.run(serve.deployment(Warm).bind(model), route_prefix=None).remote().result()
+        assert result == [1 + 2 * step, 10 + step, 20 + step, 30 + step, 40 + step]
 
 
-def test_a_request_has_its_arguments_as_they_were_when_it_was_made():
+def test_mutating_an_argument_after_remote_does_not_change_the_request():
     handle = serve.run(serve.deployment(Back).bind(), route_prefix=None)
     request, responses = {}, []
     for number in range(20):
         request["number"] = number
         responses.append(handle.remote(value=request))
-    assert [one.result()["number"] for one in responses] == list(range(20))
+    assert [response.result()["number"] for response in responses] == list(range(20))

@@ -1,4 +1,4 @@
-"""Second tries of slow requests, with replicas that are futures."""
+"""Request hedging, with futures in place of replica calls."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -13,123 +13,123 @@ from zmesh.serve.exceptions import RetiredError
 from zmesh.serve.handle import DeploymentHandle
 
 
-def having_seen(*times: float) -> HedgingPolicy:
-    made = HedgingPolicy()
+def policy_with_latencies(*times: float) -> HedgingPolicy:
+    policy = HedgingPolicy()
     for seconds in times:
-        made.begin()
-        made.record_latency(seconds)
-    return made
+        policy.begin()
+        policy.record_latency(seconds)
+    return policy
 
 
-def test_a_request_is_late_after_the_95th_percentile_of_the_last_thousand() -> None:
-    assert having_seen(*range(19)).begin() is None
-    assert having_seen(*range(100, 0, -1)).begin() == 95
-    assert having_seen(*[5000] * 500, *range(1, 1001)).begin() == 950
+def test_the_hedging_delay_is_the_95th_percentile_of_the_last_thousand_latencies() -> None:
+    assert policy_with_latencies(*range(19)).begin() is None
+    assert policy_with_latencies(*range(100, 0, -1)).begin() == 95
+    assert policy_with_latencies(*[5000] * 500, *range(1, 1001)).begin() == 950
 
 
-def test_one_request_in_twenty_is_sent_twice_however_many_are_late() -> None:
-    hedging, tries = HedgingPolicy(), 0
+def test_at_most_one_request_in_twenty_is_hedged() -> None:
+    hedging, hedges = HedgingPolicy(), 0
     for _ in range(1000):
         hedging.begin()
-        tries += hedging.try_hedge()
-    assert tries == 50
+        hedges += hedging.try_hedge()
+    assert hedges == 50
 
 
-def test_good_times_do_not_save_up_for_a_flood_of_second_tries() -> None:
-    hedging = having_seen(*[1] * 1000)
+def test_the_hedging_budget_is_capped_at_the_burst_size() -> None:
+    hedging = policy_with_latencies(*[1] * 1000)
     assert sum(hedging.try_hedge() for _ in range(1000)) == BURST_MAX
 
 
 class Replicas:
-    """Some that answer when the test says so, and whose requests were answered in no time so far."""
+    """A pool of fake replicas whose calls the test completes. Past latencies are zero, so every request is late."""
 
     def __init__(self, names: str, *, idempotent: bool = True) -> None:
-        self.asked: dict[str, asyncio.Future[Any]] = {}
+        self.calls: dict[str, asyncio.Future[Any]] = {}
         self.pool = replica_pool.ReplicaPool("app/model")
         self.pool._turn = -1  # the first replica gets the first request
-        found = {name: ("here", name) for name in names}
-        self.pool.update({"replicas": found, "idempotent": idempotent, "ongoing_max": 5}, "")
-        self.pool.hedging["method"] = having_seen(*[0.0] * 20)
+        entries = {name: ("here", name) for name in names}
+        self.pool.update({"replicas": entries, "idempotent": idempotent, "ongoing_max": 5}, "")
+        self.pool.hedging["method"] = policy_with_latencies(*[0.0] * 20)
 
-    def ask(self, replica: replica_pool.RunningReplica) -> Any:
-        self.asked[replica.actor] = asyncio.get_running_loop().create_future()
-        return self.asked[replica.actor]
+    def send(self, replica: replica_pool.RunningReplica) -> Any:
+        self.calls[replica.actor] = asyncio.get_running_loop().create_future()
+        return self.calls[replica.actor]
 
     async def request(self) -> "asyncio.Task[Any]":
-        task = asyncio.create_task(self.pool.hedged(self.ask, "", "method"))
-        await rounds()
+        task = asyncio.create_task(self.pool.hedged(self.send, "", "method"))
+        await run_pending_callbacks()
         return task
 
 
-async def rounds() -> None:
+async def run_pending_callbacks() -> None:
     for _ in range(20):
         await asyncio.sleep(0)
 
 
-Play = Callable[[Callable[[Replicas, Any], Awaitable[None]], str], None]
+RunScenario = Callable[[Callable[[Replicas, Any], Awaitable[None]], str], None]
 
 
 @pytest.fixture
-def play(monkeypatch: pytest.MonkeyPatch) -> Play:
-    """Give a function that runs some steps after a request, and checks that all calls have ended then."""
+def run_scenario(monkeypatch: pytest.MonkeyPatch) -> RunScenario:
+    """Return a function that sends a hedged request, runs a scenario, and checks that no call or slot is left over."""
 
-    async def whole(steps: Any, names: str) -> None:
+    async def run(scenario: Any, names: str) -> None:
         replicas = Replicas(names)
         pool = list(replicas.pool.replicas.values())
-        await steps(replicas, await replicas.request())
-        await rounds()
-        assert all(one.done() for one in replicas.asked.values())
-        assert not any(one.ongoing for one in pool)
+        await scenario(replicas, await replicas.request())
+        await run_pending_callbacks()
+        assert all(call.done() for call in replicas.calls.values())
+        assert not any(replica.ongoing for replica in pool)
 
     monkeypatch.setattr(replica_pool, "this_host", lambda: "here")
-    return lambda steps, names: asyncio.run(whole(steps, names))
+    return lambda scenario, names: asyncio.run(run(scenario, names))
 
 
 @pytest.mark.parametrize("faster", ["a", "b"])
-def test_the_first_answer_counts_and_the_other_call_is_cancelled(faster: str, play: Play) -> None:
-    async def steps(replicas: Replicas, request: Any) -> None:
-        assert list(replicas.asked) == ["a", "b"]
-        replicas.asked[faster].set_result(faster)
+def test_the_first_response_wins_and_the_other_call_is_cancelled(faster: str, run_scenario: RunScenario) -> None:
+    async def scenario(replicas: Replicas, request: Any) -> None:
+        assert list(replicas.calls) == ["a", "b"]
+        replicas.calls[faster].set_result(faster)
         assert await request == faster
 
-    play(steps, "abc")
+    run_scenario(scenario, "abc")
 
 
-def test_a_lone_replica_is_not_asked_twice(play: Play) -> None:
-    async def steps(replicas: Replicas, request: Any) -> None:
+def test_a_request_is_not_hedged_to_the_same_replica(run_scenario: RunScenario) -> None:
+    async def scenario(replicas: Replicas, request: Any) -> None:
         assert replicas.pool.replicas["a"].ongoing == 1
-        replicas.asked["a"].set_result(1)
+        replicas.calls["a"].set_result(1)
         assert await request == 1
 
-    play(steps, "a")
+    run_scenario(scenario, "a")
 
 
-def test_the_next_late_request_has_no_second_try_and_cancelling_ends_all(play: Play) -> None:
-    async def steps(replicas: Replicas, request: Any) -> None:
+def test_no_hedge_is_sent_without_budget_and_cancelling_stops_all_attempts(run_scenario: RunScenario) -> None:
+    async def scenario(replicas: Replicas, request: Any) -> None:
         other = await replicas.request()
-        assert [one.ongoing for one in replicas.pool.replicas.values()] == [1, 1, 1, 0]
+        assert [replica.ongoing for replica in replicas.pool.replicas.values()] == [1, 1, 1, 0]
         request.cancel()
         other.cancel()
 
-    play(steps, "abcd")
+    run_scenario(scenario, "abcd")
 
 
-def test_the_end_of_the_second_replica_does_not_fail_the_request(play: Play) -> None:
-    async def steps(replicas: Replicas, request: Any) -> None:
-        replicas.asked["b"].set_exception(RetiredError("it ends"))
-        await rounds()
-        replicas.asked["a"].set_result(1)
+def test_a_request_succeeds_if_the_replica_of_its_hedge_retires(run_scenario: RunScenario) -> None:
+    async def scenario(replicas: Replicas, request: Any) -> None:
+        replicas.calls["b"].set_exception(RetiredError("it ends"))
+        await run_pending_callbacks()
+        replicas.calls["a"].set_result(1)
         assert await request == 1
 
-    play(steps, "ab")
+    run_scenario(scenario, "ab")
 
 
-def test_only_what_may_run_twice_and_is_no_stream_is_hedged(play: Play) -> None:
-    async def steps(replicas: Replicas, request: Any) -> None:
+def test_hedging_requires_an_idempotent_deployment_and_no_stream(run_scenario: RunScenario) -> None:
+    async def scenario(replicas: Replicas, request: Any) -> None:
         request.cancel()
         with pytest.raises(ConfigError, match="idempotent=True"):
             await (await Replicas("ab", idempotent=False).request())
 
-    play(steps, "ab")
+    run_scenario(scenario, "ab")
     with pytest.raises(ConfigError, match="stream"):
         DeploymentHandle("model", "app").options(hedge=True).options(stream=True)

@@ -1,4 +1,4 @@
-"""Applications in real replicas, as clients of HTTP and of handles see them."""
+"""Applications in real replicas, tested through HTTP and through handles."""
 
 import http.client
 import json
@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import zmesh
-from tests.serve.http_client import ask
+from tests.serve.http_client import fetch
 from tests.until import until
 from zmesh import serve
 from zmesh.exceptions import ConfigError
@@ -28,7 +28,7 @@ from zmesh.serve.run import config, run_only
 from zmesh.serve.schema import ApplicationStatus
 from zmesh.util.state import list_actors
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_else")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("delete_applications")]
 pytest.importorskip("fastapi", reason="in the extra `libraries`")
 
 
@@ -42,9 +42,9 @@ def mesh() -> Iterator[None]:
 
 @pytest.fixture
 def client() -> Iterator[http.client.HTTPConnection]:
-    place = urlsplit(serve.address())
-    assert place.hostname
-    connection = http.client.HTTPConnection(place.hostname, place.port, timeout=60)
+    url = urlsplit(serve.address())
+    assert url.hostname
+    connection = http.client.HTTPConnection(url.hostname, url.port, timeout=60)
     yield connection
     connection.close()
 
@@ -53,19 +53,19 @@ def test_methods_of_a_class_are_routes_of_its_fastapi_app(client: http.client.HT
     from tests.serve.shop import Shop
 
     serve.run(Shop.bind({"tea": 3}), route_prefix="/shop")
-    assert ask(client, "/shop/price/tea?count=4") == (200, 12)
-    assert ask(client, "/shop/plain/7") == (200, {"number": 7})
-    assert ask(client, "/shop/plain/seven")[0] == 422
-    assert ask(client, "/shop/where")[1]["root"] == "/shop"
-    assert ask(client, "/shop/openapi.json")[1]["paths"].keys() >= {"/price/{item}"}
-    assert ask(client, "/shop/hours") == (200, "Shop")
-    assert ask(client, "/shop/back/stock") == (200, 1)
-    assert ask(client, "/elsewhere")[0] == 404
-    assert ask(client, "/shop/plain/7", "x" * 2000)[0] == 413
+    assert fetch(client, "/shop/price/tea?count=4") == (200, 12)
+    assert fetch(client, "/shop/plain/7") == (200, {"number": 7})
+    assert fetch(client, "/shop/plain/seven")[0] == 422
+    assert fetch(client, "/shop/where")[1]["root"] == "/shop"
+    assert fetch(client, "/shop/openapi.json")[1]["paths"].keys() >= {"/price/{item}"}
+    assert fetch(client, "/shop/hours") == (200, "Shop")
+    assert fetch(client, "/shop/back/stock") == (200, 1)
+    assert fetch(client, "/elsewhere")[0] == 404
+    assert fetch(client, "/shop/plain/7", "x" * 2000)[0] == 413
 
 
-def test_an_app_of_a_script_may_include_routers() -> None:
-    """Such an app is pickled, and FastAPI keeps a lock for each router."""
+def test_an_app_defined_in_a_script_can_include_routers() -> None:
+    """An app in a script is pickled, although FastAPI holds an unpicklable lock for each included router."""
     program = (
         "import zmesh; from fastapi import APIRouter, FastAPI; from zmesh import serve; zmesh.init('local')\n"
         "app, router = FastAPI(), APIRouter()\n"
@@ -89,14 +89,14 @@ def test_websockets_work() -> None:
         assert socket.recv() == "tea: 3"
 
 
-def test_deployments_call_each_other_and_pass_answers_on(client: http.client.HTTPConnection) -> None:
+def test_deployments_call_each_other_and_pass_responses_as_arguments(client: http.client.HTTPConnection) -> None:
     from tests.serve.apps import Front, Model
 
     serve.run(Front.bind([Model.bind(2), Model.options(name="Other").bind(5)]))
-    assert ask(client, "/", {"number": 3}) == (200, {"result": 30})
+    assert fetch(client, "/", {"number": 3}) == (200, {"result": 30})
     model = serve.get_deployment_handle("Model")
-    answers = [model.remote(number) for number in range(40)]
-    assert [one.result() for one in answers] == [2 * number for number in range(40)]
+    responses = [model.remote(number) for number in range(40)]
+    assert [response.result() for response in responses] == [2 * number for number in range(40)]
     assert model.remote(zmesh.put(4)).result() == 8
     assert list(model.options(stream=True).count.remote(3)) == [0, 1, 2]
     stream = model.options(stream=True).count.remote(3)
@@ -113,28 +113,28 @@ def test_deployments_call_each_other_and_pass_answers_on(client: http.client.HTT
         next(model.options(stream=True).pid.remote())
     with pytest.raises(TypeError, match="a DeploymentResponse cannot be pickled; pass it as a top-level argument"):
         model.remote([model.remote(3)]).result()
-    assert ask(client, "/", [])[0] == 500
+    assert fetch(client, "/", [])[0] == 500
 
 
 def test_one_connection_serves_several_applications(client: http.client.HTTPConnection) -> None:
-    """The connection itself moves to the replica that has to answer."""
-    from tests.serve.apps import Setting
+    """The connection is transferred to a replica of the application that owns the path."""
+    from tests.serve.apps import Versioned
 
-    serve.run(Setting.bind(1), name="one")
-    serve.run(Setting.bind(2), name="two", route_prefix="/two")
-    serve.run(Setting.bind(3), name="three", route_prefix="/two/three")
-    versions = [ask(client, path)[1][0] for path in ("/", "/two", "/two/three/4", "/twofold", "/two/x", "/")]
+    serve.run(Versioned.bind(1), name="one")
+    serve.run(Versioned.bind(2), name="two", route_prefix="/two")
+    serve.run(Versioned.bind(3), name="three", route_prefix="/two/three")
+    versions = [fetch(client, path)[1][0] for path in ("/", "/two", "/two/three/4", "/twofold", "/two/x", "/")]
     assert versions == [1, 2, 3, 1, 2, 1]
     with pytest.raises(ConfigError, match="'two' already uses the route prefix"):
-        serve.run(Setting.bind(3), name="four", route_prefix="/two")
+        serve.run(Versioned.bind(3), name="four", route_prefix="/two")
 
 
-@pytest.mark.parametrize("attempt", range(5))  # each meets the controller at another moment of its start
-def test_an_application_that_starts_is_shown_and_may_be_deleted(attempt: int) -> None:
-    from tests.serve.apps import Loading
+@pytest.mark.parametrize("attempt", range(5))  # each attempt deletes at a different point of the start
+def test_a_starting_application_is_listed_and_can_be_deleted(attempt: int) -> None:
+    from tests.serve.apps import NeverStarts
 
     with ThreadPoolExecutor() as threads:
-        started = threads.submit(serve.run, Loading.bind(), name="new", route_prefix=None)
+        started = threads.submit(serve.run, NeverStarts.bind(), name="new", route_prefix=None)
         until(lambda: "new" in serve.status().applications)
         assert serve.status().applications["new"].status == ApplicationStatus.DEPLOYING
         serve.delete("new")
@@ -143,28 +143,28 @@ def test_an_application_that_starts_is_shown_and_may_be_deleted(attempt: int) ->
     assert "new" not in serve.status().applications
 
 
-def test_a_file_may_give_an_application_another_name(client: http.client.HTTPConnection) -> None:
-    """The paths are answered without a gap, in the same connection."""
+def test_a_config_file_can_rename_an_application(client: http.client.HTTPConnection) -> None:
+    """The route is served without interruption, over the same connection."""
 
     def deploy(**prefixes: str) -> list[str]:
-        told = [
+        applications = [
             {"name": name, "route_prefix": prefix, "import_path": "tests.serve.apps:named", "args": {"name": name}}
             for name, prefix in prefixes.items()
         ]
-        return run_only(schema.read({"applications": told})[1])
+        return run_only(schema.read({"applications": applications})[1])
 
     assert deploy(old="/", other="/other") == []
-    assert ask(client, "/") == (200, "old")
+    assert fetch(client, "/") == (200, "old")
     assert deploy(new="/", other="/other") == ["old"]
-    assert ask(client, "/") == (200, "new")
+    assert fetch(client, "/") == (200, "new")
     assert deploy(new="/other", other="/") == []
-    assert [ask(client, path)[1] for path in ("/", "/other")] == ["other", "new"]
+    assert [fetch(client, path)[1] for path in ("/", "/other")] == ["other", "new"]
     assert {*serve.status().applications} == {"new", "other"}
     with pytest.raises(ConfigError, match="route prefixes must be unique"):
         deploy(new="/", other="/")
 
 
-def test_a_file_adds_no_application_if_one_fails() -> None:
+def test_a_config_file_adds_no_application_if_one_fails_to_start() -> None:
     class Broken:
         def __init__(self) -> None:
             raise ValueError("no weights")
@@ -184,119 +184,122 @@ def test_a_changed_file_in_the_working_directory_is_served(tmp_path: pathlib.Pat
 
 
 def test_updates_lose_no_request_and_failing_ones_change_nothing(client: http.client.HTTPConnection) -> None:
-    from tests.serve.apps import Setting
+    from tests.serve.apps import Versioned
 
-    serve.run(Setting.bind(0))
+    serve.run(Versioned.bind(0))
     seen: list[Any] = []
-    over = threading.Event()
+    stopped = threading.Event()
 
-    def keep_asking() -> None:
-        while not over.is_set():
+    def poll() -> None:
+        while not stopped.is_set():
             try:
-                seen.append(ask(client, "/"))
+                seen.append(fetch(client, "/"))
             except OSError as error:
                 seen.append((0, error))
                 return
 
-    asking = threading.Thread(target=keep_asking)
-    asking.start()
+    poller = threading.Thread(target=poll)
+    poller.start()
     try:
         for version in range(1, 4):
-            serve.run(Setting.bind(version))
+            serve.run(Versioned.bind(version))
             until(lambda version=version: seen[-1][0] != 200 or seen[-1][1][0] == version)
             assert seen[-1][0] == 200
         with pytest.raises(ValueError, match="no version -1"):
-            serve.run(Setting.bind(-1))
+            serve.run(Versioned.bind(-1))
         handle, pids = serve.get_app_handle("default"), set()
         while len(pids) < 2:  # the connection may move to the other replica while its own is being reconfigured
             pids |= {response.result()[2] for response in [handle.remote() for _ in range(4)]}
-        serve.run(Setting.options(user_config="red").bind(3))
+        serve.run(Versioned.options(user_config="red").bind(3))
         until(lambda: seen[-1][1][:2] == [3, "red"])
-        assert {seen[-1][1][2]} & pids, "another configuration alone starts no replica"
+        assert {seen[-1][1][2]} & pids, "changing only user_config keeps the replicas"
     finally:
-        over.set()
-        asking.join()
+        stopped.set()
+        poller.join()
     assert {status for status, _ in seen} == {200}
 
 
-def test_a_killed_replica_is_replaced_and_its_requests_run_again() -> None:
-    from tests.serve.apps import Setting
+def test_a_killed_replica_is_replaced_and_its_requests_are_retried() -> None:
+    from tests.serve.apps import Versioned
 
-    handle = serve.run(Setting.bind(), route_prefix=None)
-    first = {handle.remote().result()[2] for _ in range(20)}
-    answers = []
-    for pid in first:
-        answers += [handle.remote() for _ in range(20)]
+    handle = serve.run(Versioned.bind(), route_prefix=None)
+    pids = {handle.remote().result()[2] for _ in range(20)}
+    responses = []
+    for pid in pids:
+        responses += [handle.remote() for _ in range(20)]
         os.kill(pid, signal.SIGKILL)
-        answers += [handle.remote() for _ in range(20)]
-    assert all(one.result()[0] == 0 for one in answers)
-    until(lambda: serve.status().applications["default"].deployments["Setting"].replica_states == {"RUNNING": 2})
+        responses += [handle.remote() for _ in range(20)]
+    assert all(response.result()[0] == 0 for response in responses)
+    until(lambda: serve.status().applications["default"].deployments["Versioned"].replica_states == {"RUNNING": 2})
 
 
-def test_a_stream_ends_when_its_client_leaves(client: http.client.HTTPConnection) -> None:
-    from tests.serve.apps import Endless, Notes
+def test_a_stream_stops_when_its_client_disconnects(client: http.client.HTTPConnection) -> None:
+    from tests.serve.apps import EndlessStream, EventLog
 
-    notes = Notes.remote()
-    serve.run(Endless.bind(notes))
+    events = EventLog.remote()
+    serve.run(EndlessStream.bind(events))
     client.request("GET", "/")
     assert client.getresponse().read(5) == b"step\n"
     client.close()
-    until(lambda: zmesh.get(notes.read.remote()) == ["closed"])
+    until(lambda: zmesh.get(events.read.remote()) == ["closed"])
 
 
-def test_clients_hear_that_the_last_application_was_deleted(client: http.client.HTTPConnection) -> None:
+def test_clients_get_404_after_the_last_application_is_deleted(client: http.client.HTTPConnection) -> None:
     async def hello(request: Any) -> str:
         return "hello"
 
     serve.run(hello)
-    assert ask(client, "/") == (200, "hello")
+    assert fetch(client, "/") == (200, "hello")
     serve.delete("default")
-    client.close()  # its connection ended with the replica
-    assert ask(client, "/", "x" * 100_000) == (404, "no application is running")
+    client.close()  # the replica closed the connection when it stopped
+    assert fetch(client, "/", "x" * 100_000) == (404, "no application is running")
     serve.run(hello)
-    assert ask(client, "/") == (200, "hello")
+    assert fetch(client, "/") == (200, "hello")
 
 
-def test_a_replica_that_ends_calls_the_destructor_once() -> None:
-    from tests.serve.apps import Leaving, Notes
+def test_a_stopping_replica_calls_the_destructor_once() -> None:
+    from tests.serve.apps import EventLog, WithDestructor
 
-    notes = Notes.remote()
-    serve.run(Leaving.bind(notes), route_prefix=None)
+    events = EventLog.remote()
+    serve.run(WithDestructor.bind(events), route_prefix=None)
     serve.delete("default")
-    assert zmesh.get(notes.read.remote()) == ["left"]
+    assert zmesh.get(events.read.remote()) == ["left"]
 
 
-def test_requests_go_where_their_model_is(client: http.client.HTTPConnection) -> None:
-    from tests.serve.apps import Many
+def test_requests_for_a_multiplexed_model_go_to_the_same_replica(client: http.client.HTTPConnection) -> None:
+    from tests.serve.apps import Multiplexed
 
-    handle = serve.run(Many.options(num_replicas=2).bind())
-    found = {one: handle.options(multiplexed_model_id=one).remote(None).result()[2] for one in string.ascii_letters}
-    assert len(set(found.values())) == 2
-    for one, pid in found.items():
-        assert handle.options(multiplexed_model_id=one).remote(None).result()[2] == pid
-    assert ask(client, "/", serve_multiplexed_model_id="de")[0] == 200
+    handle = serve.run(Multiplexed.options(num_replicas=2).bind())
+    pid_by_model = {
+        model_id: handle.options(multiplexed_model_id=model_id).remote(None).result()[2]
+        for model_id in string.ascii_letters
+    }
+    assert len(set(pid_by_model.values())) == 2
+    for model_id, pid in pid_by_model.items():
+        assert handle.options(multiplexed_model_id=model_id).remote(None).result()[2] == pid
+    assert fetch(client, "/", serve_multiplexed_model_id="de")[0] == 200
 
 
-def test_several_applications_start_together_and_log_as_asked(
+def test_run_many_starts_applications_with_their_logging_config(
     tmp_path: pathlib.Path, client: http.client.HTTPConnection
 ) -> None:
-    from tests.serve.apps import Talking
+    from tests.serve.apps import Logs
 
-    given = {"encoding": "JSON", "log_level": "DEBUG", "logs_dir": str(tmp_path), "enable_access_log": True}
-    targets = [serve.RunTarget(Talking.bind(), name, f"/{name}", given) for name in ("one", "two")]
+    logging_config = {"encoding": "JSON", "log_level": "DEBUG", "logs_dir": str(tmp_path), "enable_access_log": True}
+    targets = [serve.RunTarget(Logs.bind(), name, f"/{name}", logging_config) for name in ("one", "two")]
     assert [handle.app_name for handle in serve.run_many(targets)] == ["one", "two"]
-    assert ask(client, "/two", x_request_id="7") == (200, "said")
+    assert fetch(client, "/two", x_request_id="7") == (200, "said")
     (file,) = tmp_path.glob("replica_two_*")
     until(lambda: len(file.read_text().splitlines()) == 2)
     lines = [json.loads(line) for line in file.read_text().splitlines()]
-    assert [(one["levelname"], one["deployment"], one["request_id"]) for one in lines] == [
-        ("DEBUG", "Talking", "7"),
-        ("INFO", "Talking", "7"),
+    assert [(line["levelname"], line["deployment"], line["request_id"]) for line in lines] == [
+        ("DEBUG", "Logs", "7"),
+        ("INFO", "Logs", "7"),
     ]
     assert lines[1]["message"].startswith("GET /two 200 ")
 
 
-def test_all_processes_of_a_program_are_forked_from_one_that_has_imported_what_replicas_need() -> None:
+def test_replicas_and_task_workers_are_forked_from_the_same_process() -> None:
     handle = serve.run(serve.deployment(os.getppid).bind(), route_prefix=None)
     assert handle.remote().result() == zmesh.get(zmesh.remote(os.getppid).remote())
 
@@ -308,79 +311,79 @@ def test_any_asgi_app_runs_in_several_processes() -> None:
             await send({"type": "http.response.body", "body": b"ok"})
 
     serve.run(app, num_replicas=3)
-    told = serve.status()
-    assert told.applications["default"].status is ApplicationStatus.RUNNING
-    assert told.applications["default"].deployments["app"].replica_states == {"RUNNING": 3}
-    assert [one.name for one in told.proxies.values()] == ["HEALTHY"]
-    alive = [one["class_name"] for one in list_actors() if one["state"] == "ALIVE"]
-    assert alive.count("ServeReplica:default:app") == 3, "the name of the class is Ray's"
-    place = urlsplit(serve.address())
-    clients = [http.client.HTTPConnection(str(place.hostname), place.port) for _ in range(20)]
-    assert [ask(one, "/") for one in clients] == [(200, "ok")] * 20
-    for one in clients:
-        one.close()
+    status = serve.status()
+    assert status.applications["default"].status is ApplicationStatus.RUNNING
+    assert status.applications["default"].deployments["app"].replica_states == {"RUNNING": 3}
+    assert [connection.name for connection in status.proxies.values()] == ["HEALTHY"]
+    alive = [proxy["class_name"] for proxy in list_actors() if proxy["state"] == "ALIVE"]
+    assert alive.count("ServeReplica:default:app") == 3, "the class is named as in Ray"
+    url = urlsplit(serve.address())
+    clients = [http.client.HTTPConnection(str(url.hostname), url.port) for _ in range(20)]
+    assert [fetch(actor, "/") for actor in clients] == [(200, "ok")] * 20
+    for connection in clients:
+        connection.close()
 
 
 def test_the_number_of_replicas_follows_the_load(client: http.client.HTTPConnection) -> None:
-    from tests.serve.apps import Notes, Patient
+    from tests.serve.apps import EventLog, WaitsForEvent
 
-    notes = Notes.remote()
+    events = EventLog.remote()
     # The delay gives the first replica time to report its load on a busy machine, before it is stopped as idle.
     scaling = {"min_replicas": 0, "max_replicas": 2, "upscale_delay_s": 0, "downscale_delay_s": 3}
-    serve.run(Patient.options(autoscaling_config=scaling).bind(notes))
+    serve.run(WaitsForEvent.options(autoscaling_config=scaling).bind(events))
 
     def replicas() -> int:
-        return serve.status().applications["default"].deployments["Patient"].replica_states.get("RUNNING", 0)
+        return serve.status().applications["default"].deployments["WaitsForEvent"].replica_states.get("RUNNING", 0)
 
     assert replicas() == 0
     waiting = [http.client.HTTPConnection(client.host, client.port) for _ in range(4)]
-    for one in waiting:
-        one.request("GET", "/")
+    for connection in waiting:
+        connection.request("GET", "/")
     until(lambda: replicas() == 2)
-    notes.append.remote("go on")
-    assert [one.getresponse().read() for one in waiting] == [b"done"] * 4
-    for one in waiting:
-        one.close()
+    events.append.remote("go on")
+    assert [connection.getresponse().read() for connection in waiting] == [b"done"] * 4
+    for connection in waiting:
+        connection.close()
     until(lambda: replicas() == 0)
-    assert ask(client, "/") == (200, "done"), "the first request starts a replica"
+    assert fetch(client, "/") == (200, "done"), "the first request starts a replica"
 
 
-def test_the_status_says_why_the_first_request_gets_no_replica() -> None:
-    from tests.serve.apps import Setting
+def test_the_status_reports_a_constructor_error_when_scaling_up_from_zero() -> None:
+    from tests.serve.apps import Versioned
 
-    waiting = serve.run(Setting.options(autoscaling_config={"min_replicas": 0}).bind(-1), route_prefix=None).remote()
-    until(lambda: "no version -1" in serve.status().applications["default"].deployments["Setting"].message)
+    waiting = serve.run(Versioned.options(autoscaling_config={"min_replicas": 0}).bind(-1), route_prefix=None).remote()
+    until(lambda: "no version -1" in serve.status().applications["default"].deployments["Versioned"].message)
     waiting.cancel()
 
 
-def test_what_computes_in_the_event_loop_is_warned_of_but_not_a_constructor() -> None:
+def test_blocking_the_event_loop_warns_in_a_method_but_not_in_a_constructor() -> None:
     program = (
-        "import zmesh; from zmesh import serve; from tests.serve.apps import Stored; zmesh.init('local')\n"
-        "handle = serve.run(Stored.bind([zmesh.put(7)]), route_prefix=None)\n"
+        "import zmesh; from zmesh import serve; from tests.serve.apps import ReadsRef; zmesh.init('local')\n"
+        "handle = serve.run(ReadsRef.bind([zmesh.put(7)]), route_prefix=None)\n"
         "print(handle.remote().result()); handle.compute.remote().result(); serve.shutdown()"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "7\n"
-    assert "Stored blocked the event loop for" in done.stderr
+    assert "ReadsRef blocked the event loop for" in done.stderr
     assert "zmesh.get()" not in done.stderr
 
 
-def test_requests_that_are_cancelled_or_refused_say_so() -> None:
-    from tests.serve.apps import Stored
+def test_cancelled_and_rejected_requests_raise_their_own_errors() -> None:
+    from tests.serve.apps import ReadsRef
 
-    handle = serve.run(Stored.bind([zmesh.put(7)]), route_prefix=None)
+    handle = serve.run(ReadsRef.bind([zmesh.put(7)]), route_prefix=None)
     assert handle.remote().result() == 7
     waiting = [handle.remote(True) for _ in range(2)]
     with pytest.raises(BackPressureError):
         [handle.remote(True) for _ in range(2)][-1].result()
-    for one in waiting:
-        one.cancel()
+    for response in waiting:
+        response.cancel()
         with pytest.raises(RequestCancelledError):
-            one.result()
+            response.result()
 
 
-def test_what_is_wrong_is_said() -> None:
-    from tests.serve.apps import Model, Setting
+def test_invalid_options_and_arguments_raise_config_error() -> None:
+    from tests.serve.apps import Model, Versioned
 
     with pytest.raises(ConfigError, match="num_replicas must be a positive integer; got 0"):
         Model.options(num_replicas=0)
@@ -389,48 +392,48 @@ def test_what_is_wrong_is_said() -> None:
     with pytest.raises(ConfigError, match="is a deployment and cannot be called"):
         Model(2)
     with pytest.raises(ConfigError, match="must start with '/'"):
-        serve.run(Setting.bind(), route_prefix="shop")
+        serve.run(Versioned.bind(), route_prefix="shop")
     serve.delete("shop")  # an unknown name is ignored, as in Ray
 
 
 def test_connections_outlive_their_replica() -> None:
-    """Each client keeps its connection, while replicas are killed: requests that may run twice do so."""
-    from tests.serve.apps import Setting
+    """Each client keeps its connection while replicas are killed, and idempotent requests are retried."""
+    from tests.serve.apps import Versioned
 
-    serve.run(Setting.bind(7))
-    place = urlsplit(serve.address())
-    clients = [http.client.HTTPConnection(str(place.hostname), place.port, timeout=60) for _ in range(6)]
-    for one in clients:
-        one.connect()
-        one.auto_open = 0  # a connection that is lost is an error from now on
+    serve.run(Versioned.bind(7))
+    url = urlsplit(serve.address())
+    clients = [http.client.HTTPConnection(str(url.hostname), url.port, timeout=60) for _ in range(6)]
+    for client in clients:
+        client.connect()
+        client.auto_open = 0  # fail instead of reconnecting
     killed: set[int] = set()
     while len(killed) < 4:
-        answers = [ask(one, "/") for one in clients]
-        assert {status for status, _ in answers} == {200}
-        for one in clients:
-            one.request("GET", "/")
-        pid = next(pid for _, (_, _, pid) in answers)
+        responses = [fetch(client, "/") for client in clients]
+        assert {status for status, _ in responses} == {200}
+        for client in clients:
+            client.request("GET", "/")
+        pid = next(pid for _, (_, _, pid) in responses)
         os.kill(pid, signal.SIGKILL)
         killed.add(pid)
-        assert {one.getresponse().read()[:2] for one in clients} == {b"[7"}
-    for one in clients:
-        one.close()
+        assert {client.getresponse().read()[:2] for client in clients} == {b"[7"}
+    for client in clients:
+        client.close()
 
 
-def test_a_request_that_finds_no_place_goes_to_a_replica_that_has_one() -> None:
-    """Both connections are with the same replica, which answers one request at a time."""
-    from tests.serve.apps import Meeting, Notes
+def test_a_queued_request_moves_to_a_replica_with_a_free_slot() -> None:
+    """Both connections go to the same replica, which runs one request at a time."""
+    from tests.serve.apps import EventLog, Rendezvous
 
-    serve.run(Meeting.bind(Notes.remote()))
-    place = urlsplit(serve.address())
+    serve.run(Rendezvous.bind(EventLog.remote()))
+    url = urlsplit(serve.address())
     clients: dict[int, http.client.HTTPConnection] = {}
     while True:
-        one = http.client.HTTPConnection(str(place.hostname), place.port, timeout=60)
-        pid = ask(one, "/")[1]
+        connection = http.client.HTTPConnection(str(url.hostname), url.port, timeout=60)
+        pid = fetch(connection, "/")[1]
         if pid in clients:
             break
-        clients[pid] = one
-    both = [one, clients.pop(pid)]
+        clients[pid] = connection
+    both = [connection, clients.pop(pid)]
     for client in both:
         client.request("GET", "/meet")
     assert len({client.getresponse().read() for client in both}) == 2
@@ -438,51 +441,54 @@ def test_a_request_that_finds_no_place_goes_to_a_replica_that_has_one() -> None:
         client.close()
 
 
-def test_the_listener_and_the_controller_may_be_killed(client: http.client.HTTPConnection) -> None:
-    """Replicas have the socket that listens, and give it to the next listener. Those of a controller are made anew."""
-    from tests.serve.apps import Setting
+def test_serving_continues_after_the_listener_and_the_controller_are_killed(client: http.client.HTTPConnection) -> None:
+    """Replicas return the listening socket to a restarted listener. A restarted controller starts new replicas."""
+    from tests.serve.apps import Versioned
 
     def kill(actor: Any) -> None:
         os.kill(zmesh.get(actor.__zmesh_call__.remote(lambda self: os.getpid())), signal.SIGKILL)
 
-    serve.run(Setting.bind(5))
+    serve.run(Versioned.bind(5))
     address = serve.address()
-    assert ask(client, "/")[1][0] == 5
+    assert fetch(client, "/")[1][0] == 5
     client.auto_open = 0
     listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
     kill(listener)
-    assert ask(client, "/")[1][0] == 5
+    assert fetch(client, "/")[1][0] == 5
     until(lambda: "default" in serve.status().applications)
     assert serve.address() == address
-    serve.run(Setting.bind(6))
-    assert ask(client, "/")[1][0] == 6
+    serve.run(Versioned.bind(6))
+    assert fetch(client, "/")[1][0] == 6
     kill(zmesh.get(listener.lookup.remote("default", None))["controller"])
-    assert ask(client, "/")[1][0] == 6
+    assert fetch(client, "/")[1][0] == 6
 
 
 def test_a_request_that_may_have_run_is_not_repeated() -> None:
-    from tests.serve.apps import Deadly
+    from tests.serve.apps import Crashing
 
-    serve.run(Deadly.bind())
-    place = urlsplit(serve.address())
-    client = http.client.HTTPConnection(str(place.hostname), place.port, timeout=60)
-    assert ask(client, "/", {"die": True}) == (502, "the replica died while handling this request, which may have run")
-    assert ask(client, "/", {"die": False})[0] == 200
-    assert ask(client, "/?die=1")[0] == 502, "a request that has killed two replicas gets no third"
+    serve.run(Crashing.bind())
+    url = urlsplit(serve.address())
+    client = http.client.HTTPConnection(str(url.hostname), url.port, timeout=60)
+    assert fetch(client, "/", {"die": True}) == (
+        502,
+        "the replica died while handling this request, which may have run",
+    )
+    assert fetch(client, "/", {"die": False})[0] == 200
+    assert fetch(client, "/?die=1")[0] == 502, "a request that has killed two replicas is not retried again"
     client.close()
 
 
-def test_what_a_get_asks_of_another_deployment_may_run_again(
+def test_handle_calls_made_by_a_get_request_are_retried(
     tmp_path: pathlib.Path, client: http.client.HTTPConnection
 ) -> None:
-    from tests.serve.apps import DiesOnce, Passing
+    from tests.serve.apps import Delegating, DiesOnce
 
-    serve.run(Passing.bind(DiesOnce.bind(str(tmp_path / "died"))))
-    assert ask(client, "/") == (200, "alive")
+    serve.run(Delegating.bind(DiesOnce.bind(str(tmp_path / "died"))))
+    assert fetch(client, "/") == (200, "alive")
 
 
-def test_a_program_may_end_without_a_word() -> None:
-    """It does not wait for what would never end by itself, and leaves no files."""
+def test_a_program_exits_cleanly_without_calling_shutdown() -> None:
+    """It does not wait for the long polls of Serve's actors, and leaves no files behind."""
     program = (
         "import zmesh; from zmesh import serve; zmesh.init('local'); serve.start(http_options={'port': 0})\n"
         "from zmesh._runtime.connect import shutdown; shutdown.ACTORS_END_S = 1e6\n"
@@ -495,15 +501,15 @@ def test_a_program_may_end_without_a_word() -> None:
     until(lambda: not os.path.exists(done.stdout.strip()))
 
 
-def test_requests_say_that_the_node_has_died() -> None:
-    """Those that run, those that wait for a place, and later ones."""
+def test_requests_fail_with_the_cause_when_the_node_dies() -> None:
+    """This covers running requests, queued requests and later ones."""
     program = (
         "import asyncio, os, zmesh; from zmesh import serve; zmesh.init('local')\n"
         "def forever(): return asyncio.sleep(1e6)\n"
         "handle = serve.run(forever, route_prefix=None, max_ongoing_requests=1)\n"
-        "answers = [handle.remote() for _ in range(2)]\n"
+        "responses = [handle.remote() for _ in range(2)]\n"
         "os.kill(zmesh._api.functions.auto_init().information['pid'], 9)\n"
-        "print(*[str(one._task.exception(60)) for one in [*answers, handle.remote()]], sep='\\n')"
+        "print(*[str(call._task.exception(60)) for call in [*responses, handle.remote()]], sep='\\n')"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=300)
     lines = done.stdout.splitlines()
@@ -511,10 +517,10 @@ def test_requests_say_that_the_node_has_died() -> None:
     assert all("the node of this program died" in line for line in lines), lines
 
 
-def test_values_are_written_as_fastapi_and_pandas_write_them(client: http.client.HTTPConnection) -> None:
+def test_return_values_are_encoded_as_by_fastapi_and_pandas(client: http.client.HTTPConnection) -> None:
     pandas = pytest.importorskip("pandas", reason="needs pandas")
 
-    def answer(request: Any) -> Any:
+    def handler(request: Any) -> Any:
         import numpy as np
         import pydantic
 
@@ -523,11 +529,11 @@ def test_values_are_written_as_fastapi_and_pandas_write_them(client: http.client
         others = {np.int64(1): b"x"}, types.SimpleNamespace(a=1), len(request.headers["x-request-id"])
         return user(userId=3), scores, frame, *others
 
-    serve.run(answer)
-    assert ask(client, "/") == (200, [{"userId": 3}, {"cat": 0.5}, [{"a": 1}], {"1": "x"}, {"a": 1}, 32])
+    serve.run(handler)
+    assert fetch(client, "/") == (200, [{"userId": 3}, {"cat": 0.5}, [{"a": 1}], {"1": "x"}, {"a": 1}, 32])
 
 
-def test_an_app_may_be_made_by_a_function_alone_or_by_a_method(client: http.client.HTTPConnection) -> None:
+def test_an_asgi_app_can_be_built_by_a_factory_function_or_method(client: http.client.HTTPConnection) -> None:
     from starlette.responses import PlainTextResponse
 
     @serve.ingress()
@@ -536,24 +542,24 @@ def test_an_app_may_be_made_by_a_function_alone_or_by_a_method(client: http.clie
             return PlainTextResponse("method")
 
     serve.run(serve.deployment(Built).bind())
-    assert ask(client, "/") == (200, "method")
-    made = serve.ingress(lambda: PlainTextResponse("function"))()
-    serve.run(serve.deployment(made).bind(), name="made", route_prefix="/made")
-    assert ask(client, "/made") == (200, "function")
+    assert fetch(client, "/") == (200, "method")
+    ingress_class = serve.ingress(lambda: PlainTextResponse("function"))()
+    serve.run(serve.deployment(ingress_class).bind(), name="made", route_prefix="/made")
+    assert fetch(client, "/made") == (200, "function")
 
 
-def test_a_version_that_waits_for_room_ends_when_another_one_is_run(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_version_waiting_for_resources_is_aborted_by_the_next_run(caplog: pytest.LogCaptureFixture) -> None:
     with ThreadPoolExecutor() as threads:
-        waits = threads.submit(serve.run, lambda request: 1, num_replicas=5, ray_actor_options={"num_cpus": 1})
+        pending = threads.submit(serve.run, lambda request: 1, num_replicas=5, ray_actor_options={"num_cpus": 1})
         until(lambda: "need 5 CPU, but the mesh has 4" in caplog.text and not zmesh.available_resources().get("CPU"))
         assert serve.run(lambda request: 2, ray_actor_options={"num_cpus": 1}).remote(None).result() == 2
         with pytest.raises(RayServeException, match="or replaced"):
-            waits.result()
+            pending.result()
     until(lambda: zmesh.available_resources().get("CPU") == 3)
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"token": ""}, "non-empty"),
         ({"token": "new"}, "is already open without"),
@@ -561,8 +567,8 @@ def test_a_version_that_waits_for_room_ends_when_another_one_is_run(caplog: pyte
         (80, "a dict"),
     ],
 )
-def test_settings_of_the_port_that_would_not_hold_are_refused(options: Any, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_start_rejects_http_options_that_are_invalid_or_cannot_take_effect(options: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         serve.start(http_options=options)
     assert config()["http_options"] == {"port": 0, "max_body_bytes": 1000}
 
@@ -572,22 +578,22 @@ def test_connections_wait_while_the_only_replica_makes_room_for_the_next(client:
         serve.run(lambda: version, ray_actor_options={"num_cpus": 4})
 
     run(1)
-    assert ask(client, "/") == (200, 1)
+    assert fetch(client, "/") == (200, 1)
     run(2)
-    assert ask(client, "/") == (200, 2)
+    assert fetch(client, "/") == (200, 2)
 
 
 def test_a_request_cannot_forge_log_lines(client, tmp_path):
     logging = {"enable_access_log": True, "logs_dir": str(tmp_path)}
     serve.run(serve.deployment(lambda request: 1 / 0).bind(), logging_config=logging)
-    assert ask(client, "/a%0Aforged%1B%E2%80%A8", x_request_id="id\x85\x9b")[0] == 500
+    assert fetch(client, "/a%0Aforged%1B%E2%80%A8", x_request_id="id\x85\x9b")[0] == 500
     (log,) = tmp_path.iterdir()
     until(lambda: "GET /a" in log.read_text())
     assert log.read_text().count(r"/a\nforged\x1b\u2028") == 2
     assert log.read_text().replace("\n", "").isprintable()
 
 
-def test_json_beyond_the_limits_of_the_parser_is_a_bad_request(client):
+def test_json_nested_too_deeply_gives_400(client):
     async def parse(request):
         await request.json()
         raise RecursionError("in the handler")
@@ -596,10 +602,10 @@ def test_json_beyond_the_limits_of_the_parser_is_a_bad_request(client):
     client.request("POST", "/", "[" * 1000)
     with client.getresponse() as response:
         assert (response.status, b"not valid JSON" in response.read()) == (400, True)
-    assert ask(client, "/", [])[0] == 500
+    assert fetch(client, "/", [])[0] == 500
 
 
-def test_applications_of_one_module_are_imported_with_their_own_variables(client, tmp_path, monkeypatch):
+def test_applications_from_one_module_are_imported_with_their_own_env_vars(client, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "by_variable.py").write_text(
         "import os\nfrom zmesh import serve\nAT_IMPORT = os.environ['MODEL']\n"
@@ -618,5 +624,5 @@ def test_applications_of_one_module_are_imported_with_their_own_variables(client
         for name in "ab"
     ]
     run_only(schema.read({"applications": applications})[1])
-    assert [ask(client, f"/{name}")[1] for name in "ab"] == [["a", "a", "own"], ["b", "b", "own"]]
+    assert [fetch(client, f"/{name}")[1] for name in "ab"] == [["a", "a", "own"], ["b", "b", "own"]]
     assert "MODEL" not in os.environ

@@ -41,8 +41,8 @@ def test_apps_run_inline() -> None:
 
         async def __call__(self, number: int) -> int:
             inner = self.inner.options(_by_reference=True)
-            found: int = await inner.add.remote(self.inner.add.remote(number, 1), self.more)
-            return found
+            result: int = await inner.add.remote(self.inner.add.remote(number, 1), self.more)
+            return result
 
     with zmesh.testing.mesh():
         handle = serve.run(Outer.bind(Inner.bind()))

@@ -9,36 +9,36 @@ from zmesh.serve._server.asgi_app import Lifespan
 from zmesh.serve.exceptions import RayServeException
 
 
-def live(app: Any) -> dict[str, Any]:
-    """Start and end an app, and return its state."""
+def run_lifespan(app: Any) -> dict[str, Any]:
+    """Run an app's startup and shutdown, and return its lifespan state."""
 
-    async def steps() -> dict[str, Any]:
+    async def scenario() -> dict[str, Any]:
         lifespan = Lifespan(app)
         await lifespan.send_event("startup")
         await lifespan.send_event("shutdown")
         return lifespan.state
 
-    return asyncio.run(steps())
+    return asyncio.run(scenario())
 
 
-def test_an_app_begins_and_ends_and_keeps_a_state() -> None:
+def test_an_app_receives_startup_and_shutdown_and_can_store_state() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         for event in ("startup", "shutdown"):
             scope["state"][event] = await receive()
             await send({"type": f"lifespan.{event}.complete"})
 
-    assert live(app) == {event: {"type": f"lifespan.{event}"} for event in ("startup", "shutdown")}
+    assert run_lifespan(app) == {event: {"type": f"lifespan.{event}"} for event in ("startup", "shutdown")}
 
 
-def test_an_app_may_have_no_lifespan() -> None:
+def test_an_app_without_lifespan_support_starts() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         assert scope["type"] == "http"
 
-    assert live(app) == {}
+    assert run_lifespan(app) == {}
 
 
-def test_an_app_that_does_not_start_says_why() -> None:
-    async def says(scope: Any, receive: Any, send: Any) -> None:
+def test_a_failed_startup_raises_with_its_cause() -> None:
+    async def reports_failure(scope: Any, receive: Any, send: Any) -> None:
         await receive()
         await send({"type": "lifespan.startup.failed", "message": "no database"})
 
@@ -50,9 +50,9 @@ def test_an_app_that_does_not_start_says_why() -> None:
         await receive()
         raise asyncio.CancelledError("no database")
 
-    for app in (says, raises, is_cancelled):
+    for app in (reports_failure, raises, is_cancelled):
         with pytest.raises(RayServeException, match=r"startup of the ASGI app failed: .*no database"):
-            live(app)
+            run_lifespan(app)
 
 
 def test_each_forwarded_request_gets_a_copy_of_the_state(tmp_path):

@@ -1,4 +1,4 @@
-"""Serve's HTTP server beside uvicorn, on generated requests and ASGI responses, and on damaged requests."""
+"""Compares Serve's HTTP server with uvicorn on generated requests and responses, and on malformed requests."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ uvicorn = pytest.importorskip("uvicorn")
 h11 = pytest.importorskip("h11")
 pytestmark = pytest.mark.slow
 
-SEEDS = range(int(os.environ.get("HTTP_SEEDS", 4)))  # set it for a longer run
+SEEDS = range(int(os.environ.get("HTTP_SEEDS", 4)))  # raise HTTP_SEEDS for a longer run
 CONVERSATIONS, MUTATIONS = 80, 300  # for each seed
 TARGETS = ("/", "/a/b", "/a%20b/%C3%A4", "/%2F%zz", "//x", "/a;b=c", "/?", "/q?a=1&b=%20?c", "/a#b", "/?a#b", "/../x")
 TARGETS += ("http://host/whole?url=1", "http://host:80/")
@@ -45,8 +45,8 @@ RESPONSE_HEADERS = (
 )
 BAD_HEADERS = ((b"a b", b"1"), (b"a:", b"1"), (b"a", b"\0"), (b"a", b"1\r\nb: 2"), (b"a", b"\x7f"))
 FAULTS = ("raise first", "no response", "bad header", "raise midway", "stop midway", "too short")
-OWN_HEADERS = (b"date", b"server", b"x-request-id", b"connection", b"transfer-encoding", b"x-trailer")
-SPLINTERS = (
+SERVER_HEADERS = (b"date", b"server", b"x-request-id", b"connection", b"transfer-encoding", b"x-trailer")
+FUZZ_FRAGMENTS = (
     b"\r\n",
     b"\n",
     b"\r",
@@ -88,7 +88,7 @@ class Case:
 
 
 def generate(rng, number, *, is_last):
-    """Only the last request of a connection may end it, or make the application fail."""
+    """Return a random case. Only the last request of a connection may close it, or make the application fail."""
     method = rng.choice(("GET", "GET", "HEAD", "POST", "POST", "PUT", "DELETE", "OPTIONS", "PATCH"))
     ending = rng.choice(("", "", "", "1.0", "request", "response", "fault", "fault")) if is_last else ""
     lines = [b"Host: test", b"X-Case: %d" % number, *rng.sample(REQUEST_HEADERS, rng.randrange(4))]
@@ -124,11 +124,11 @@ def generate(rng, number, *, is_last):
 
 
 def comparable(headers):
-    return [(name, value.strip(b" \t")) for name, value in headers if name not in OWN_HEADERS]
+    return [(name, value.strip(b" \t")) for name, value in headers if name not in SERVER_HEADERS]
 
 
 class Application:
-    """Responds as the case says that a request names, and notes what it has received."""
+    """Records each request, and responds as the case in its X-Case header specifies."""
 
     def __init__(self, cases):
         self.cases, self.received = cases, []
@@ -142,8 +142,8 @@ class Application:
             if message["type"] == "http.disconnect":
                 return
             body += message["body"]
-        facts = [scope[name] for name in ("method", "path", "raw_path", "query_string", "http_version", "scheme")]
-        self.received.append((*facts, comparable(scope["headers"]), body))
+        fields = [scope[name] for name in ("method", "path", "raw_path", "query_string", "http_version", "scheme")]
+        self.received.append((*fields, comparable(scope["headers"]), body))
         if not self.cases:
             await send({"type": "http.response.start", "status": 204, "headers": []})
             await send({"type": "http.response.body"})
@@ -184,7 +184,7 @@ async def write_in_pieces(writer, data, rng):
     for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True):
         if not writer.is_closing():
             writer.write(data[start:end])
-        for _ in range(4):  # the turns that a server takes to read it
+        for _ in range(4):  # enough event loop iterations for the server to read this piece
             await asyncio.sleep(0)
 
 
@@ -222,20 +222,21 @@ class Responses:
 
 async def converse(connect, cases, rng):
     reader, writer = await connect()
-    responses, found = Responses(reader), []
+    responses, results = Responses(reader), []
     if rng.random() < 0.4:
         await write_in_pieces(writer, b"".join(case.head + case.body for case in cases), rng)
-        found = [await responses.next(case.method) for case in cases]
-    for case in cases[len(found) :]:
+        results = [await responses.next(case.method) for case in cases]
+    for case in cases[len(results) :]:
         if case.waits_to_continue:
             await write_in_pieces(writer, case.head, rng)
             assert (await responses.next(case.method, interim=True))[0] == 100
         await write_in_pieces(writer, case.body if case.waits_to_continue else case.head + case.body, rng)
-        found.append(await responses.next(case.method))
+        results.append(await responses.next(case.method))
     if b"HTTP/1.0" in cases[-1].head and "midway" in cases[-1].fault:
-        found.pop()  # without chunks, which uvicorn sends to such clients too, a cut cannot be noticed
+        # Unlike uvicorn, Serve sends no chunks to HTTP/1.0 clients, so they cannot detect a truncated response.
+        results.pop()
     writer.close()
-    return found
+    return results
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -263,13 +264,13 @@ def mutated(rng):
     for _ in range(rng.randrange(1, 4)):
         at = rng.randrange(min(len(data), rng.choice((40, 300, 3000))) + 1)
         at = data.find(b"\n", at) + 1 if rng.random() < 0.4 else at
-        data[at : at + rng.choice((0, 0, 1, 5))] = rng.choice((*SPLINTERS, b"", rng.randbytes(1), data[: at // 2]))
+        data[at : at + rng.choice((0, 0, 1, 5))] = rng.choice((*FUZZ_FRAGMENTS, b"", rng.randbytes(1), data[: at // 2]))
     return bytes(data)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_damaged_requests_are_refused_or_split_as_by_uvicorn(seed, tmp_path, caplog):
-    """No input may cause an error in the server, or reach the application with other boundaries than in uvicorn."""
+    """No input may cause an error in the server, or reach the application split differently than by uvicorn."""
 
     async def send(connect, data, rng):
         reader, writer = await connect()
@@ -290,17 +291,17 @@ def test_damaged_requests_are_refused_or_split_as_by_uvicorn(seed, tmp_path, cap
                 data = mutated(rng)
                 caplog.clear()
                 output = await send(connect, data, rng)
-                assert not [one for one in caplog.records if one.levelno >= logging.ERROR], data
+                assert not [our_request for our_request in caplog.records if our_request.levelno >= logging.ERROR], data
                 statuses |= {part[:3] for part in output.split(b"HTTP/1.1 ")[1:]}
                 assert statuses <= {b"100", b"204", b"400", b"404", b"413", b"431"}, data
                 await send(connect_to_theirs, data, rng)
                 if b"Upgrade" not in data and b"CONNECT" not in data:  # uvicorn stops reading at these
-                    for one, other in zip(ours.received, theirs.received, strict=False):
-                        assert (one[0], one[-1]) == (other[0], other[-1]), data
+                    for record, their_request in zip(ours.received, theirs.received, strict=False):
+                        assert (record[0], record[-1]) == (their_request[0], their_request[-1]), data
                 ours.received.clear()
                 theirs.received.clear()
             assert {b"204", b"400"} <= statuses
-            clients = [await connect() for _ in range(2)]  # as many as the replica runs at once
+            clients = [await connect() for _ in range(2)]  # one for each slot, to check that none has leaked
             for _, writer in clients:
                 writer.write(b"GET / HTTP/1.1\r\n\r\n")
             assert [await reader.read(12) for reader, _ in clients] == [b"HTTP/1.1 204"] * 2

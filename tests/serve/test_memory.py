@@ -1,4 +1,4 @@
-"""What the processes that serve import and share."""
+"""Which modules Serve's processes import, and which they share through the fork server."""
 
 import subprocess
 import sys
@@ -9,7 +9,7 @@ import pytest
 
 from zmesh.serve._server.response_encoding import encode_body
 
-SHARED = """
+CHECK_PRELOAD = """
 import os, zmesh
 from zmesh import serve
 from zmesh._system import children_of
@@ -18,21 +18,21 @@ print("httptools" in open(f"/proc/{children_of(os.getpid())[0]}/maps").read())
 """
 
 
-def printed(program: str) -> str:
+def output_of(program: str) -> str:
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.strip()
 
 
 @pytest.mark.slow
-def test_a_private_node_shares_what_serves_with_its_workers() -> None:
+def test_a_private_node_preloads_the_http_packages_for_its_workers() -> None:
     pytest.importorskip("httptools", reason="in the extra `libraries`")
-    assert printed(SHARED) == "True"
+    assert output_of(CHECK_PRELOAD) == "True"
 
 
 @pytest.mark.slow
-def test_a_program_that_serves_does_not_import_what_few_answers_need() -> None:
+def test_serve_does_not_import_decimal_or_uuid() -> None:
     program = "import sys, zmesh.serve._controller.controller; print({'decimal', 'uuid'} & {*sys.modules})"
-    assert printed(program) == "set()"
+    assert output_of(program) == "set()"
 
 
-def test_decimals_and_uuids_are_answers_all_the_same() -> None:
+def test_decimals_and_uuids_are_encoded_as_json() -> None:
     assert encode_body([Decimal("1.5"), UUID(int=1)])[0] == b'[1.5,"00000000-0000-0000-0000-000000000001"]'

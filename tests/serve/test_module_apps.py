@@ -1,4 +1,7 @@
-"""Which app a replica serves if it is a variable of a module, and what is added to it. A new import is the replica."""
+"""Whether a replica serves a module's own ASGI app or a copy, and how it prepares the app.
+
+Importing the module a second time stands in for the replica's process.
+"""
 
 import asyncio
 import importlib
@@ -6,7 +9,7 @@ import sys
 
 import pytest
 
-from tests.serve.in_process_server import ask, serving
+from tests.serve.in_process_server import fetch, serving
 from zmesh import serve
 from zmesh._api import internal
 from zmesh.exceptions import ConfigError
@@ -69,7 +72,7 @@ def served(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("more", ["", LOCK, CLASS])
 @pytest.mark.parametrize("has_ingress", [False, True])
-def test_an_unchanged_app_is_the_modules_own(served, caplog, more, has_ingress):
+def test_an_unchanged_app_is_imported_rather_than_copied(served, caplog, more, has_ingress):
     options = {"target": lambda shop: serve.ingress(shop.app)()} if has_ingress else {}
     app, shop = served(SOURCE + more, **options)
     assert app is shop.app
@@ -85,26 +88,26 @@ def test_a_changed_app_is_copied_with_a_warning(served, caplog, change):
 
 @pytest.mark.parametrize("more", [LOCK, CLASS])
 @pytest.mark.parametrize("change", GUARDS)
-def test_a_guard_that_cannot_reach_the_replica_is_an_error(served, more, change):
+def test_a_middleware_or_override_that_replicas_would_lack_is_an_error(served, more, change):
     with pytest.raises(ConfigError, match=f"module_shop.app, which then lacks the {change}"):
         served(SOURCE + more, GUARDS[change])
 
 
 @pytest.mark.parametrize("change", [*VALUES, "middleware"])
-def test_another_change_that_cannot_reach_the_replica_gets_a_warning(served, caplog, change):
+def test_other_changes_that_replicas_would_lack_get_a_warning(served, caplog, change):
     options = {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}} if change in GUARDS else {}
     app, shop = served(SOURCE + CLASS, (GUARDS | VALUES)[change], **options)
     assert app is shop.app
     assert "as its module defines it" in caplog.text
 
 
-def test_a_modules_app_inside_another_gets_a_warning(served, caplog):
+def test_wrapping_an_imported_app_in_the_driver_gets_a_warning(served, caplog):
     served(SOURCE, target=lambda shop: shop.GZipMiddleware(shop.app))
     assert "what functions change in module_shop.app, module_shop.keys" in caplog.text
 
 
 @pytest.mark.parametrize("where", ["override", "attribute", "closure"])
-def test_annotations_are_checked_wherever_they_are(where):
+def test_annotations_are_checked_in_overrides_and_wrapped_apps(where):
     def guarded(user: "Missing" = None):  # noqa: F821
         pass
 
@@ -124,7 +127,7 @@ def test_annotations_are_checked_wherever_they_are(where):
 def status_of(folder, app, head="GET / HTTP/1.1", **http):
     async def run():
         async with serving(folder, app, **http) as connect:
-            return [(await ask(await connect(), head))[0] for _ in range(2)][-1]
+            return [(await fetch(await connect(), head)).status for _ in range(2)][-1]
 
     return asyncio.run(run())
 
@@ -156,7 +159,7 @@ def test_a_router_can_be_the_ingress(tmp_path):
 
 
 @pytest.mark.parametrize(("proxies", "warnings"), [(None, 1), ([], 0), ("127.0.0.1", 0)])
-def test_an_ignored_local_proxy_gets_one_warning(tmp_path, caplog, proxies, warnings):
+def test_headers_from_an_untrusted_local_proxy_get_one_warning(tmp_path, caplog, proxies, warnings):
     status_of(tmp_path, lambda: "ok", "GET / HTTP/1.1\r\nx-forwarded-for: 192.0.2.1", forwarded_allow_ips=proxies)
     assert caplog.text.count("forwarded_allow_ips") == warnings
 

@@ -15,7 +15,7 @@ class Empty:
     pass
 
 
-def test_a_deployment_tells_its_options() -> None:
+def test_options_can_be_read_as_attributes_of_a_deployment() -> None:
     @serve.deployment(user_config=3)
     class Model:
         pass
@@ -25,29 +25,29 @@ def test_a_deployment_tells_its_options() -> None:
         _ = Model.url
 
 
-def test_numbers_may_be_texts_as_in_the_arguments_of_a_command() -> None:
-    scaling = {"max_replicas": "4", "target_num_ongoing_requests_per_replica": "1.5"}  # the name in older programs
+def test_numeric_options_accept_strings() -> None:
+    scaling = {"max_replicas": "4", "target_num_ongoing_requests_per_replica": "1.5"}  # Ray's former name
     options = DeploymentOptions("7", max_ongoing_requests=3, autoscaling_config=scaling)  # type: ignore[arg-type]
     assert options.name == "7"
     assert options.autoscaling_config == AutoscalingConfig(max_replicas=4, target_ongoing_requests=1.5)
     assert serve.deployment(num_replicas="2")(Empty).num_replicas == 2
 
 
-def test_a_configuration_is_changed_in_a_copy_and_checked_when_it_is_used() -> None:
-    two = AutoscalingConfig().copy(update={"min_replicas": 2})
-    assert two.copy(update={"max_replicas": 3}) == AutoscalingConfig(min_replicas=2, max_replicas=3)
+def test_an_autoscaling_config_copy_is_validated_when_it_is_used() -> None:
+    invalid = AutoscalingConfig().copy(update={"min_replicas": 2})
+    assert invalid.copy(update={"max_replicas": 3}) == AutoscalingConfig(min_replicas=2, max_replicas=3)
     with pytest.raises(ConfigError, match="max_replicas must be an integer of at least 2"):
-        DeploymentOptions(autoscaling_config=two)
+        DeploymentOptions(autoscaling_config=invalid)
 
 
-def test_an_automatic_number_of_replicas_has_its_own_defaults() -> None:
+def test_num_replicas_auto_has_its_own_autoscaling_defaults() -> None:
     for given in ({"target_ongoing_requests": 7}, AutoscalingConfig(target_ongoing_requests=7)):
-        made = DeploymentOptions(num_replicas="auto", autoscaling_config=given).autoscaling_config  # type: ignore[arg-type]
-        assert made == AutoscalingConfig(max_replicas=100, target_ongoing_requests=7)
+        scaling = DeploymentOptions(num_replicas="auto", autoscaling_config=given).autoscaling_config  # type: ignore[arg-type]
+        assert scaling == AutoscalingConfig(max_replicas=100, target_ongoing_requests=7)
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    ("given", "message"),
     [
         ({"name": 3}, "name must be a string"),
         ({"ray_actor_options": 3}, "ray_actor_options must be a dict"),
@@ -63,16 +63,16 @@ def test_an_automatic_number_of_replicas_has_its_own_defaults() -> None:
         ({"placement_group_bundles": [{"CPU": 1}], "ray_actor_options": {"num_cpus": 2}}, "not fit in bundle 0"),
     ],
 )
-def test_an_option_of_the_wrong_kind_is_named(given: dict[str, Any], told: str) -> None:
-    with pytest.raises(ConfigError, match=told):
+def test_the_error_for_an_invalid_option_names_it(given: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         serve.deployment(Empty, **given)
 
 
-def test_a_surge_is_accepted_with_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_max_surge_percent_is_ignored_with_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     warnings: list[str] = []
     monkeypatch.setattr(logging.getLogger("zmesh.serve"), "warning", lambda text, *args: warnings.append(text % args))
     config._warn_ignored.cache_clear()
-    made = serve.deployment(max_surge_percent=None)(Empty)
+    deployment = serve.deployment(max_surge_percent=None)(Empty)
     assert not warnings
-    made.options(max_surge_percent=20).options(max_surge_percent=0)
-    assert ["max_surge_percent has no effect" in one for one in warnings] == [True]
+    deployment.options(max_surge_percent=20).options(max_surge_percent=0)
+    assert ["max_surge_percent has no effect" in warning for warning in warnings] == [True]

@@ -1,4 +1,4 @@
-"""What the options of a deployment do to real replicas, and what updates do."""
+"""The effects of deployment options and of updates on real replicas."""
 
 import asyncio
 import contextlib
@@ -26,7 +26,7 @@ from zmesh.serve._system_actors import this_host
 from zmesh.serve.config import DeploymentOptions
 from zmesh.serve.exceptions import RetiredError
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_else")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("delete_applications")]
 pytest.importorskip("uvicorn", reason="in the extra `libraries`")
 
 
@@ -38,7 +38,7 @@ def mesh() -> Iterator[None]:
         serve.shutdown()
 
 
-def test_plain_methods_that_have_all_threads_leave_one_for_their_batch_and_the_health() -> None:
+def test_batches_and_health_checks_run_while_synchronous_methods_use_all_threads() -> None:
     @serve.deployment(max_ongoing_requests=1, health_check_period_s=0.05)
     class Model:
         def __init__(self) -> None:
@@ -58,23 +58,23 @@ def test_plain_methods_that_have_all_threads_leave_one_for_their_batch_and_the_h
     assert serve.run(Model.bind()).remote(4).result(timeout_s=10) == 8
 
 
-def test_a_connection_that_cannot_move_reaches_all_applications() -> None:
-    """One with TLS cannot, nor one whose client sends requests without waiting for the answers."""
+def test_a_connection_that_cannot_be_transferred_reaches_all_applications() -> None:
+    """Connections with TLS or pipelined requests cannot be transferred, so their requests are forwarded."""
     for name in "ab":
         serve.run(lambda request: f"<{request.scope['root_path']}>", name=name, route_prefix=f"/{name}")
     with socket.create_connection(("127.0.0.1", urlsplit(serve.address()).port or 0), timeout=30) as client:
         client.sendall(b"GET /a HTTP/1.1\r\n\r\nGET /b HTTP/1.1\r\n\r\nGET /%61 HTTP/1.0\r\n\r\n")
-        answers = b"".join(iter(lambda: client.recv(4096), b""))
-    assert [part[:2] for part in answers.split(b"<")[1:]] == [b"/a", b"/b", b"/a"]
+        responses = b"".join(iter(lambda: client.recv(4096), b""))
+    assert [part[:2] for part in responses.split(b"<")[1:]] == [b"/a", b"/b", b"/a"]
 
 
 @pytest.mark.parametrize("header", ["serve_multiplexed_model_id", "serve-multiplexed-model-id"])
 def test_http_and_handles_find_a_model_in_the_same_replica(header: str) -> None:
-    """Proxies such as nginx drop headers with underscores, so Ray takes both."""
+    """Proxies such as nginx drop headers with underscores, so Ray accepts both spellings."""
     handle = serve.run(lambda: f"{serve.get_multiplexed_model_id()} {os.getpid()}", num_replicas=3)
     for model_id in "abcdefgh":
-        with urlopen(Request(serve.address(), headers={header: model_id})) as answer:
-            assert answer.read().decode() == handle.options(multiplexed_model_id=model_id).remote().result()
+        with urlopen(Request(serve.address(), headers={header: model_id})) as response:
+            assert response.read().decode() == handle.options(multiplexed_model_id=model_id).remote().result()
 
 
 def replicas_of(app: str, deployment: str) -> list[Any]:
@@ -85,7 +85,7 @@ def replicas_of(app: str, deployment: str) -> list[Any]:
     ]
 
 
-def test_a_call_that_comes_late_to_an_old_replica_is_turned_away_and_not_lost() -> None:
+def test_a_late_call_to_a_stopping_replica_raises_retired_error() -> None:
     serve.run(serve.deployment(lambda: 1, name="one", graceful_shutdown_wait_loop_s=5).bind(), route_prefix=None)
     (old,) = replicas_of("default", "one")
     serve.run(serve.deployment(lambda: 2, name="one").bind(), route_prefix=None)
@@ -95,7 +95,7 @@ def test_a_call_that_comes_late_to_an_old_replica_is_turned_away_and_not_lost() 
             zmesh.get(old.call.remote("__call__", "", "", False))
 
 
-def test_a_configuration_that_is_refused_is_not_kept() -> None:
+def test_a_user_config_that_reconfigure_rejects_is_rolled_back() -> None:
     @serve.deployment(user_config=1, idempotent=True)
     class Model:
         def reconfigure(self, config: int) -> None:
@@ -135,12 +135,12 @@ def test_an_update_may_turn_autoscaling_on() -> None:
 
 def test_no_host_has_more_replicas_than_it_may() -> None:
     serve.run(endless.options(num_replicas=3, max_replicas_per_node=2).bind())
-    told = serve.status().applications["default"].deployments["endless"]
-    assert told.replica_states == {"RUNNING": 2}
-    assert told.message == "1 replica(s) need another host, because max_replicas_per_node=2"
+    status = serve.status().applications["default"].deployments["endless"]
+    assert status.replica_states == {"RUNNING": 2}
+    assert status.message == "1 replica(s) need another host, because max_replicas_per_node=2"
 
 
-def test_replicas_that_find_no_room_are_told_of_and_go_with_the_load() -> None:
+def test_replicas_that_find_no_room_are_reported_and_dropped_when_the_load_falls() -> None:
     scaling = {"max_replicas": 3, "target_ongoing_requests": 1, "upscale_delay_s": 0, "downscale_delay_s": 0}
     handle = serve.run(endless.options(autoscaling_config=scaling, ray_actor_options={"num_cpus": 3}).bind())
     calls = [handle.remote() for _ in range(3)]
@@ -161,7 +161,7 @@ def test_ranks_have_no_gaps_when_replicas_come_and_go() -> None:
         return context.rank, context.world_size
 
     def ranks() -> Any:
-        calls = [one.call.remote("__call__", "", "", False) for one in replicas_of("default", "ranked")]
+        calls = [replica.call.remote("__call__", "", "", False) for replica in replicas_of("default", "ranked")]
         try:
             return sorted(zmesh.get(calls))
         except zmesh.exceptions.ActorError:
@@ -169,19 +169,19 @@ def test_ranks_have_no_gaps_when_replicas_come_and_go() -> None:
 
     for number in (3, 2, 4):
         serve.run(ranked.options(num_replicas=number).bind())
-        until(lambda: ranks() == [(rank, number) for rank in range(number)])  # noqa: B023  # called at once
+        until(lambda: ranks() == [(rank, number) for rank in range(number)])  # noqa: B023  # called immediately
     zmesh.kill(replicas_of("default", "ranked")[1])
     until(lambda: ranks() == [(rank, 4) for rank in range(4)])
     assert all(rank.rank == rank.local_rank == rank for rank, _ in ranks())
 
 
-def test_what_needs_no_cpu_starts_when_replicas_hold_all() -> None:
+def test_what_needs_no_cpu_starts_when_other_replicas_reserve_all_cpus() -> None:
     serve.run(lambda: 1, name="all", route_prefix=None, ray_actor_options={"num_cpus": 4})
     assert serve.run(lambda: 2).remote().result() == 2
 
 
 @pytest.mark.parametrize("replicas", [1, 4])
-def test_an_update_without_room_ends_old_replicas_first_and_brings_them_back_if_it_fails(replicas: int) -> None:
+def test_an_update_without_room_stops_old_replicas_first_and_restores_them_if_it_fails(replicas: int) -> None:
     @serve.deployment(
         num_replicas=replicas, ray_actor_options={"num_cpus": 4 / replicas}, graceful_shutdown_wait_loop_s=0.1
     )
@@ -199,11 +199,11 @@ def test_an_update_without_room_ends_old_replicas_first_and_brings_them_back_if_
     until(lambda: running("Model") == replicas)
     serve.run(Model.bind(2))
     assert running("Model") == replicas
-    with urlopen(serve.address()) as answer:
-        assert answer.read() == b"0.5"
+    with urlopen(serve.address()) as response:
+        assert response.read() == b"0.5"
 
 
-def test_ctrl_c_does_not_end_a_version_that_has_taken_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_does_not_stop_a_version_that_has_taken_over(monkeypatch: pytest.MonkeyPatch) -> None:
     serve.run(lambda: 1)
     get, main = zmesh._api.functions.get, threading.current_thread()
 
@@ -211,7 +211,9 @@ def test_ctrl_c_does_not_end_a_version_that_has_taken_over(monkeypatch: pytest.M
         value = get(refs, **options)
         if threading.current_thread() is main:
             monkeypatch.undo()
-            if serve.get_app_handle("default").remote().result(timeout_s=30) == 2:  # the start has just ended
+            if (
+                serve.get_app_handle("default").remote().result(timeout_s=30) == 2
+            ):  # the new version has just taken over
                 raise KeyboardInterrupt
             monkeypatch.setattr(zmesh._api.functions, "get", interrupted)
         return value
@@ -234,7 +236,7 @@ class Grouped:
         self.inverse = 1 / number
 
     def __call__(self) -> Any:
-        """Return the group of the replica, of a task and of an actor."""
+        """Return the placement groups of the replica, of a child task and of a child actor."""
         find = zmesh.util.get_current_placement_group
 
         class Child:
@@ -246,10 +248,10 @@ class Grouped:
 
 
 def groups() -> set[str]:
-    return {key for key, one in zmesh.util.placement_group_table().items() if one["state"] != "REMOVED"}
+    return {key for key, group in zmesh.util.placement_group_table().items() if group["state"] != "REMOVED"}
 
 
-def test_a_replica_has_a_placement_group_for_its_tasks_and_actors_which_ends_with_it() -> None:
+def test_a_replicas_placement_group_holds_its_children_and_is_removed_with_it() -> None:
     handle = serve.run(Grouped.bind())
 
     def group() -> str:
@@ -268,7 +270,7 @@ def test_a_replica_has_a_placement_group_for_its_tasks_and_actors_which_ends_wit
     os.kill(zmesh.get(controller.__zmesh_call__.remote(lambda self: os.getpid())), signal.SIGKILL)
     until(lambda: second not in groups())
     third = group()
-    serve.run(Grouped.bind(2))  # for which the old group has to make room
+    serve.run(Grouped.bind(2))  # the new group fits only after the old one is removed
     assert group() != third
     serve.delete("default")
     until(lambda: not groups() and zmesh.available_resources().get("CPU") == 4)
@@ -282,38 +284,40 @@ def test_a_start_that_fails_leaves_no_placement_group() -> None:
     until(lambda: not groups())
 
 
-@pytest.mark.parametrize(("given", "tries"), [({}, 3), ({"max_constructor_retry_count": 5}, 5)])
-def test_a_constructor_is_tried_as_often_as_the_user_says(given: Any, tries: int, tmp_path: pathlib.Path) -> None:
+@pytest.mark.parametrize(("options", "attempts"), [({}, 3), ({"max_constructor_retry_count": 5}, 5)])
+def test_a_failing_constructor_is_attempted_max_constructor_retry_count_times(
+    options: Any, attempts: int, tmp_path: pathlib.Path
+) -> None:
     class Broken:
         def __init__(self) -> None:
             (tmp_path / serve.get_replica_context().replica_tag).touch()
             raise KeyError("broken")
 
     with pytest.raises(KeyError):
-        serve.run(Broken, route_prefix=None, **given)
-    assert len(list(tmp_path.iterdir())) == tries
+        serve.run(Broken, route_prefix=None, **options)
+    assert len(list(tmp_path.iterdir())) == attempts
 
 
-def test_a_part_of_the_replicas_is_reconfigured_at_once() -> None:
-    from tests.serve.apps import Notes
+def test_rolling_update_percentage_sets_how_many_replicas_reconfigure_at_once() -> None:
+    from tests.serve.apps import EventLog
 
     @serve.deployment(num_replicas=4, rolling_update_percentage=0.5)
     class Model:
-        async def reconfigure(self, notes: Any) -> None:
-            await notes.append.remote("begins")
+        async def reconfigure(self, events: Any) -> None:
+            await events.append.remote("begins")
             async with asyncio.timeout(30):
-                while (await notes.read.remote()).count("begins") < 2:
+                while (await events.read.remote()).count("begins") < 2:
                     await asyncio.sleep(0.01)
-            await notes.append.remote("ends")
+            await events.append.remote("ends")
 
-    notes = Notes.remote()
+    events = EventLog.remote()
     serve.run(Model.bind(), route_prefix=None)
-    serve.run(Model.options(user_config=notes).bind(), route_prefix=None)
-    told = zmesh.get(notes.read.remote())
-    assert (told[:4], len(told)) == (["begins", "begins", "ends", "ends"], 8)
+    serve.run(Model.options(user_config=events).bind(), route_prefix=None)
+    entries = zmesh.get(events.read.remote())
+    assert (entries[:4], len(entries)) == (["begins", "begins", "ends", "ends"], 8)
 
 
-def test_a_certificate_that_cannot_be_used_is_named_before_the_port_opens(tmp_path: pathlib.Path) -> None:
+def test_an_unusable_certificate_is_reported_before_the_port_opens(tmp_path: pathlib.Path) -> None:
     path = tmp_path / "shop.pem"
     with pytest.raises(zmesh.exceptions.ConfigError, match=r"ssl_certfile.*shop\.pem.*No such file"):
         serve.start(http_options={"ssl_certfile": str(path)})
@@ -325,7 +329,7 @@ def test_a_certificate_that_cannot_be_used_is_named_before_the_port_opens(tmp_pa
 
 
 @pytest.mark.parametrize("size", [16_400, 3_000_000])
-def test_a_large_request_runs_again_when_its_replica_dies(size: int, tmp_path: pathlib.Path) -> None:
+def test_a_large_request_is_retried_when_its_replica_dies(size: int, tmp_path: pathlib.Path) -> None:
     async def digest(request: Any) -> Any:
         body = await request.body()
         with contextlib.suppress(FileExistsError):
@@ -342,23 +346,25 @@ def test_a_large_request_runs_again_when_its_replica_dies(size: int, tmp_path: p
             client.auto_open = 0
 
 
-def test_a_replica_that_is_given_up_and_then_wanted_again_has_not_failed() -> None:
-    """The share of a host goes down and up when another one stands still during an update."""
+def test_a_replica_dropped_while_starting_does_not_count_as_a_failure() -> None:
+    """A host's share drops and rises again if another host is suspended during an update."""
 
-    async def steps() -> None:
+    async def scenario() -> None:
         changed = asyncio.Event()
         blob = serialization.to_inline(serialization.pack((dict, (), {})))
         options = DeploymentOptions("one", max_ongoing_requests=1)
-        site = HostContext("app", this_host(), None, None)
-        group = ReplicaSet(site, (blob, [], []), options, serves_http=False, changed=changed.set, successors=list)
-        group.adjust(1)
-        while not group.replicas:
+        context = HostContext("app", this_host(), None, None)
+        replica_set = ReplicaSet(
+            context, (blob, [], []), options, serves_http=False, changed=changed.set, successors=list
+        )
+        replica_set.adjust(1)
+        while not replica_set.replicas:
             await asyncio.sleep(0)
-        group.adjust(0)
-        group.adjust(1)
+        replica_set.adjust(0)
+        replica_set.adjust(1)
         await changed.wait()
-        assert (group.error, len(group.running)) == (None, 1)
-        site.retiring = site.deleted = True
-        await group.stop()
+        assert (replica_set.error, len(replica_set.running)) == (None, 1)
+        context.retiring = context.deleted = True
+        await replica_set.stop()
 
-    asyncio.run(asyncio.wait_for(steps(), 60))
+    asyncio.run(asyncio.wait_for(scenario(), 60))

@@ -11,11 +11,11 @@ from zmesh.serve._server import failover
 
 @pytest.mark.parametrize("cause", ["timeout", "deletion", "close"])
 @pytest.mark.parametrize(("head", "response"), [(b"GET /", b"HTTP/1.1 503"), (b"", b"")])
-def test_they_are_closed(tmp_path, monkeypatch, cause, head, response):
+def test_an_orphaned_connection_is_closed_with_503_if_it_has_a_request(tmp_path, monkeypatch, cause, head, response):
     if cause == "timeout":
         monkeypatch.setattr(failover, "ORPHAN_TIMEOUT_S", 0)
 
-    async def steps():
+    async def scenario():
         client, connection = socket.socketpair()
         client.setblocking(False)
         with client, connection, contextlib.ExitStack() as stack:
@@ -31,4 +31,4 @@ def test_they_are_closed(tmp_path, monkeypatch, cause, head, response):
             assert await asyncio.get_running_loop().sock_recv(client, 12) == response
             assert connection.fileno() == -1
 
-    asyncio.run(asyncio.wait_for(steps(), 60))
+    asyncio.run(asyncio.wait_for(scenario(), 60))

@@ -46,7 +46,7 @@ class AssignsLast(Base):
         self.a = self.b = await self._load(value)
 
 
-class NotesTheConfigFirst(Base):
+class StoresTheConfigFirst(Base):
     async def reconfigure(self, value):
         self.config = value
         self.a = self.b = await self._load(self.config)
@@ -118,7 +118,7 @@ def _warn_of_any_pause(monkeypatch):
     monkeypatch.setitem(SETTINGS, "a", 0)
 
 
-@pytest.mark.parametrize("cls", [AssignsLast, NotesTheConfigFirst, LoadsInAThread])
+@pytest.mark.parametrize("cls", [AssignsLast, StoresTheConfigFirst, LoadsInAThread])
 def test_the_old_model_serves_while_the_new_one_loads(cls, caplog):
     async def main():
         server = Server(cls)
@@ -150,7 +150,7 @@ def test_the_old_model_serves_while_the_new_one_loads(cls, caplog):
         Synchronous,
     ],
 )
-def test_requests_wait_for_a_half_applied_config(cls, caplog):
+def test_requests_wait_while_a_config_is_half_applied(cls, caplog):
     async def main():
         server = Server(cls)
         running = asyncio.create_task(server.request())
@@ -196,7 +196,7 @@ def test_an_open_stream_does_not_make_other_requests_wait():
     asyncio.run(main())
 
 
-def test_many_awaits_beside_slow_requests_end_in_one_pause():
+def test_a_reconfigure_with_many_awaits_finishes_despite_slow_requests():
     class Polls(Base):
         async def reconfigure(self, value):
             for _ in range(200):

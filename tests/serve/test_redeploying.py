@@ -20,7 +20,7 @@ from zmesh import serve
 from zmesh.serve import schema
 from zmesh.serve.exceptions import BackPressureError
 
-pytestmark = pytest.mark.usefixtures("nothing_else")
+pytestmark = pytest.mark.usefixtures("delete_applications")
 pytest.importorskip("uvicorn", reason="in the extra `libraries`")
 
 
@@ -59,13 +59,13 @@ def responses(name, prefix):
 
 
 @pytest.mark.parametrize("seed", range(1, 9))
-def test_an_update_responds_as_a_fresh_deployment(tmp_path, seed):
+def test_an_updated_application_responds_like_a_fresh_deployment(tmp_path, seed):
     rng = random.Random(seed)
     settings = {key: rng.choice(values) for key, values in CHOICES.items()}
     changes = files = ["weights", "only_in_replicas.py"]
     for step in range(7):
         for key in changes:
-            if key in files:  # of another size, by which Python notices an edit within the same second
+            if key in files:  # change the size, or Python would reuse bytecode from the same second
                 (tmp_path / key).write_text(f"VALUE = {10**step}")
             else:
                 settings[key] = rng.choice(CHOICES[key])
@@ -82,7 +82,7 @@ def test_an_update_responds_as_a_fresh_deployment(tmp_path, seed):
         changes = rng.sample([*CHOICES, *2 * files, *3 * ["user_config", "num_replicas"]], rng.randint(1, 2))
 
 
-def test_only_a_changed_option_keeps_the_replicas(tmp_path, monkeypatch):
+def test_replicas_are_kept_only_if_just_an_option_changes(tmp_path, monkeypatch):
     def pid(**options):
         return serve.run(Process.options(**options).bind(tmp_path / "log")).pid.remote().result()
 
@@ -100,7 +100,7 @@ def test_a_config_file_keeps_the_replicas_until_the_version_changes():
     assert pid("1") == pid("1") != pid("2")
 
 
-def test_a_deployment_replaces_one_in_testing_mode():
+def test_a_real_deployment_replaces_one_in_local_testing_mode():
     class Configured:
         async def reconfigure(self, value):
             self.value = value
@@ -156,7 +156,7 @@ def test_a_rollback_keeps_a_replica_until_its_replacement_runs(tmp_path, outcome
 
 
 @pytest.mark.slow
-def test_a_rollback_replaces_a_replica_without_room_for_both(tmp_path):
+def test_a_rollback_replaces_a_replica_even_if_both_do_not_fit(tmp_path):
     deployment = Gated.options(ray_actor_options={"num_cpus": 2})
     handle = serve.run(deployment.bind(tmp_path.as_uri()))
     with pytest.raises(ZeroDivisionError):
@@ -164,7 +164,7 @@ def test_a_rollback_replaces_a_replica_without_room_for_both(tmp_path):
     assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1}
 
 
-def test_a_file_that_a_lifespan_has_read_is_loaded_again(tmp_path):
+def test_changing_a_file_that_the_lifespan_read_replaces_the_replicas(tmp_path):
     from starlette.applications import Starlette
     from starlette.responses import PlainTextResponse
     from starlette.routing import Route
@@ -201,7 +201,7 @@ def test_user_configs_that_differ_only_in_order_or_types_are_applied():
         assert handle.remote().result() == repr(config)
 
 
-def test_a_slow_reconfigure_rejects_requests_instead_of_answering_them(tmp_path):
+def test_requests_are_rejected_if_reconfigure_pauses_them_too_long(tmp_path):
     handle, marker = serve.run(Stalls.bind()), tmp_path / "reconfiguring"
     with ThreadPoolExecutor() as threads:
         update = threads.submit(serve.run, Stalls.options(user_config=str(marker)).bind())
@@ -233,7 +233,7 @@ def test_a_replica_that_does_not_check_its_files_in_time_is_replaced(monkeypatch
     assert serve.run(Process.options(user_config=1).bind()).pid.remote().result() != pid
 
 
-def test_a_surprising_replacement_is_explained_once(caplog):
+def test_an_unexpected_replacement_of_replicas_is_logged_once(caplog):
     def warnings(**options):
         caplog.clear()
         serve.run(Process.options(**options).bind(), name="explained")
@@ -259,7 +259,7 @@ def test_requests_continue_while_an_async_reconfigure_loads(tmp_path):
     assert update.result().remote().result() == ["new"]
 
 
-def test_serving_leaves_the_generator_of_the_program_alone():
+def test_serving_does_not_change_the_global_random_state():
     before = random.getstate()
     serve.run(Process.bind()).remote().result()
     assert random.getstate() == before

@@ -1,4 +1,4 @@
-"""What clients receive in the corner cases of HTTP, and what an app may do after its response."""
+"""Responses in the edge cases of HTTP, and background tasks that run after a response."""
 
 import asyncio
 import collections
@@ -15,7 +15,7 @@ import zmesh
 from tests.until import until
 from zmesh import serve
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_else")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("delete_applications")]
 fastapi = pytest.importorskip("fastapi", reason="in the extra `libraries`")
 
 
@@ -31,7 +31,7 @@ def connect():
     return contextlib.closing(http.client.HTTPConnection("127.0.0.1", urlsplit(serve.address()).port, timeout=60))
 
 
-def get(path, client=None, headers={}):  # noqa: B006  # never changed
+def get(path, client=None, headers={}):  # noqa: B006  # the default is never mutated
     with contextlib.nullcontext(client) if client else connect() as connection:
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
@@ -72,8 +72,8 @@ def test_a_failed_run_can_be_caught_outside_the_task_that_called_it():
     serve.delete("default")
 
 
-def test_any_mapping_is_a_json_object():
-    def answer(request):
+def test_any_mapping_is_encoded_as_a_json_object():
+    def handler(request):
         others = [types.MappingProxyType({"a": 1}), collections.ChainMap({"b": 2}), collections.UserList([3])]
         return (
             {"query": request.query_params, "others": others}
@@ -81,7 +81,7 @@ def test_any_mapping_is_a_json_object():
             else request.query_params
         )
 
-    serve.run(answer)
+    serve.run(handler)
     assert json.loads(get("/?a=b")[1]) == {"a": "b"}
     assert json.loads(get("/?more=1")[1]) == {"query": {"more": "1"}, "others": [{"a": 1}, {"b": 2}, [3]]}
 
@@ -100,7 +100,7 @@ def test_responses_without_a_body_arrive_and_keep_the_connection():
 
 
 @pytest.mark.parametrize("event", ["other application", "update", "malformed request", "time limit", "middleware"])
-def test_background_tasks_of_answered_requests_finish(tmp_path, event):
+def test_background_tasks_finish_after_the_response(tmp_path, event):
     async def work():
         while not (tmp_path / "go").exists():
             await asyncio.sleep(0.01)

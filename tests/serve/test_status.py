@@ -1,4 +1,4 @@
-"""After generated failures of replicas, constructors and ports, the status names them, and recovers with them."""
+"""The status reports injected failures of replicas, constructors and ports, and returns to healthy afterwards."""
 
 import contextlib
 import http.client
@@ -20,11 +20,11 @@ pytest.importorskip("uvicorn")
 pytestmark = pytest.mark.slow
 
 FAULTS = ("health", "crash", "exit in constructor", "scale up", "user_config at zero")
-SEEDS = range(int(os.environ.get("STATUS_SEEDS", 2 * len(FAULTS))))  # set it for a longer run
+SEEDS = range(int(os.environ.get("STATUS_SEEDS", 2 * len(FAULTS))))  # raise STATUS_SEEDS for a longer run
 
 
-def part(name, folder, **options):
-    class Part:
+def faulty_deployment(name, folder, **options):
+    class Faulty:
         def __init__(self, downstream=None):
             (folder / f"{name}-{os.getpid()}.pid").touch()
             self.check_health()
@@ -44,7 +44,7 @@ def part(name, folder, **options):
         def __call__(self):
             return "ok"
 
-    return serve.deployment(Part, name=name, health_check_period_s=0.2, graceful_shutdown_wait_loop_s=0, **options)
+    return serve.deployment(Faulty, name=name, health_check_period_s=0.2, graceful_shutdown_wait_loop_s=0, **options)
 
 
 @pytest.fixture(scope="module")
@@ -84,12 +84,14 @@ def assert_healthy(hosts):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_status_follows_a_failure(hosts, tmp_path, seed):
+def test_the_status_reports_a_failure_and_the_recovery(hosts, tmp_path, seed):
     rng = random.Random(seed)
     fault, victim, replicas = FAULTS[seed % len(FAULTS)], ("Front", "Back")[seed % 2], rng.choice([1, 2])
 
     def run(**options):
-        front, back = (part(name, tmp_path, **(options if name == victim else {})) for name in ("Front", "Back"))
+        front, back = (
+            faulty_deployment(name, tmp_path, **(options if name == victim else {})) for name in ("Front", "Back")
+        )
         return serve.run(front.bind(back.bind()))
 
     if fault == "user_config at zero":
@@ -130,10 +132,12 @@ def test_a_port_in_use_is_reported_and_opened_later(hosts, tmp_path):
         serve.start(http_options={"port": port})
 
     with socket.create_server(("127.0.0.1", 0)) as other_program:
-        there = zmesh.util.scheduling_strategies.NodeAffinitySchedulingStrategy(hosts[1])
+        on_second_host = zmesh.util.scheduling_strategies.NodeAffinitySchedulingStrategy(hosts[1])
         with pytest.raises(zmesh.exceptions.ConfigError, match="cannot listen"):
-            zmesh.get(zmesh.remote(start).options(scheduling_strategy=there).remote(other_program.getsockname()[1]))
-        serve.run(part("Front", tmp_path).bind())
+            zmesh.get(
+                zmesh.remote(start).options(scheduling_strategy=on_second_host).remote(other_program.getsockname()[1])
+            )
+        serve.run(faulty_deployment("Front", tmp_path).bind())
         assert serve.status().proxies == {hosts[0]: "HEALTHY", hosts[1]: "UNHEALTHY"}
         assert "cannot listen" in application().message
     until(lambda: serve.status().proxies[hosts[1]] == "HEALTHY")

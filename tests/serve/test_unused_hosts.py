@@ -1,4 +1,4 @@
-"""An application that needs no port on every host leaves most hosts alone, and can still be used from any of them."""
+"""An application that needs no port on every host runs on only a few, but can be used from all of them."""
 
 import asyncio
 import json
@@ -21,15 +21,15 @@ from zmesh.serve.run import config
 pytestmark = pytest.mark.slow
 pytest.importorskip("fastapi", reason="in the extra `libraries`")
 
-from tests.serve.apps import Setting  # noqa: E402  # needs fastapi
+from tests.serve.apps import Versioned  # noqa: E402  # needs fastapi
 
 HOSTS = SUCCESSORS + 2
 DEPLOY = """
 import sys, zmesh
 from zmesh import serve
-from tests.serve.apps import Setting
+from tests.serve.apps import Versioned
 zmesh.init(sys.argv[1])
-serve.run(Setting.bind(1), route_prefix=None)
+serve.run(Versioned.bind(1), route_prefix=None)
 """
 
 
@@ -41,7 +41,7 @@ def nodes(tmp_path):
         for node in nodes.all:
             nodes.await_members(node, HOSTS)
         yield nodes
-        serve.shutdown()  # or each node would wait for another to take its replicas
+        serve.shutdown()  # otherwise each draining node would wait for another to take its replicas
 
 
 def deploy(node):
@@ -58,14 +58,14 @@ def connect(node):
 
 
 def replica_states():
-    return serve.status().applications["default"].deployments["Setting"].replica_states
+    return serve.status().applications["default"].deployments["Versioned"].replica_states
 
 
 def entry_on(node, name="default"):
     return zmesh.get(find_listener(node.id).lookup.remote(name, None))
 
 
-def test_an_unused_host_runs_no_process_and_can_call_inspect_and_delete(nodes):
+def test_an_unused_host_runs_no_serve_process_but_can_call_inspect_and_delete_applications(nodes):
     deploy(nodes.all[0])
     zmesh.init("n0")
     idle = unused(nodes.all)
@@ -73,7 +73,7 @@ def test_an_unused_host_runs_no_process_and_can_call_inspect_and_delete(nodes):
     connect(idle[0])
     assert serve.get_app_handle("default").remote().result()[0] == 1
     assert replica_states() == {"RUNNING": 2}
-    assert [one["name"] for one in config()["applications"]] == ["default"]
+    assert [application["name"] for application in config()["applications"]] == ["default"]
     assert unused(nodes.all) == idle
     assert not any(zmesh.lifecycle.status(node.name)["detached"] for node in idle)
     serve.delete("default")
@@ -87,7 +87,7 @@ def test_a_handle_on_an_unused_host_outlives_the_leader_and_successors_are_repla
     zmesh.init("n0")
     connect(unused(nodes.all)[0])
     handle = serve.get_app_handle("default")
-    handle._host = nodes.all[0].id  # as if it had been sent from there, so that it reads that host's table
+    handle._host = nodes.all[0].id  # make it poll the leader's listener, like a handle sent from that host
     before = set()
     until(lambda: before.add(handle.remote().result()[2]) or len(before) == 2)
     os.kill(nodes.all[0].pid, signal.SIGKILL)
@@ -103,14 +103,14 @@ def test_an_unused_host_can_update_the_application(nodes):
     first, second = unused(nodes.all)
     connect(first)
     with pytest.raises(ValueError, match="no version"):
-        serve.run(Setting.bind(-1), route_prefix=None)
+        serve.run(Versioned.bind(-1), route_prefix=None)
     assert entry_on(first) is not None, "the host has joined the running version"
-    handle = serve.run(Setting.bind(2), route_prefix=None)
+    handle = serve.run(Versioned.bind(2), route_prefix=None)
     assert handle.remote().result()[0] == 2
     used = [node for node in nodes.all if node not in unused(nodes.all)]
     assert second not in used
     assert len({entry_on(node)["created_at"] for node in used}) == 1
-    serve.run(Setting.options(num_replicas=HOSTS, max_replicas_per_node=1).bind(2), route_prefix=None)
+    serve.run(Versioned.options(num_replicas=HOSTS, max_replicas_per_node=1).bind(2), route_prefix=None)
     assert not unused(nodes.all)
     until(lambda: replica_states() == {"RUNNING": HOSTS})
 
@@ -134,10 +134,10 @@ def test_the_application_survives_on_a_host_that_is_not_a_likely_leader(nodes):
     assert serve.get_app_handle("default").remote().result()[0] == 1
 
 
-def test_with_head_only_a_host_opens_its_port_when_it_is_asked_for_its_address(nodes):
+def test_with_head_only_a_host_opens_its_port_when_address_is_called(nodes):
     zmesh.init("n0")
     serve.start(http_options={"port": 0}, proxy_location="HeadOnly")
-    serve.run(Setting.bind(1))
+    serve.run(Versioned.bind(1))
     idle = unused(nodes.all)
     assert len(idle) == HOSTS - SUCCESSORS
     connect(idle[0])
@@ -147,7 +147,7 @@ def test_with_head_only_a_host_opens_its_port_when_it_is_asked_for_its_address(n
 
 def test_a_host_that_gets_a_listener_for_one_application_can_call_another(nodes):
     async def front(request):
-        handle = serve.handle.DeploymentHandle("Setting", "default")
+        handle = serve.handle.DeploymentHandle("Versioned", "default")
         return (await handle.remote())[0]
 
     deploy(nodes.all[0])
@@ -182,7 +182,7 @@ def test_replicas_find_the_only_host_that_has_their_resource(nodes):
     nodes.await_members(nodes.all[0], HOSTS + 1)
     zmesh.init("n0")
     serve.run(
-        Setting.options(num_replicas=1, ray_actor_options={"resources": {"special": 1}}).bind(), route_prefix=None
+        Versioned.options(num_replicas=1, ray_actor_options={"resources": {"special": 1}}).bind(), route_prefix=None
     )
-    assert [host for host, _ in entry_on(nodes.all[0])["deployments"]["Setting"]["replicas"].values()] == [special.id]
+    assert [host for host, _ in entry_on(nodes.all[0])["deployments"]["Versioned"]["replicas"].values()] == [special.id]
     assert serve.get_app_handle("default").remote().result(timeout_s=120)[0] == 0

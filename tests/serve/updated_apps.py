@@ -98,7 +98,7 @@ class WarmsUp:
 
 @serve.deployment(graceful_shutdown_wait_loop_s=0.1, max_constructor_retry_count=1, user_config={"a": 1})
 class Gated:
-    def __init__(self, uri):  # changes under a path argument would prevent an update in place
+    def __init__(self, uri):  # a URI, because changes to a path argument would replace the replicas
         folder = pathlib.Path(uri.removeprefix("file://"))
         self.state = {"rank": int(serve.get_replica_context().rank)}
         while (folder / "closed").exists():

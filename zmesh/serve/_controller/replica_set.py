@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
+import enum
 import logging
 import os
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from zmesh import actor as actors
 from zmesh import remote_function
@@ -29,12 +30,12 @@ RESPONSE_TIMEOUT_S = 2.0  # an unhealthy replica that takes longer to respond is
 RETRY_DELAY_S = 0.2  # before a failed replica is started again; doubles with each attempt
 RETRY_DELAY_MAX_S = 10.0
 REASSIGN_DELAY_S = 1.0  # enough time for the leader to assign a replica to another host
-PLACEMENT_TIMEOUT_S = 5.0  # a replica without a process by then should move to another host
-PROCESS_TIMEOUT_S = 60.0  # extends that time on a host that is slow to start any process
+PLACEMENT_TIMEOUT_S = 5.0  # a replica that has no process after this time is moved to another host
+PROCESS_TIMEOUT_S = 60.0  # maximum extension of the placement timeout on a host that starts processes slowly
 CAPACITY_RETRY_S = 60.0  # how long a full host gets no more replicas, if others have capacity
 CALLS_MAX = 10_000  # max_concurrency of a replica's actor; its ConcurrencyLimiter sets the real limit
 LOAD_REPORT_TTL_S = 10.0  # callers report every 0.1 s, but a busy process may be late
-TAG = "#"  # occurs in replica tags, and in no other source of load reports
+TAG_SEPARATOR = "#"  # occurs in every replica tag, and never in the name of another source of load reports
 OTHER_HOSTS = "other hosts"  # the source under which the leader records the load of other hosts
 
 _log = logging.getLogger("zmesh.serve")
@@ -53,7 +54,7 @@ class HostContext:
         live: The application accepts clients.
         leaving: The host is draining, so its replicas should move to other hosts.
         retiring: All replicas are stopping.
-        deleted: No newer version replaces them.
+        deleted: They are stopping because the application was deleted, not because a newer version replaces it.
         short_of_resources: Replicas are waiting for resources that the previous version holds.
     """
 
@@ -70,6 +71,22 @@ class HostContext:
     short_of_resources: bool = False
 
 
+class ReplicaState(enum.Enum):
+    """The lifecycle of a replica. Reports hold the names as strings, because other releases read them."""
+
+    STARTING = enum.auto()
+    RUNNING = enum.auto()
+    STOPPING = enum.auto()
+
+
+class _HostRanks(NamedTuple):
+    """The position of this host's replicas among all replicas of a deployment."""
+
+    first: int  # rank of the first replica on this host
+    node_rank: int
+    world_size: int
+
+
 class ManagedReplica:
     """The controller's record of one replica."""
 
@@ -78,13 +95,13 @@ class ManagedReplica:
         self.local_rank = -1  # -1 until it is assigned
         self.sent_rank: tuple[int, ...] = ()  # the last arguments of `set_rank`
         self.actor = actor
-        self.path = path  # of its socket for connections; "" if it does not serve HTTP
+        self.path = path  # of the Unix socket on which it receives connections; "" if it does not serve HTTP
         self.bundles = bundles
-        self.state = "STARTING"
+        self.state = ReplicaState.STARTING
         self.placed = False  # it has its resources and a process
-        self.user_config: Any = None  # the last one that it was sent
-        self.is_outgoing = False  # it serves until its replacement runs
-        self.health_error = ""  # of its latest health check
+        self.user_config: Any = None  # the config that was last sent to it
+        self.is_outgoing = False  # it is being replaced, and serves only until its replacement runs
+        self.health_error = ""  # the error of its latest health check, or ""
         self.stats: dict[str, int] = {}
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -108,7 +125,7 @@ class ReplicaSet:
 
     Attributes:
         error: Why the initial replicas failed to start.
-        latest_error: Why a replica last failed to start on all its attempts, also later on.
+        latest_error: Why a replica most recently used up its attempts to start, after the application went live.
         autoscaler: Tracks the load, if autoscaling is enabled.
     """
 
@@ -124,7 +141,7 @@ class ReplicaSet:
     ) -> None:
         self.options = options
         self.share = 0  # desired number of replicas
-        self._lent = 0  # replicas of the share whose resources the next version uses
+        self._lent = 0  # replicas that were stopped to free resources for the next version; see `lend`
         self.replicas: dict[str, ManagedReplica] = {}  # {tag: replica}
         self.autoscaler = Autoscaler(options.autoscaling_config) if options.autoscaling_config else None
         self.error: Exception | None = None
@@ -136,14 +153,14 @@ class ReplicaSet:
         self._changed = changed
         self._successors = successors
         self._capacity = UNLIMITED
-        self._beyond = 0  # replicas of the share that exceed max_replicas_per_node
+        self._over_node_limit = 0  # replicas of the share that exceed max_replicas_per_node
         self._message = ""
         self._failures = 0  # consecutive constructor failures
-        self._has_started = False  # a replica has, with the current user_config
-        self._ranks = (0, 0, 1)  # see `assign_ranks`
+        self._has_started = False  # some replica has started with the current user_config
+        self._ranks = _HostRanks(first=0, node_rank=0, world_size=1)
         self._draining = 0  # replicas that are finishing their requests
-        self._filling: asyncio.Task[None] | None = None
-        self._probing: asyncio.Task[None] | None = None  # shared by all replicas that are waiting for a process
+        self._starting_task: asyncio.Task[None] | None = None
+        self._probe_task: asyncio.Task[None] | None = None  # one probe for all replicas that wait for a process
         self._tasks: set[asyncio.Task[Any]] = set()
 
     @property
@@ -154,12 +171,12 @@ class ReplicaSet:
     @property
     def running(self) -> list[ManagedReplica]:
         """The replicas that accept requests."""
-        return [one for one in self.replicas.values() if one.state == "RUNNING"]
+        return [replica for replica in self.replicas.values() if replica.state is ReplicaState.RUNNING]
 
     @property
     def unplaced(self) -> int:
         """The number of replicas that are waiting for resources."""
-        return sum(not one.placed for one in self.replicas.values())
+        return sum(not replica.placed for replica in self.replicas.values())
 
     @property
     def is_initializing(self) -> bool:
@@ -184,12 +201,12 @@ class ReplicaSet:
     def report(self) -> DeploymentReport:
         """Return this deployment's part of the host's report."""
         states: dict[str, int] = {}
-        for one in self.replicas.values():
-            states[one.state] = states.get(one.state, 0) + 1
+        for replica in self.replicas.values():
+            states[replica.state.name] = states.get(replica.state.name, 0) + 1
         load = self.autoscaler.total(excluding=OTHER_HOSTS) if self.autoscaler is not None else 0
         capacity = 0 if self._context.leaving else min(self._capacity, self.options.max_replicas_per_node or UNLIMITED)
         return DeploymentReport(
-            {one.tag: one.actor for one in self.running},
+            {replica.tag: replica.actor for replica in self.running},
             capacity,
             load,
             states,
@@ -210,9 +227,9 @@ class ReplicaSet:
 
     def _shortage_reason(self) -> str:
         """Return why this host runs fewer replicas than its share although none has failed, or ""."""
-        if self._beyond:
+        if self._over_node_limit:
             return (
-                f"{self._beyond} replica(s) need another host, because "
+                f"{self._over_node_limit} replica(s) need another host, because "
                 f"max_replicas_per_node={self.options.max_replicas_per_node}"
             )
         if self.unplaced and self._capacity < self.share:
@@ -230,7 +247,7 @@ class ReplicaSet:
             return
         if source in self.replicas:
             self.autoscaler.record(source, count)
-        elif TAG not in source:
+        elif TAG_SEPARATOR not in source:
             self.autoscaler.record(source, count, time.monotonic() + LOAD_REPORT_TTL_S)
 
     def settings(self) -> DeploymentSettings:
@@ -247,8 +264,8 @@ class ReplicaSet:
             "scaled": self.autoscaler is not None,
         }
 
-    def _spawn(self, steps: Any) -> "asyncio.Task[Any]":
-        task: asyncio.Task[Any] = asyncio.ensure_future(steps)
+    def _spawn(self, coroutine: Any) -> "asyncio.Task[Any]":
+        task: asyncio.Task[Any] = asyncio.ensure_future(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -257,22 +274,26 @@ class ReplicaSet:
 
     def adjust(self, share: int) -> None:
         """Start or stop replicas until there are `share` of them."""
-        self._beyond = max(0, share - (self.options.max_replicas_per_node or share))
-        self.share = share = max(0, share - self._beyond - self._lent)
+        self._over_node_limit = max(0, share - (self.options.max_replicas_per_node or share))
+        self.share = share = max(0, share - self._over_node_limit - self._lent)
         while len(self.running) > share:
-            self._retire(min(self.running, key=lambda one: (not one.is_outgoing, one.stats.get("ongoing", 0))))
+            self._retire(
+                min(self.running, key=lambda candidate: (not candidate.is_outgoing, candidate.stats.get("ongoing", 0)))
+            )
         staying = sum(not replica.is_outgoing for replica in self.replicas.values())
-        for replica in [one for one in self.replicas.values() if not one.placed][: max(0, staying - share)]:
+        for replica in [candidate for candidate in self.replicas.values() if not candidate.placed][
+            : max(0, staying - share)
+        ]:
             self._drop(replica)  # another host has capacity for it
-        if len(self.running) == len(self.replicas) == share:  # failures no longer matter
+        if len(self.running) == len(self.replicas) == share:  # all replicas run, so earlier failures are obsolete
             self._failures, self._message = 0, ""
-        if len(self.replicas) < share and (self._filling is None or self._filling.done()):
-            self._filling = self._spawn(self._fill())
+        if len(self.replicas) < share and (self._starting_task is None or self._starting_task.done()):
+            self._starting_task = self._spawn(self._start_missing())
 
     def assign_ranks(self, first: int, node_rank: int, world_size: int) -> None:
         """Assign ranks starting at `first`, changing as few existing ranks as possible."""
-        self._ranks = first, node_rank, world_size
-        taken = {one.local_rank for one in self.replicas.values()}
+        self._ranks = _HostRanks(first, node_rank, world_size)
+        taken = {replica.local_rank for replica in self.replicas.values()}
         free = (local_rank for local_rank in range(self.share) if local_rank not in taken)
         for replica in self.replicas.values():
             if not 0 <= replica.local_rank < self.share:
@@ -281,28 +302,28 @@ class ReplicaSet:
                 replica.sent_rank = rank
                 replica.actor.set_rank.remote(*rank)
 
-    async def _fill(self) -> None:
-        pause = RETRY_DELAY_S
+    async def _start_missing(self) -> None:
+        delay_s = RETRY_DELAY_S
         while not self._context.retiring and len(self.replicas) < self.share:
             starts = [self._start() for _ in range(self.share - len(self.replicas))]
-            made = await asyncio.gather(*starts, return_exceptions=True)
-            failed = [one for one in made if isinstance(one, Exception)]
-            if not failed or self._context.retiring or len(self.replicas) >= self.share:
+            results = await asyncio.gather(*starts, return_exceptions=True)
+            errors = [result for result in results if isinstance(result, Exception)]
+            if not errors or self._context.retiring or len(self.replicas) >= self.share:
                 continue
-            error = failed[0]
-            elsewhere = isinstance(error, TaskUnschedulableError) and pause <= REASSIGN_DELAY_S
+            error = errors[0]
+            may_be_reassigned = isinstance(error, TaskUnschedulableError) and delay_s <= REASSIGN_DELAY_S
             reported = RayServeException(str(error)) if isinstance(error, ActorError) else error
-            if not (self._context.live or elsewhere):
+            if not (self._context.live or may_be_reassigned):
                 self.error = reported
                 self._changed()
                 break
             if not isinstance(error, TaskUnschedulableError):  # otherwise a host that has the resources may still join
                 self.latest_error, self._message = reported, f"{type(error).__name__}: {error}"
-            if pause == RETRY_DELAY_S:
+            if delay_s == RETRY_DELAY_S:
                 _log.error("cannot start a replica of %s, and will keep trying: %s", self.options.name, error)
-            self._changed()  # the status says why
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, RETRY_DELAY_MAX_S)
+            self._changed()  # publish the error in the status
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, RETRY_DELAY_MAX_S)
 
     def lend(self, successor: Any) -> None:
         """Run one replica fewer for as long as the actor `successor` lives."""
@@ -318,20 +339,20 @@ class ReplicaSet:
         self._spawn(take_back())
         self._changed()
 
-    def _set_capacity(self, more: int) -> None:
-        """Record that there is capacity for `more` additional replicas. A limit of none expires after a while."""
-        self._capacity = len(self.running) + more
-        if not more:
+    def _set_capacity(self, additional: int) -> None:
+        """Record how many additional replicas fit on this host. If none does, try again after CAPACITY_RETRY_S."""
+        self._capacity = len(self.running) + additional
+        if not additional:
             asyncio.get_running_loop().call_later(CAPACITY_RETRY_S, self._set_capacity, UNLIMITED)
         self._changed()
 
-    # One replica.
+    # The lifecycle of one replica.
 
     async def _start(self, outgoing: ManagedReplica | None = None) -> None:
         """Start one replica. If its constructor raises, retry up to `max_constructor_retry_count` attempts."""
         context, options = self._context, self.options
         while True:
-            tag = f"{options.name}{TAG}{os.urandom(4).hex()}"
+            tag = f"{options.name}{TAG_SEPARATOR}{os.urandom(4).hex()}"
             path = f"{context.directory}/{tag[-8:]}" if self._serves_http else ""
             strategy, bundles = self._scheduling_strategy()
             actor = self._create_actor(tag, strategy, options.ray_actor_options)
@@ -344,7 +365,7 @@ class ReplicaSet:
                 config = self.options.user_config
                 await actor.start.remote(context.listener, context.controller, config, path)
                 while (latest := self.options.user_config) is not config and not _removes_setting(config, latest):
-                    config = latest  # it has changed meanwhile
+                    config = latest  # user_config changed while the replica was starting
                     await actor.reconfigure.remote(config)
             except Exception as error:
                 if tag not in self.replicas:  # it was stopped on purpose
@@ -363,29 +384,32 @@ class ReplicaSet:
                 self._drop(replica)
                 continue
             self._failures, self._message, self._has_started = 0, "", True
-            replica.state = "RUNNING"
+            replica.state = ReplicaState.RUNNING
             replica.user_config = self.options.user_config
-            replica.tasks = [self._spawn(self._watch(replica)), self._spawn(self._check(replica))]
+            replica.tasks = [
+                self._spawn(self._replace_on_death(replica)),
+                self._spawn(self._run_health_checks(replica)),
+            ]
             if context.live:
                 await self.open(replica)
             self._changed()
             return
 
     def _create_actor(self, tag: str, strategy: Any, actor_options: dict[str, Any]) -> Any:
-        given = {"max_concurrency": CALLS_MAX, "num_cpus": 0, **actor_options}
-        make = remote_function.remote(self._class).options(**given, scheduling_strategy=strategy)
-        return make.remote(self._context.app, tag, self._blob, self.settings(), self._refs)
+        options = {"max_concurrency": CALLS_MAX, "num_cpus": 0, **actor_options}
+        actor_class = remote_function.remote(self._class).options(**options, scheduling_strategy=strategy)
+        return actor_class.remote(self._context.app, tag, self._blob, self.settings(), self._refs)
 
     def _scheduling_strategy(self) -> tuple[Any, PlacementGroup | None]:
         """Return the scheduling strategy for a new replica, and the placement group created for it, if any."""
         options = self.options
         if options.placement_group_bundles is None:
             return NodeAffinitySchedulingStrategy(self._context.host), None
-        with event_loop.may_wait():  # the node replies before the bundles are reserved
-            made = create_owned_group(
+        with event_loop.may_wait():  # the node replies at once, before it has reserved the bundles
+            group = create_owned_group(
                 options.placement_group_bundles, options.placement_group_strategy or "PACK", is_here=True
             )
-        return PlacementGroupSchedulingStrategy(made, 0, placement_group_capture_child_tasks=True), made
+        return PlacementGroupSchedulingStrategy(group, 0, placement_group_capture_child_tasks=True), group
 
     async def _wait_for_process(self, replica: ManagedReplica, outgoing: ManagedReplica | None) -> None:
         """Wait until a replica has a process. If that is slow or impossible, report this host as full.
@@ -404,21 +428,26 @@ class ReplicaSet:
             timer.cancel()
 
     async def _placement_timeout(self, outgoing: ManagedReplica | None = None) -> None:
+        """Report this host as full, unless the replica gets a process and this task is cancelled first.
+
+        Args:
+            outgoing: The replica that the new one replaces, if any. It is stopped first, to free its resources.
+        """
         await asyncio.sleep(PLACEMENT_TIMEOUT_S)
         while self._context.short_of_resources and outgoing is None:  # other hosts have no free resources either
             await asyncio.sleep(PLACEMENT_TIMEOUT_S)
-        if self._probing is None or self._probing.done():
-            self._probing = self._spawn(self._probe())
-        await asyncio.shield(self._probing)
+        if self._probe_task is None or self._probe_task.done():
+            self._probe_task = self._spawn(self._probe())
+        await asyncio.shield(self._probe_task)
         await asyncio.sleep(REASSIGN_DELAY_S)
-        if outgoing and outgoing in self.running and self.options.resources:  # there is no room for both
+        if outgoing and outgoing in self.running and self.options.resources:  # the two do not fit side by side
             self._retire(outgoing)
             self._changed()
             await asyncio.sleep(self.options.graceful_shutdown_timeout_s + PLACEMENT_TIMEOUT_S)
         self._set_capacity(0)
 
     async def _probe(self) -> None:
-        """Wait for a process like a replica's that needs no resources, so that a slow host does not count as full.
+        """Start an actor that reserves no resources and wait for it, to tell a slow host from a full one.
 
         Starting any process is slow during heavy imports, the installation of a runtime environment, or overload.
         """
@@ -446,19 +475,19 @@ class ReplicaSet:
                 task.cancel()
         replica.kill()
 
-    async def _watch(self, replica: ManagedReplica) -> None:
+    async def _replace_on_death(self, replica: ManagedReplica) -> None:
         """Replace a replica when it dies."""
         reason = ""
         try:
             await replica.actor.wait_for_exit.remote()
         except MeshError as error:
             reason = str(error)
-        if replica.state == "RUNNING" and not self._context.retiring:
+        if replica.state is ReplicaState.RUNNING and not self._context.retiring:
             self._message = f"{replica.tag} died: {reason}"
             self._drop(replica)
             self._changed()
 
-    async def _check(self, replica: ManagedReplica) -> None:
+    async def _run_health_checks(self, replica: ManagedReplica) -> None:
         """Run periodic health checks, and replace the replica if they keep failing."""
         failures = 0
         while failures < UNHEALTHY_AFTER:
@@ -467,7 +496,7 @@ class ReplicaSet:
                 async with asyncio.timeout(self.options.health_check_timeout_s):
                     replica.stats = await replica.actor.check_health.remote()
                 failures, health_error = 0, ""
-            except Exception as error:  # if the replica has died, `_watch` cancels this task
+            except Exception as error:  # if the replica has died, `_replace_on_death` cancels this task
                 failures += 1
                 health_error = f"check_health: {type(error).__name__}: {error}"
             if health_error != replica.health_error:
@@ -477,7 +506,7 @@ class ReplicaSet:
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await replica.actor.exists.remote()
-        except (MeshError, TimeoutError):  # it could not finish its requests, whereas killing it lets them fail over
+        except (MeshError, TimeoutError):  # it is too stuck to drain; killing it lets its requests fail over
             self._drop(replica)
         else:
             self._retire(replica)
@@ -486,7 +515,7 @@ class ReplicaSet:
 
     def _retire(self, replica: ManagedReplica) -> None:
         """Stop a replica gracefully, in the background."""
-        replica.state = "STOPPING"
+        replica.state = ReplicaState.STOPPING
         for task in replica.tasks:
             task.cancel()
         self.replicas.pop(replica.tag, None)
@@ -496,21 +525,21 @@ class ReplicaSet:
 
     async def _drain(self, replica: ManagedReplica) -> None:
         self._draining += 1
-        limit = self.options.graceful_shutdown_timeout_s
-        stay = 0.0 if self._context.deleted else self.options.graceful_shutdown_wait_loop_s
+        timeout_s = self.options.graceful_shutdown_timeout_s
+        linger_s = 0.0 if self._context.deleted else self.options.graceful_shutdown_wait_loop_s
         sockets = await self._successors() if replica.path else []
         with contextlib.suppress(MeshError, TimeoutError):
-            async with asyncio.timeout(limit + 5.0):
-                await replica.actor.retire.remote(limit, stay, sockets)
+            async with asyncio.timeout(timeout_s + 5.0):
+                await replica.actor.retire.remote(timeout_s, linger_s, sockets)
         replica.kill()
         self._draining -= 1
         self._changed()
 
     async def stop(self) -> None:
         """Drain and stop all replicas."""
-        for replica in [one for one in self.replicas.values() if one.state == "STARTING"]:
+        for replica in [candidate for candidate in self.replicas.values() if candidate.state is ReplicaState.STARTING]:
             self._drop(replica)
-        await asyncio.gather(*(self._drain(one) for one in list(self.replicas.values())))
+        await asyncio.gather(*(self._drain(replica) for replica in list(self.replicas.values())))
 
     async def reconfigure(self) -> None:
         """Send the current `user_config` to all replicas.
@@ -519,12 +548,13 @@ class ReplicaSet:
             Exception: Whatever the user's `reconfigure` raised.
         """
         running = self.running
-        # Only a rollback removes a setting. These replicas get the config too, since they serve until replaced.
+        # Only a rollback removes a setting. `reconfigure` may be unable to undo that setting, so the replicas that had
+        # it are replaced. They still receive the restored config, because they serve until their replacements run.
         stale = [replica for replica in running if _removes_setting(replica.user_config, self.options.user_config)]
-        step = max(1, int(len(running) * (self.options.rolling_update_percentage or 0)))
+        batch_size = max(1, int(len(running) * (self.options.rolling_update_percentage or 0)))
         try:
-            for first in range(0, len(running), step):
-                batch = running[first : first + step]
+            for first in range(0, len(running), batch_size):
+                batch = running[first : first + batch_size]
                 for replica in batch:
                     replica.user_config = self.options.user_config
                 calls = [replica.actor.reconfigure.remote(replica.user_config) for replica in batch]

@@ -20,12 +20,12 @@ from dataclasses import dataclass
 SLOT_BYTES = 16 * 1024
 SLOTS_MAX = 4096  # connections per replica; a slot uses memory only once it is written
 IDEMPOTENT_METHODS = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS")  # Source: RFC 9110, 9.2.2
-FREE, WAITING, RETRYABLE, NOT_RETRYABLE, INCOMPLETE = range(5)  # see Slot.state
-LARGE_BYTES_MAX = 64 * 1024 * 1024  # for all overflow files of one replica, which are usually in memory
+FREE, WAITING, RETRYABLE, NOT_RETRYABLE, INCOMPLETE = range(5)  # the values of Slot.state, as stored in the file
+OVERFLOW_BYTES_MAX = 64 * 1024 * 1024  # total size of a replica's overflow files, which are usually in memory
 STATE, RECEIVED, SENT, RESPONSE_END = range(4)  # indexes of the counters at the start of a slot
-_HEAD = struct.Struct("QQQQ")
-_NUMBER = struct.Struct("Q")
-SLOT_DATA_BYTES = SLOT_BYTES - _HEAD.size
+_COUNTERS = struct.Struct("QQQQ")
+_CAPACITY = struct.Struct("Q")
+SLOT_DATA_BYTES = SLOT_BYTES - _COUNTERS.size
 
 
 @dataclass(slots=True, frozen=True)
@@ -65,8 +65,8 @@ class RequestJournal:
         self._view = memoryview(self._memory)
         self._free = list(range(SLOTS_MAX - 1, 0, -1))
         self._path = path
-        self._large: dict[int, int] = {}  # {slot: bytes in its file}
-        self._large_bytes = 0  # in total
+        self._overflow_sizes: dict[int, int] = {}  # {slot: size of its overflow file}
+        self._overflow_bytes = 0
 
     def allocate(self) -> int:
         """Allocate a slot and return its index, or 0 if none is free."""
@@ -74,18 +74,18 @@ class RequestJournal:
 
     def buffer(self, slot: int) -> memoryview:
         """Return the part of a slot that holds the request."""
-        return self._view[slot * SLOT_BYTES + _HEAD.size : (slot + 1) * SLOT_BYTES]
+        return self._view[slot * SLOT_BYTES + _COUNTERS.size : (slot + 1) * SLOT_BYTES]
 
     def counters(self, slot: int) -> memoryview:
         """Return the counters of a slot, indexed by STATE, RECEIVED, SENT and RESPONSE_END; see Slot."""
-        return self._view[slot * SLOT_BYTES : slot * SLOT_BYTES + _HEAD.size].cast("Q")
+        return self._view[slot * SLOT_BYTES : slot * SLOT_BYTES + _COUNTERS.size].cast("Q")
 
     def append(self, slot: int, data: bytes | memoryview) -> bool:
         """Append to the overflow file of a full slot. Return whether there was space."""
-        if self._large_bytes + len(data) > LARGE_BYTES_MAX:
+        if self._overflow_bytes + len(data) > OVERFLOW_BYTES_MAX:
             return False
-        self._large[slot] = self._large.get(slot, 0) + len(data)
-        self._large_bytes += len(data)
+        self._overflow_sizes[slot] = self._overflow_sizes.get(slot, 0) + len(data)
+        self._overflow_bytes += len(data)
         with contextlib.suppress(OSError), open(f"{self._path}.{slot}", "ab", buffering=0) as file:
             return file.write(data) == len(data)
         return False  # the disk is full, or there is no descriptor
@@ -96,8 +96,8 @@ class RequestJournal:
 
     def drop_overflow(self, slot: int) -> None:
         """Remove a slot's overflow file."""
-        if slot in self._large:
-            self._large_bytes -= self._large.pop(slot)
+        if slot in self._overflow_sizes:
+            self._overflow_bytes -= self._overflow_sizes.pop(slot)
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(f"{self._path}.{slot}")
 
@@ -107,16 +107,16 @@ class RequestJournal:
         self.drop_overflow(slot)
         self._free.append(slot)
 
-    def publish_capacity(self, number: int) -> None:
+    def publish_capacity(self, capacity: int) -> None:
         """Publish the number of further requests that this replica can run."""
-        _NUMBER.pack_into(self._memory, 0, number)
+        _CAPACITY.pack_into(self._memory, 0, capacity)
 
 
 def read_capacity(path: str) -> int:
     """Return the number of further requests that a journal's replica can run, or 0 if it is gone."""
     try:
         with open(path, "rb", buffering=0) as file:
-            return int(_NUMBER.unpack(file.read(_NUMBER.size))[0])
+            return int(_CAPACITY.unpack(file.read(_CAPACITY.size))[0])
     except OSError:
         return 0
 
@@ -127,15 +127,15 @@ def read(path: str, slots: list[int]) -> dict[int, Slot]:
     Raises:
         FileNotFoundError: The replica exited gracefully.
     """
-    found = {}
+    contents = {}
     with open(path, "rb") as file:
         for slot in slots:
             file.seek(slot * SLOT_BYTES)
-            state, received, sent, response_end = _HEAD.unpack(file.read(_HEAD.size))
-            found[slot] = Slot(
+            state, received, sent, response_end = _COUNTERS.unpack(file.read(_COUNTERS.size))
+            contents[slot] = Slot(
                 state, received, sent, response_end, file.read(SLOT_DATA_BYTES) + _read_overflow(path, slot)
             )
-    return found
+    return contents
 
 
 def remove(path: str) -> None:
