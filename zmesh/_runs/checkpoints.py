@@ -37,8 +37,8 @@ VALUES = "values.pickle"  # the dict passed to `from_dict`, without its large ar
 BUFFER = "values.{}"  # one file per large array
 BUFFER_BYTES_MIN = 64 * 1024
 LENT_DIR = ".work-checkpoints"  # the subdirectory of an experiment that holds lent checkpoints
-_NO_FILES = "the checkpoint directory is empty or does not exist: {}"
-PIECE_BYTES = 64 * 2**20  # larger checkpoints are split into objects, so they can exceed the store's size
+_NO_FILES_MESSAGE = "the checkpoint directory is empty or does not exist: {}"
+PIECE_BYTES = 64 * 2**20  # a checkpoint is split into objects of this size, so it can be larger than the store
 
 # {(file name, offset): content}. Pickling `bytes` instead would cost another copy.
 Piece = dict[tuple[str, int], pickle.PickleBuffer]
@@ -49,9 +49,9 @@ _instances: "weakref.WeakValueDictionary[int, Checkpoint]" = weakref.WeakValueDi
 def rename(folder: str, new: str) -> None:
     """Rename a run's directory and update this process's checkpoints, which would otherwise point to the next run."""
     os.rename(folder, new)
-    for one in (ref() for ref in _instances.valuerefs()):
-        if one is not None and one._path is not None and one._path.startswith(folder + os.sep):
-            one._path = new + one._path.removeprefix(folder)
+    for checkpoint in (ref() for ref in _instances.valuerefs()):
+        if checkpoint is not None and checkpoint._path is not None and checkpoint._path.startswith(folder + os.sep):
+            checkpoint._path = new + checkpoint._path.removeprefix(folder)
 
 
 def rename_remote(storage: Storage, ending: str, index: str) -> None:
@@ -76,7 +76,7 @@ def folder_name(iteration: int) -> str:
 
 
 def is_checkpoint_folder(name: str) -> bool:
-    """Return whether a name is from `folder_name`, or is that of such a directory while it is written or removed."""
+    """Return whether a name is that of a checkpoint directory, including one that is being written or removed."""
     return re.fullmatch(r"checkpoint_\d{6,}(\.\w+\.partial)?(\.removed)*", name) is not None
 
 
@@ -96,7 +96,7 @@ def linked_copy(source: str, folder: str) -> "Checkpoint":
     """Hard-link a checkpoint's files into a new subdirectory of `folder`, which lives as long as the result."""
     checkpoint = Checkpoint(os.path.join(folder, uuid.uuid4().hex))
     weakref.finalize(checkpoint, shutil.rmtree, checkpoint.path, ignore_errors=True)
-    shutil.copytree(source, checkpoint.path, copy_function=_link)
+    shutil.copytree(source, checkpoint.path, copy_function=_link_or_copy)
     return checkpoint
 
 
@@ -121,15 +121,15 @@ class Checkpoint:
         '1 2 3'
     """
 
-    _was_received = False  # whether it comes from another process, whose host may have other files
+    _was_received = False  # whether it was unpickled, in which case its path may belong to another host
 
     def __init__(self, path: str | os.PathLike[str], filesystem: "FileSystem | None" = None) -> None:
         is_remote = filesystem is not None or is_url(path)
-        # set if the files are in remote storage
+        # None unless the files are in remote storage.
         self._storage = Storage(os.fspath(path), filesystem) if is_remote else None
         self._path: str | None = None if is_remote else os.fspath(path).removeprefix("file://")
-        self._files: list[ObjectRef[Piece]] = []  # the pieces, possibly from several ranks
-        self._values: dict[str, Any] = {}  # {name of a file: content} of `from_dict`, until it is written or shared
+        self._files: list[ObjectRef[Piece]] = []  # the files in the object store, possibly from several ranks
+        self._values: dict[str, Any] = {}  # {file name: content} from `from_dict`, until it is written to disk
         self.is_kept = False  # whether the directory is permanent
         self.is_lent = False  # whether the directory is a private copy for this host; see `lent`
         _instances[id(self)] = self
@@ -161,7 +161,7 @@ class Checkpoint:
         """Combine checkpoints that are all shared or all lent. If file names collide, the last file wins."""
         if parts[0].is_lent:
             for part in parts[1:]:
-                part._write(Path(parts[0].path), _link)
+                part._write(Path(parts[0].path), _link_or_copy)
             return parts[0]
         checkpoint = cls("")
         checkpoint._path, checkpoint._files = None, [ref for part in parts for ref in part._files]
@@ -174,32 +174,32 @@ class Checkpoint:
             ConfigError: The checkpoint was written by a newer release of zmesh.
         """
         self._check_host()
-        parts: dict[str, list[Any]] = {}  # {name of a file: its content}, of files that are not on disk
+        chunks: dict[str, list[Any]] = {}  # {file name: its chunks}; empty if the files are on disk
         for piece in self._pieces() if self._path is None and self._storage is None else ():
-            for (name, at), content in piece.items():
-                parts[name] = [*parts[name], content] if at else [content]  # if names collide, the last file wins
+            for (name, offset), content in piece.items():
+                chunks[name] = [*chunks[name], content] if offset else [content]  # if names collide, the last file wins
 
-        def read(number: int) -> Any:  # mapping the file and copying on write would be ten times slower
+        def read(number: int) -> Any:  # a copy-on-write memory map would be ten times slower
             name = BUFFER.format(number)
-            if parts:
-                return bytearray().join(parts[name])
+            if chunks:
+                return bytearray().join(chunks[name])
             with open(os.path.join(self.path, name), "rb") as file:
                 content = bytearray(os.fstat(file.fileno()).st_size)
                 file.readinto(content)
             return content
 
-        stream = b"".join(parts[VALUES]) if parts else Path(self.path, VALUES).read_bytes()
+        stream = b"".join(chunks[VALUES]) if chunks else Path(self.path, VALUES).read_bytes()
         values: dict[str, Any] = stored.loads(stream, map(read, count()), repr(self))
         return values
 
     def _pieces(self) -> Iterator[Piece]:
         """Yield the contents of the files in pieces of bounded size."""
         if self._values:
-            yield from _grouped(((name, 0), content) for name, content in self._values.items())
+            yield from _group_into_pieces(((name, 0), content) for name, content in self._values.items())
         elif self._files and (self._path is None or not os.path.isdir(self._path)):
             yield from map(api.get, self._files)
         else:
-            yield from _grouped(_read(Path(self.path)))
+            yield from _group_into_pieces(_read_chunks(Path(self.path)))
 
     def shared(self, replicas: int = 1) -> "Checkpoint":
         """Return a checkpoint whose files are in the object store, where any host can read them.
@@ -216,7 +216,7 @@ class Checkpoint:
         files = [api.put(piece, replicas=replicas) for piece in self._pieces()]
         if not files:
             if not (has_ray_semantics() and os.path.isdir(self.path)):
-                raise FileNotFoundError(_NO_FILES.format(self.path))
+                raise FileNotFoundError(_NO_FILES_MESSAGE.format(self.path))
             files = [api.put({}, replicas=replicas)]
         checkpoint = Checkpoint("")
         checkpoint._path, checkpoint._files = None, files
@@ -239,7 +239,7 @@ class Checkpoint:
         except (OSError, shutil.Error) as error:
             shutil.rmtree(path, ignore_errors=True)
             if isinstance(error, FileNotFoundError):
-                raise FileNotFoundError(_NO_FILES.format(self.path)) from None
+                raise FileNotFoundError(_NO_FILES_MESSAGE.format(self.path)) from None
             raise
         checkpoint = Checkpoint(path)
         checkpoint.is_lent = True
@@ -294,10 +294,10 @@ class Checkpoint:
             self._storage.fetch("", str(target))
             return
         for piece in self._pieces():
-            for (name, at), content in piece.items():
+            for (name, offset), content in piece.items():
                 if os.sep in name:
                     (target / name).parent.mkdir(parents=True, exist_ok=True)
-                with open(target / name, "ab" if at else "wb") as file:
+                with open(target / name, "ab" if offset else "wb") as file:
                     file.write(content)
 
     @contextlib.contextmanager
@@ -307,6 +307,7 @@ class Checkpoint:
         yield self.path
 
     def _check_host(self) -> None:
+        """Raise FileNotFoundError if the checkpoint was sent here by path, and this host lacks that directory."""
         if self._was_received and self._path is not None and not self._files and not os.path.isdir(self._path):
             raise FileNotFoundError(
                 f"the checkpoint {self._path} does not exist on the host {socket.gethostname()}. To send its files to "
@@ -325,7 +326,7 @@ class Checkpoint:
             return
         partial = f"{path}.{uuid.uuid4().hex[:8]}.partial"
         try:
-            self._write(Path(partial), _link if self.is_lent else shutil.copy2)
+            self._write(Path(partial), _link_or_copy if self.is_lent else shutil.copy2)
             remove_folder(path)
             os.replace(partial, path)
         except (OSError, ObjectLostError):
@@ -354,8 +355,8 @@ class Checkpoint:
         """Return the metadata stored by `set_metadata`, or an empty dict."""
         self._check_host()
         if self._path is None and self._storage is None:
-            found = next((piece[METADATA, 0] for piece in self._pieces() if (METADATA, 0) in piece), b"{}")
-            return dict(json.loads(bytes(found)))
+            content = next((piece[METADATA, 0] for piece in self._pieces() if (METADATA, 0) in piece), b"{}")
+            return dict(json.loads(bytes(content)))
         file = Path(self.path, METADATA)
         return dict(json.loads(file.read_text())) if file.exists() else {}
 
@@ -386,7 +387,7 @@ class Checkpoint:
         _instances[id(self)] = self
 
 
-def _link(source: str, target: str) -> None:
+def _link_or_copy(source: str, target: str) -> None:
     """Hard-link a file, or copy it if linking fails. Linking is safe because lent files are never modified."""
     try:
         if os.path.exists(target):
@@ -396,25 +397,25 @@ def _link(source: str, target: str) -> None:
         shutil.copy2(source, target)
 
 
-def _read(root: Path) -> Iterator[tuple[tuple[str, int], Any]]:
+def _read_chunks(root: Path) -> Iterator[tuple[tuple[str, int], Any]]:
     """Yield ((file name, offset), content) for the files in a directory, in chunks of up to PIECE_BYTES."""
     for file in (root / name for name in files_below(root, follow_links=True)):
         size = file.stat().st_size
         with file.open("rb") as source:
-            for at in range(0, max(size, 1), PIECE_BYTES):
-                content = source.read(min(PIECE_BYTES, size - at))  # it allocates as much as it is asked for
-                yield (str(file.relative_to(root)), at), content
+            for offset in range(0, max(size, 1), PIECE_BYTES):
+                content = source.read(min(PIECE_BYTES, size - offset))  # `read` allocates the full requested size
+                yield (str(file.relative_to(root)), offset), content
 
 
-def _grouped(parts: Iterable[tuple[tuple[str, int], Any]]) -> Iterator[Piece]:
+def _group_into_pieces(chunks: Iterable[tuple[tuple[str, int], Any]]) -> Iterator[Piece]:
     """Group file chunks into pieces of up to PIECE_BYTES."""
     piece: Piece = {}
-    room = PIECE_BYTES
-    for place, content in parts:
-        if piece and len(content) > room:
+    free_bytes = PIECE_BYTES
+    for key, content in chunks:
+        if piece and len(content) > free_bytes:
             yield piece
-            piece, room = {}, PIECE_BYTES
-        piece[place] = pickle.PickleBuffer(content)
-        room -= len(content)
+            piece, free_bytes = {}, PIECE_BYTES
+        piece[key] = pickle.PickleBuffer(content)
+        free_bytes -= len(content)
     if piece:
         yield piece

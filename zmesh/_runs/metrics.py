@@ -7,8 +7,8 @@ from typing import Any
 
 PLAIN = frozenset((int, float, str, bool, type(None)))
 MISSING = object()  # a sentinel that no report contains
-REQUIRED = object()
-FLOAT_MAX = sys.float_info.max  # `isfinite` and `float` raise for an int beyond it
+REQUIRED = object()  # the default of `lookup` that makes it raise KeyError
+FLOAT_MAX = sys.float_info.max  # `isfinite` and `float` raise OverflowError for a larger integer
 
 
 def lookup(result: dict[str, Any], key: str, default: Any = REQUIRED) -> Any:
@@ -19,25 +19,25 @@ def lookup(result: dict[str, Any], key: str, default: Any = REQUIRED) -> Any:
     """
     if key in result:
         return result[key]
-    found: Any = result
+    value: Any = result
     for part in key.split("/"):
-        if not isinstance(found, dict) or part not in found:
+        if not isinstance(value, dict) or part not in value:
             if default is REQUIRED:
                 raise KeyError(key)
             return default
-        found = found[part]
-    return found
+        value = value[part]
+    return value
 
 
 def flat(result: dict[str, Any], prefix: str = "") -> dict[str, Any]:
     """Flatten nested dicts into one dict with keys such as "config/lr"."""
-    found: dict[str, Any] = {}
+    flattened: dict[str, Any] = {}
     for key, value in result.items():
         if isinstance(value, dict) and value:
-            found |= flat(value, f"{prefix}{key}/")
+            flattened |= flat(value, f"{prefix}{key}/")
         else:
-            found[f"{prefix}{key}"] = value
-    return found
+            flattened[f"{prefix}{key}"] = value
+    return flattened
 
 
 def plain(value: Any) -> Any:
@@ -68,13 +68,13 @@ def score(value: Any, mode: str) -> float:
     return float(value) if mode == "max" else -float(value)
 
 
-def percentile(ordered: list[float], part: float) -> float:
-    """Return the quantile `part` (0 to 1) of sorted numbers, with NumPy's default linear interpolation."""
-    place = part * (len(ordered) - 1)
-    below = int(place)
-    low = ordered[below]
-    high = ordered[min(below + 1, len(ordered) - 1)]
-    return low if low == high or low == -inf else low + (high - low) * (place - below)
+def percentile(ordered: list[float], fraction: float) -> float:
+    """Return the quantile `fraction` (0 to 1) of sorted numbers, with NumPy's default linear interpolation."""
+    position = fraction * (len(ordered) - 1)
+    index = int(position)
+    low = ordered[index]
+    high = ordered[min(index + 1, len(ordered) - 1)]
+    return low if low == high or low == -inf else low + (high - low) * (position - index)
 
 
 def keys(metrics: dict[str, Any]) -> str:

@@ -55,7 +55,9 @@ class Result:
             metric: The metric to compare.
             mode: "min" or "max".
         """
-        scored = [(score(lookup(metrics, metric, None), mode), one) for one, metrics in self.best_checkpoints]
+        scored = [
+            (score(lookup(metrics, metric, None), mode), checkpoint) for checkpoint, metrics in self.best_checkpoints
+        ]
         return max(scored, key=lambda pair: pair[0])[1] if scored else None
 
 

@@ -16,7 +16,7 @@ MIN_ORPHAN_AGE_S = 60.0  # a newer directory may not have been locked yet
 
 
 def host_prefix() -> str:
-    """Return how the names of this host's directories begin. NFS does not show their locks to other hosts."""
+    """Return the name prefix of this host's directories. A host removes only its own, as NFS hides others' locks."""
     return f"{PREFIX}{socket.gethostname()}+"
 
 
@@ -42,7 +42,7 @@ def _create() -> tuple[str, int]:
     remove_orphans(tempfile.gettempdir())
     path = tempfile.mkdtemp(prefix=host_prefix())
     lock = os.open(path, os.O_RDONLY)
-    with contextlib.suppress(OSError):  # some network disks have no locks; then nothing is ever an orphan there
+    with contextlib.suppress(OSError):  # on a file system without locks, `remove_orphans` removes nothing
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return path, lock
 
@@ -52,7 +52,7 @@ def _remove(path: str, lock: int) -> None:
     os.close(lock)
 
 
-@cache  # once a process is enough
+@cache  # runs once per process and parent directory
 def remove_orphans(parent: str) -> None:
     """Remove the directories of processes that exited without cleaning up."""
     for entry in os.scandir(parent):

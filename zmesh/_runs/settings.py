@@ -38,7 +38,7 @@ class FailureConfig:
 
     def __post_init__(self) -> None:
         if self.max_preemption_failures is None:
-            vars(self).pop("max_preemption_failures", None)  # so that its cache key is that of earlier releases
+            vars(self).pop("max_preemption_failures", None)  # keeps the cache keys of earlier releases valid
         else:
             check_integer("max_preemption_failures", self.max_preemption_failures, 0, special={-1: "unlimited retries"})
         check_integer("max_failures", self.max_failures, 0, special={-1: "unlimited retries"}, allow_bool=True)
@@ -96,7 +96,7 @@ class CheckpointConfig:
         """Return the (checkpoint, report) pairs to retain, best last. The latest gets no special treatment."""
         key = self.checkpoint_score_attribute
         if key is not None:
-            kept = sorted(kept, key=lambda one: score(lookup(one[1], key, None), self.checkpoint_score_order))
+            kept = sorted(kept, key=lambda pair: score(lookup(pair[1], key, None), self.checkpoint_score_order))
         return kept if self.num_to_keep is None else kept[-self.num_to_keep :]
 
 
@@ -161,7 +161,9 @@ class RunConfig:
         for name, cls in (("failure_config", FailureConfig), ("checkpoint_config", CheckpointConfig)):
             if not isinstance(getattr(self, name), cls):
                 raise ConfigError(f"{name} must be a {cls.__name__}; got {getattr(self, name)!r}")
-        if not isinstance(self.callbacks or [], Sequence) or any(isinstance(one, type) for one in self.callbacks or ()):
+        if not isinstance(self.callbacks or [], Sequence) or any(
+            isinstance(callback, type) for callback in self.callbacks or ()
+        ):
             raise ConfigError(f"callbacks must be a list of instances, such as [MyCallback()]; got {self.callbacks!r}")
         self.callbacks = list(self.callbacks or ())
         names = self.log_files
@@ -178,15 +180,21 @@ class RunConfig:
     @property
     def log_files(self) -> tuple[str, ...]:
         """The stdout and stderr file names relative to the trial directory, or () if output is not logged."""
-        given = self.log_to_file
-        if isinstance(given, bool | None):
-            return ("stdout", "stderr") if given else ()
-        return (given, given) if isinstance(given, str) else tuple(given) if isinstance(given, Sequence) else (given,)
+        setting = self.log_to_file
+        if isinstance(setting, bool | None):
+            return ("stdout", "stderr") if setting else ()
+        return (
+            (setting, setting)
+            if isinstance(setting, str)
+            else tuple(setting)
+            if isinstance(setting, Sequence)
+            else (setting,)
+        )
 
-    def _base(self) -> str:
+    def _local_root(self) -> str:
         """Return the local parent directory of all runs."""
-        given = None if self._is_remote() else self.storage_path
-        path = os.fspath(given or os.environ.get("ZMESH_RESULTS_DIR") or "~/zmesh_results").removeprefix("file://")
+        local_path = None if self._is_remote() else self.storage_path
+        path = os.fspath(local_path or os.environ.get("ZMESH_RESULTS_DIR") or "~/zmesh_results").removeprefix("file://")
         if os.path.expanduser(path).startswith("~"):
             raise ConfigError(
                 f"cannot write results to {path}, because the home directory is unknown. Set HOME, or give an absolute "
@@ -204,11 +212,11 @@ class RunConfig:
             ConfigError: The storage path is not writable or not supported.
         """
         try:
-            os.makedirs(self._base(), exist_ok=True)
+            os.makedirs(self._local_root(), exist_ok=True)
         except OSError as error:
             raise ConfigError(f"cannot write results: {error}. Choose a different storage_path") from None
-        if not os.access(self._base(), os.W_OK):
-            raise ConfigError(f"cannot write results to {self._base()}. Choose a different storage_path")
+        if not os.access(self._local_root(), os.W_OK):
+            raise ConfigError(f"cannot write results to {self._local_root()}. Choose a different storage_path")
         self.storage("")
 
     def storage(self, folder: str) -> Storage | None:
@@ -219,7 +227,7 @@ class RunConfig:
 
     def folder(self, default_name: str) -> str:
         """Return the local directory of the run. If the run has no name, create a new, uniquely named directory."""
-        path = self._base()
+        path = self._local_root()
         if self.name is not None:
             return os.path.join(path, self.name)
         default = os.path.join(path, f"{default_name}_{time.strftime('%Y-%m-%d_%H-%M-%S')}")

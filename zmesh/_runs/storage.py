@@ -53,7 +53,7 @@ class Storage:
                 from fsspec.implementations.arrow import ArrowFSWrapper
 
                 self._files, self._root = ArrowFSWrapper(filesystem), url
-            self._at("")  # validates the path
+            self._full_path("")  # validates the path
         except (ImportError, ValueError) as error:  # the protocol is unknown or needs another package
             if getattr(error, "name", "") == "fsspec":
                 raise missing_package(f"the URL {redact(url)}", "fsspec") from error
@@ -63,7 +63,7 @@ class Storage:
     def _connected(self) -> Iterator[Any]:
         """Yield the filesystem with its listing cache cleared, and convert client errors to OSError."""
         files = self._files
-        if hasattr(self._filesystem, "type_name"):  # Arrow's may wrap one of fsspec
+        if hasattr(self._filesystem, "type_name"):  # an Arrow filesystem, which may wrap an fsspec filesystem
             from zmesh._base.files.arrow_handler import as_arrow
 
             if (literal := as_arrow(self._filesystem)) is not self._filesystem:
@@ -81,9 +81,9 @@ class Storage:
             except Exception as error:
                 raise OSError(f"cannot use {self.url}: {type(error).__name__}: {error}") from error
 
-    def _find(self, name: str) -> dict[str, Any]:
+    def _list_tree(self, name: str) -> dict[str, Any]:
         """Return {path relative to a directory: details} for the files below it. A failed listing raises an error."""
-        base = self._at(name)
+        base = self._full_path(name)
         with self._connected() as files:
             entries = operations.list_tree(files, base)
         return {
@@ -92,7 +92,7 @@ class Storage:
             if entry["type"] != "directory"
         }
 
-    def _at(self, name: str) -> str:
+    def _full_path(self, name: str) -> str:
         root = self._root if self._filesystem is None else path_within(self._filesystem, self._root)
         return f"{root.rstrip('/')}/{name}".rstrip("/")
 
@@ -101,15 +101,15 @@ class Storage:
         child = copy.copy(self)
         child.url = join(self.url, name)
         root = f"{self._root.rstrip('/')}/{name}"
-        child._root = child.url if root == child.url else root  # one string, so it pickles like a new Storage
+        child._root = child.url if root == child.url else root  # shares the string, to pickle like a new Storage
         return child
 
     def renamed(self, parent: "Storage", ending: str) -> "Storage":
-        """Return where this directory is after `parent.rename(ending)`."""
-        (base, query), (top, top_query) = split_query(self.url), split_query(parent.url)
-        if not base.startswith(f"{top}/") or (query, self._filesystem) != (top_query, parent._filesystem):
+        """Return the location of this directory after `parent.rename(ending)`."""
+        (base, query), (parent_base, parent_query) = split_query(self.url), split_query(parent.url)
+        if not base.startswith(f"{parent_base}/") or (query, self._filesystem) != (parent_query, parent._filesystem):
             return self
-        return parent.sibling(ending).child(base.removeprefix(f"{top}/"))
+        return parent.sibling(ending).child(base.removeprefix(f"{parent_base}/"))
 
     def sibling(self, ending: str) -> "Storage":
         """Return the directory whose name is that of this one with a suffix."""
@@ -119,8 +119,8 @@ class Storage:
 
     @contextlib.contextmanager
     def _writing(self, name: str) -> Iterator[tuple[Any, str]]:
-        """Yield the filesystem and the path to write a file to, which is temporary if it can be renamed."""
-        path = self._at(name)
+        """Yield the filesystem and the path to write to. If renaming is supported, that is a temporary path."""
+        path = self._full_path(name)
         with self._connected() as files:
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
             if not operations.can_rename(files):
@@ -159,20 +159,20 @@ class Storage:
         """Return the content of a file, or its first `nbytes` bytes. Return None if the file does not exist."""
         try:
             with self._connected() as files:
-                return bytes(files.cat_file(self._at(name), end=nbytes))
+                return bytes(files.cat_file(self._full_path(name), end=nbytes))
         except FileNotFoundError:
             return None
 
     def has(self, name: str) -> bool:
         """Return whether a file or directory exists."""
         with self._connected() as files:
-            return operations.details(files, self._at(name)) is not None
+            return operations.details(files, self._full_path(name)) is not None
 
     def files(self, name: str) -> list[tuple[str, int, float]]:
         """Return (name, size in bytes, modification time as a Unix timestamp) for each file under `name`."""
         return [
-            (os.path.join(name, path), entry.get("size") or 0, _written_s(entry))
-            for path, entry in self._find(name).items()
+            (os.path.join(name, path), entry.get("size") or 0, _modification_time(entry))
+            for path, entry in self._list_tree(name).items()
         ]
 
     def fetch(self, name: str, folder: str) -> None:
@@ -181,15 +181,15 @@ class Storage:
         Raises:
             FileNotFoundError: There is no such directory.
         """
-        entries = self._find(name)
+        entries = self._list_tree(name)
         if not entries:
             with self._connected() as files:
-                if (operations.details(files, self._at(name)) or {}).get("type") != "directory":
+                if (operations.details(files, self._full_path(name)) or {}).get("type") != "directory":
                     raise FileNotFoundError(f"there is no directory at {join(self.url, name)}")
-        for inside, entry in entries.items():
-            if os.pardir in Path(inside).parts:  # object keys can be arbitrary strings
-                raise OSError(f"{inside} in {redact(self.url)} would be written outside of {folder}")
-            path, target = f"{self._at(name)}/{inside}", Path(folder, inside)
+        for relative_path, entry in entries.items():
+            if os.pardir in Path(relative_path).parts:  # object keys can be arbitrary strings
+                raise OSError(f"{relative_path} in {redact(self.url)} would be written outside of {folder}")
+            path, target = f"{self._full_path(name)}/{relative_path}", Path(folder, relative_path)
             target.parent.mkdir(parents=True, exist_ok=True)
             with self._connected() as files, open(target, "wb") as file:
                 if (entry.get("size") or 0) <= BLOCK_BYTES:
@@ -202,10 +202,11 @@ class Storage:
         """Append a suffix to the name of this directory.
 
         Args:
-            index: The file that names the others. It is copied last and removed first, so a directory that has it is
-                complete even if the move is interrupted.
+            ending: The suffix.
+            index: The file that refers to all others. It is copied last and removed first, so a directory that has it
+                is complete even if the move is interrupted.
         """
-        root, names = self._at(""), sorted(self._find(""), key=lambda name: name == index)
+        root, names = self._full_path(""), sorted(self._list_tree(""), key=lambda name: name == index)
         with self._connected() as files:
             if names and operations.can_rename(files):
                 operations.rename(files, root, root + ending)
@@ -215,21 +216,21 @@ class Storage:
                 files.makedirs(target.rpartition("/")[0], exist_ok=True)
                 try:
                     files.cp_file(source, target)
-                except NotImplementedError:  # as with FTP, which renames instead
+                except NotImplementedError:  # FTP, for example, can rename but not copy
                     files.mv(source, target)
         self.remove(index)
         self.remove("")
 
     def remove(self, name: str) -> None:
         """Remove a file or directory if it exists."""
-        with contextlib.suppress(FileNotFoundError), self._connected() as files:  # another process was faster
-            operations.remove_tree(files, self._at(name))
+        with contextlib.suppress(FileNotFoundError), self._connected() as files:  # it may be removed concurrently
+            operations.remove_tree(files, self._full_path(name))
 
 
-def _written_s(info: dict[str, Any]) -> float:
+def _modification_time(info: dict[str, Any]) -> float:
     """Return a file's modification time. Each storage backend uses a different key for it."""
     for name in ("LastModified", "mtime", "last_modified", "updated", "created"):
-        found = info.get(name)
-        if found is not None:
-            return float(found.timestamp()) if hasattr(found, "timestamp") else float(found)
+        modified = info.get(name)
+        if modified is not None:
+            return float(modified.timestamp()) if hasattr(modified, "timestamp") else float(modified)
     return 0.0
