@@ -10,12 +10,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmesh._runs.metrics import FLOAT_MAX, MISSING, keys, lookup, score
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.tune._execution.session import Row, checkpoint_of, metrics_of
+from zmesh.tune._execution.session import Row, checkpoint_of, iteration_of, metrics_of, timestamp_of, with_checkpoint
 from zmesh.tune.experiment import AUTO_RESULT_KEYS, ERROR, PAUSED, PENDING, RUNNING, TERMINATED, Trial
 from zmesh.tune.schedulers import FIFOScheduler, TrialScheduler
 from zmesh.tune.search._variants import draw, merged, parts
@@ -23,9 +23,19 @@ from zmesh.tune.search.searcher import Searcher, for_searcher
 from zmesh.tune.stopper import Stopper
 
 MAX_HOST_LOSSES = 5  # restarts of a trial after host failures; these do not count as trial failures
-_SEEN_STUDY = "_zmesh_study"  # an attribute of a stopper: the study whose results it has received
+_SEEN_STUDY_ATTRIBUTE = "_zmesh_study"  # set on a stopper, to the name of the study whose results it has received
+
+_DECISIONS_BY_PRECEDENCE = (TrialScheduler.CONTINUE, TrialScheduler.PAUSE, TrialScheduler.STOP)
 
 _log = logging.getLogger("zmesh.tune")
+
+
+class _StoredReport(NamedTuple):
+    """The position of a report in a restored study. These sort in chronological order."""
+
+    timestamp: float
+    trial_number: int
+    row_index: int
 
 
 @dataclass(frozen=True)
@@ -87,15 +97,15 @@ class Study:
         self.metric = rules.metric
         self.trials: list[Trial] = []
         self.running: dict[str, Trial] = {}  # {ID: trial} for trials that have been handed out
-        self.has_unplaced = False  # some of those are still waiting for resources; set by the controller
+        self.has_unplaced = False  # whether any of `running` still waits for resources; set by the controller
         self.ended_count = 0
-        self.exhausted = False  # no new config will come
-        self.closing = False  # all trials are to end
+        self.exhausted = False  # the searcher will propose no more configs
+        self.closing = False  # the study is stopping its running trials, and starts no others
         self._has_failed_fast = False  # closing because of `fail_fast`
         self._name, self._trainable = name, trainable
-        self._folders: dict[str, Trial] = {}  # {name of a folder: its trial}, if users choose these names
+        self._folders: dict[str, Trial] = {}  # {directory name: trial}, if `trial_dirname_creator` is set
         self._pending: deque[Trial] = deque()  # trials to retry or resume
-        self._paused: deque[Trial] = deque()  # paused trials
+        self._paused: deque[Trial] = deque()
         self.non_finite_report = ""  # describes the first report of a NaN or infinite metric
         self.dropped: list[Trial] = []  # trials terminated without running; the controller empties the list
         self._needs_results = type(rules.scheduler) is not FIFOScheduler or rules.searcher.learns
@@ -135,7 +145,7 @@ class Study:
         """Return the next trial to run, or None if there is none now."""
         if self.closing or 0 < self.rules.concurrent <= len(self.running):
             return None
-        trial = self._pending.popleft() if self._pending else self._new()
+        trial = self._pending.popleft() if self._pending else self._create_trial()
         if trial is None and self._paused:
             trial = self.rules.scheduler.choose_paused(self, tuple(self._paused))
             if trial is not None:
@@ -147,7 +157,7 @@ class Study:
             self.running[trial.trial_id] = trial
         return trial
 
-    def _new(self) -> Trial | None:
+    def _create_trial(self) -> Trial | None:
         if self.exhausted or len(self.trials) == self.rules.samples:
             self.exhausted = True
             return None
@@ -178,17 +188,18 @@ class Study:
         trial.folder = str(rules.folder_of(trial))
         other = self._folders.setdefault(trial.folder, trial)
         if other is not trial or "/" in trial.folder or trial.folder in ("", ".", ".."):
-            taken = "" if other is trial else f", which is already used by {other.trial_id}"
+            conflict = "" if other is trial else f", which is already used by {other.trial_id}"
             raise ConfigError(
-                f"trial_dirname_creator must return a unique directory name without '/'; got {trial.folder!r}{taken}. "
-                "Include trial.trial_id to make it unique"
+                f"trial_dirname_creator must return a unique directory name without '/'; got {trial.folder!r}"
+                f"{conflict}. Include trial.trial_id to make it unique"
             )
 
     def next_decision_at(self, trial: Trial) -> float:
         """Return the iteration at which a trial must wait for a decision."""
         if self.rules.stopper is not None:
             return 0
-        return self.rules.scheduler.next_report(trial, trial.rows[-1][0] if trial.start is None else trial.start[0])
+        iteration = iteration_of(trial.rows[-1]) if trial.start is None else trial.start[0]
+        return self.rules.scheduler.next_report(trial, iteration)
 
     def on_reports(self, trial: Trial, rows: Iterable[Row]) -> str:
         """Record a trial's reports, and return CONTINUE, PAUSE or STOP.
@@ -217,13 +228,14 @@ class Study:
         return TrialScheduler.STOP if self.closing or trial.error is not None else decision
 
     def _decide(self, trial: Trial) -> str:
+        """Pass a trial's latest result to the searcher, scheduler and stopper, and return their decision."""
         result = trial.result(-1)
         self.rules.searcher.on_trial_result(trial.trial_id, for_searcher(result))
         decision = self.rules.scheduler.on_trial_result(self, trial, result)
         trial.pruned = decision == TrialScheduler.STOP and not self.rules.scheduler.has_all(result)
         stopper = self.rules.stopper
         if stopper is not None:
-            vars(stopper)[_SEEN_STUDY] = self._name
+            vars(stopper)[_SEEN_STUDY_ATTRIBUTE] = self._name
             if stopper(trial.trial_id, result):
                 decision = TrialScheduler.STOP
             self.closing = self.closing or stopper.stop_all()
@@ -243,15 +255,15 @@ class Study:
             (self.metric,) = numbers
             self.rules.scheduler.set_search_properties(self.metric, self.rules.mode)
             self.rules.searcher.on_metric_found(self.metric)
-        needed = [metric for metric, _ in self.rules.goals] if self.metric is None else [self.metric]
-        needed.append(self.rules.scheduler.time_attr)
-        return next((lack for metric in needed if (lack := _metric_error(metrics, metric)) is not None), None)
+        required = [metric for metric, _ in self.rules.goals] if self.metric is None else [self.metric]
+        required.append(self.rules.scheduler.time_attr)
+        return next((error for metric in required if (error := _metric_error(metrics, metric)) is not None), None)
 
     def on_finished(self, trial: Trial) -> None:
         """Record that a trial's function returned or was stopped."""
         if trial.error is not None:
             self._finish(trial, ERROR)
-        elif trial.kept and trial.reached[0] > trial.rows[-1][0] and not self.closing:
+        elif trial.kept and trial.reached[0] > iteration_of(trial.rows[-1]) and not self.closing:
             trial.undo_copy()  # it copied a finished trial's state, which left nothing to do
             self._retry(trial)
         else:
@@ -290,8 +302,8 @@ class Study:
     def on_failed(self, trial: Trial, error: BaseException, *, final: bool = False) -> None:
         """Record a trial's error. The trial is retried from its latest checkpoint if it has retries left."""
         trial.failures += 1
-        tries = self.rules.max_failures
-        if final or self.closing or 0 <= tries < trial.failures:
+        max_failures = self.rules.max_failures
+        if final or self.closing or 0 <= max_failures < trial.failures:
             trial.error = error
             self._finish(trial, ERROR)
             if self.rules.fail_fast:
@@ -311,11 +323,11 @@ class Study:
     def on_checkpoint_lost(self, trial: Trial, error: BaseException) -> None:
         """Record that a trial's checkpoint was lost with its hosts. It resumes from the latest one on disk."""
         trial.undo_copy()
-        for checkpoint, at in trial.checkpoints():
+        for checkpoint, index in trial.checkpoints():
             checkpoint.release()
             if checkpoint.is_shared:
-                trial.rows[at] = (*trial.rows[at][:4], None)
-                trial.kept.remove(at)
+                trial.rows[index] = with_checkpoint(trial.rows[index], None)
+                trial.kept.remove(index)
         trial._rewind()
         self.on_host_lost(trial, error)
 
@@ -330,9 +342,9 @@ class Study:
     def _queue(self, trial: Trial) -> None:
         """Queue a trial to resume from its latest checkpoint."""
         trial.status = PENDING
-        if trial.start is None:  # otherwise it has not reported, and starts as it did before
+        if trial.start is None:  # otherwise this attempt has not reported, and the next starts at the same point
             trial._rewind()
-        del trial.rows[trial.kept[-1] + 1 if trial.kept else 0 :]  # it reports the rest again
+        del trial.rows[trial.kept[-1] + 1 if trial.kept else 0 :]  # the iterations after the checkpoint are repeated
         trial.repeats = True
         self._pending.append(trial)
 
@@ -359,26 +371,31 @@ class Study:
         self._folders = {trial.folder: trial for trial in trials} if rules.folder_of is not None else {}
         for trial in trials:
             trial.trainable_name, trial.parameters = self._trainable, rules.parameters
-            trial.keep_best(rules.checkpoints)  # the earlier program may not have removed the others yet
+            trial.keep_best(rules.checkpoints)  # the earlier driver may have exited before it applied retention
             rules.scheduler.on_trial_add(self, trial)
-        rows = [(trial.number, at, row) for trial in trials for at, row in enumerate(trial.rows)]
-        reports = [(row[1], number, at) for number, at, row in rows if self._report_error(metrics_of(row)) is None]
-        for _, number, at in sorted(reports) if self._needs_results else ():
-            rules.scheduler.on_trial_restored(self, trials[number], trials[number].result(at))
+        reports = sorted(
+            _StoredReport(timestamp_of(row), trial.number, index)
+            for trial in trials
+            for index, row in enumerate(trial.rows)
+            if self._report_error(metrics_of(row)) is None
+        )
+        for report in reports if self._needs_results else ():
+            trial = trials[report.trial_number]
+            rules.scheduler.on_trial_restored(self, trial, trial.result(report.row_index))
         actions = [{ERROR: errored, TERMINATED: finished}.get(trial.status, unfinished) for trial in trials]
-        stopped = self._replay_to_stopper([(number, at) for _, number, at in sorted(reports) if not has_ended], actions)
-        for trial, how in zip(trials, actions, strict=True):
-            if how == "resume" and not trial.is_finished() and (trial in stopped or self._was_ending(trial)):
+        stopped = self._replay_to_stopper([] if has_ended else reports, actions)
+        for trial, action in zip(trials, actions, strict=True):
+            if action == "resume" and not trial.is_finished() and (trial in stopped or self._was_ending(trial)):
                 self._finish(trial, TERMINATED)
                 self.dropped.append(trial)
                 continue
-            if how != "skip":
-                if how == "restart":
+            if action != "skip":
+                if action == "restart":
                     trial.kept = []
                 trial._rewind()
-                lost = next(parts(trial.config), None)
-                if lost is not None:
-                    name = "/".join(map(str, lost[0]))
+                unresolved = next(parts(trial.config), None)
+                if unresolved is not None:
+                    name = "/".join(map(str, unresolved[0]))
                     raise ConfigError(
                         f"cannot resume {trial} because its value of {name} could not be saved. Start a new experiment"
                     )
@@ -392,21 +409,25 @@ class Study:
             else:
                 rules.scheduler.on_trial_error(self, trial)
             rules.searcher.on_trial_restored(trial.trial_id, trial.config, trial.last_result, trial.error is not None)
-        for trial in [one for one in self._pending if one.checkpoint is not None and rules.scheduler.was_paused(one)]:
+        for trial in [
+            pending
+            for pending in self._pending
+            if pending.checkpoint is not None and rules.scheduler.was_paused(pending)
+        ]:
             self._pending.remove(trial)
             trial.status = PAUSED
             self._paused.append(trial)
 
-    def _replay_to_stopper(self, reports: list[tuple[int, int]], actions: list[str]) -> set[Trial]:
-        """Give the stopper the (trial, report index) pairs that will not be repeated. Return the trials it stops."""
+    def _replay_to_stopper(self, reports: list[_StoredReport], actions: list[str]) -> set[Trial]:
+        """Pass the stopper those stored reports that trials will not repeat. Return the trials that it stops."""
         stopper, stopped = self.rules.stopper, set[Trial]()
-        if stopper is None or getattr(stopper, _SEEN_STUDY, None) == self._name:
+        if stopper is None or getattr(stopper, _SEEN_STUDY_ATTRIBUTE, None) == self._name:
             return stopped
-        vars(stopper)[_SEEN_STUDY] = self._name
-        for number, at in reports:
+        vars(stopper)[_SEEN_STUDY_ATTRIBUTE] = self._name
+        for _, number, index in reports:
             trial, action = self.trials[number], actions[number]
-            is_retained = action == "skip" or (action == "resume" and bool(trial.kept) and at <= trial.kept[-1])
-            if is_retained and stopper(trial.trial_id, trial.result(at)):
+            is_retained = action == "skip" or (action == "resume" and bool(trial.kept) and index <= trial.kept[-1])
+            if is_retained and stopper(trial.trial_id, trial.result(index)):
                 stopped.add(trial)
         self.closing = stopper.stop_all()
         if self.closing and reports:
@@ -427,7 +448,7 @@ class Study:
         return is_at_limit or bool(metrics_of(trial.rows[-1]).get("done")) or self.rules.scheduler.has_all(result)
 
     def _finish(self, trial: Trial, status: str) -> None:
-        self.running.pop(trial.trial_id, None)  # a trial that was paused did not run
+        self.running.pop(trial.trial_id, None)  # a paused trial is not in `running`
         trial.status = status
         trial.undo_copy()
         self.ended_count += 1
@@ -446,13 +467,13 @@ class Study:
         """Return the trial whose last result is best, and its metric."""
         if self.metric is None or self.rules.mode is None:
             return None
-        found = None
-        top = -inf
+        best_trial = None
+        best_score = -inf
         for trial in self.trials:
             value = lookup(metrics_of(trial.rows[-1]), self.metric, None) if trial.rows else None
-            if score(value, self.rules.mode) > top:
-                found, top = trial, score(value, self.rules.mode)
-        return None if found is None else (found, top if self.rules.mode == "max" else -top)
+            if score(value, self.rules.mode) > best_score:
+                best_trial, best_score = trial, score(value, self.rules.mode)
+        return None if best_trial is None else (best_trial, best_score if self.rules.mode == "max" else -best_score)
 
     def check(self) -> None:
         """Assert the invariants. Used by tests."""
@@ -461,7 +482,8 @@ class Study:
             assert (trial.status == PENDING) == (trial in self._pending)
             assert (trial.status == PAUSED) == (trial in self._paused)
             assert (trial.status == ERROR) <= (trial.error is not None)
-            assert [row[0] for row in trial.rows] == sorted(row[0] for row in trial.rows)
+            iterations = [iteration_of(row) for row in trial.rows]
+            assert iterations == sorted(iterations)
         assert not self.rules.concurrent or len(self.running) <= self.rules.concurrent
 
 
@@ -481,9 +503,6 @@ def _metric_error(metrics: dict[str, Any], metric: str) -> TuneError | None:
     return None
 
 
-def stronger_decision(one: str, other: str) -> str:
+def stronger_decision(first: str, second: str) -> str:
     """Return the decision that takes precedence: STOP over PAUSE over CONTINUE."""
-    return max(one, other, key=_STRENGTH.index)
-
-
-_STRENGTH = (TrialScheduler.CONTINUE, TrialScheduler.PAUSE, TrialScheduler.STOP)
+    return max(first, second, key=_DECISIONS_BY_PRECEDENCE.index)

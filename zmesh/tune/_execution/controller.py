@@ -31,8 +31,17 @@ from zmesh.exceptions import (
 )
 from zmesh.remote_function import remote
 from zmesh.tune._execution import resources
-from zmesh.tune._execution.session import IDLE, PAUSED, RETIRED, Row, TrialRequest, checkpoint_of, elapsed_of
-from zmesh.tune._execution.slots import FAILED, STOPPED, Slot, last_started_trial
+from zmesh.tune._execution.session import (
+    IDLE,
+    PAUSED,
+    RETIRED,
+    Row,
+    TrialRequest,
+    checkpoint_of,
+    elapsed_of,
+    identity_of,
+)
+from zmesh.tune._execution.slots import FAILED, STOPPED, Event, Slot, last_started_trial
 from zmesh.tune._storage.study_db import StudyDB
 from zmesh.tune._study import Study, stronger_decision
 from zmesh.tune.callback import Callback
@@ -48,12 +57,12 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 HOST_REPLY_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.5  # the longest wait before checking for new hosts and deadlines
 GRACE_S = 10.0  # when the experiment ends, trials that do not report are killed after this time
-STOP_S = 5.0  # time for trials' `finally` blocks after Ctrl-C or a controller error
-FALSE_STARTS_MAX = 5  # the number of actors that may die before running any trial
+CLEANUP_TIMEOUT_S = 5.0  # time for trials' `finally` blocks after Ctrl-C or a controller error
+MAX_STARTUP_FAILURES = 5  # the number of actors that may die before running any trial
 SAVE_INTERVAL_S = 1.0  # reports of running trials are written this often
 MAX_BATCH_SIZE = 256  # the largest batch of trials per call; only short trials that need no decisions are batched
 BATCH_TARGET_S = 0.02  # target duration of a batch; finished trials are also saved within this time
-STARTING_MAX = 2  # with per-trial resources: the number of actors that may be pending at once
+MAX_PENDING_SLOTS = 2  # the number of actors that may be pending at once, if resources depend on the config
 
 _UNSCHEDULABLE = TaskUnschedulableError, PlacementGroupUnschedulableError
 
@@ -68,7 +77,7 @@ class SlotState:
         actor: The actor handle.
         group: The actor's placement group, if it has one.
         node: The ID of its node, once it has started.
-        where: The pid, hostname and IP address of its process, or None until it has started.
+        process: The pid, hostname and IP address of its process, or None until it has started.
         trials: {ID: trial} for the assigned trials that have not finished, in order.
         start_checkpoints: The checkpoints that those trials resume from, referenced here so that they stay readable.
         batch_size: The number of trials to assign next.
@@ -79,7 +88,7 @@ class SlotState:
     actor: Any
     group: PlacementGroup | None = None
     node: str = ""
-    where: dict[str, Any] | None = None
+    process: dict[str, Any] | None = None
     trials: dict[str, Trial] = field(default_factory=dict)
     start_checkpoints: list[Checkpoint | None] = field(default_factory=list)
     batch_size: int = 1
@@ -124,39 +133,51 @@ class TuneController:
         self._callbacks, self._progress = callbacks, progress
         # {resource: amount} per trial; empty if it depends on the config
         self._needs = trainable.needs or resources.amounts(trainable.resources)
-        self._varies = callable(trainable.resources)
-        self._reuse = not self._varies and (not self._needs.get("GPU") if reuse is None else reuse)
-        self._can_batch = study.can_batch and self._reuse  # until a trial waits, or a process dies
-        self._actor_class, self._more = remote(_slot_for(trainable)), trainable.resources
-        if isinstance(self._more, dict):  # apply the options once, because each copy of the class is pickled again
-            self._actor_class, self._more = self._actor_class.options(**self._more), {}
-        me: tuple[Any, ...] = socket.gethostname(), os.getpid()
-        if internal.may_use_other_hosts():  # slots of earlier releases take no further argument
+        self._resources_vary = callable(trainable.resources)
+        self._reuse = not self._resources_vary and (not self._needs.get("GPU") if reuse is None else reuse)
+        self._can_batch = study.can_batch and self._reuse  # may be switched off during the run
+        self._actor_class, self._extra_resources = remote(_slot_class_for(trainable)), trainable.resources
+        if isinstance(
+            self._extra_resources, dict
+        ):  # apply the options once, because each copy of the class is pickled again
+            self._actor_class, self._extra_resources = self._actor_class.options(**self._extra_resources), {}
+        driver: tuple[Any, ...] = socket.gethostname(), os.getpid()
+        # The marker travels inside `driver`, because slots of earlier releases would reject an additional argument.
+        if internal.may_use_other_hosts():
             with suppress(OSError):  # the database reports a directory that cannot be written
-                me += (stamps.marker(os.path.join(db.folder, f".work-{os.urandom(8).hex()}")),)
-        isolate = self._reuse and not reuse  # as if each trial had a new process
+                driver += (stamps.marker(os.path.join(db.folder, f".work-{os.urandom(8).hex()}")),)
+        isolate = self._reuse and not reuse  # by default, a reused process must look like a new one to each trial
         keep_cwd = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR") == "0"
         checkpoint_config = study.rules.checkpoints
-        self._arguments = trainable.parameters, stop, me, db.folder, log_files, checkpoint_config, keep_cwd, isolate
+        self._slot_arguments = (
+            trainable.parameters,
+            stop,
+            driver,
+            db.folder,
+            log_files,
+            checkpoint_config,
+            keep_cwd,
+            isolate,
+        )
         self._calls: dict[ObjectRef[Any], SlotState] = {}  # {pending call: slot}
         self._idle: list[SlotState] = []
         self._checked_at = -inf  # when the capacity was last checked, by time.monotonic()
-        self._fits = 1
+        self._capacity = 1  # the number of trials that the cluster can run at once
         self._addresses: dict[str, str] = {}  # {node: its IP address}
-        self._deadline = inf
-        self._ends_at = inf  # when the remaining trials are killed
+        self._deadline = inf  # the end of the time budget, by time.monotonic()
+        self._kill_at = inf  # when the remaining trials are killed
         self._unsaved: dict[str, Trial] = {}  # {ID: trial} with changes that are not in the database yet
-        self._recorded: dict[str, Any] = {}  # {ID: checkpoints}, referenced while the database names them
+        self._saved_checkpoints: dict[str, Any] = {}  # {ID: checkpoints}; keeps alive those that the database refers to
         self._saved_at = -inf  # by time.monotonic()
-        self._is_urgent = False  # an unsaved trial has started or finished, so save soon
-        self._finished: list[Trial] = []  # trials that have ended, and whose checkpoints are to be written
-        self._dropped: list[str] = []  # directories of lent checkpoints that are waiting to be deleted
+        self._should_save_soon = False  # an unsaved trial has started or finished, so save soon
+        self._finished: list[Trial] = []  # finished trials whose checkpoints have yet to be written
+        self._unused_folders: list[str] = []  # directories of lent checkpoints that are waiting to be deleted
         self._searcher = stateful_searcher(study.rules.searcher)
-        self._searcher_at = -inf  # when it may be saved again, by time.monotonic()
-        self._round = 0
+        self._save_searcher_at = -inf  # the earliest time of its next save, by time.monotonic()
+        self._step = 0
         self._has_ended = False
-        self._false_starts = 0
-        self._has_warned = False  # about a non-finite metric
+        self._startup_failures = 0
+        self._has_warned_non_finite = False
 
     def run(self) -> None:
         """Run until the study is finished.
@@ -177,34 +198,34 @@ class TuneController:
         """Return the trials that wait only because the mesh is full."""
         if self._has_ended:
             return None
-        if self._idle or not self._study.has_more or (self._study.rules.concurrent or inf) <= self._fits:
+        if self._idle or not self._study.has_more or (self._study.rules.concurrent or inf) <= self._capacity:
             return []
-        waiting = 0 if self._total is None else int(self._remaining()) - len(self._calls)
+        waiting = 0 if self._total is None else int(self._unfinished_count()) - len(self._calls)
         return [internal.Backlog(self._needs, max(0, waiting), self._study.ended_count, self._total is None)]
 
     def _run(self, ctrl_c: DeferredInterrupt) -> None:
         try:
-            self._end_dropped()
+            self._finalize_dropped()
             while not self._study.is_finished:
                 ctrl_c.release()
-                self._round += 1
-                self._notify("on_step_begin", iteration=self._round)
+                self._step += 1
+                self._notify("on_step_begin", iteration=self._step)
                 self._add_slots()
                 self._assign_trials()
-                self._end_dropped()
+                self._finalize_dropped()
                 self._write_checkpoints()
                 if self._unsaved and time.monotonic() - self._saved_at > (
-                    BATCH_TARGET_S if self._is_urgent else SAVE_INTERVAL_S
+                    BATCH_TARGET_S if self._should_save_soon else SAVE_INTERVAL_S
                 ):
                     self._save()
                 self._progress.show(self._study)
                 self._poll()
                 self._enforce_deadlines()
                 self._db.maintain()
-                self._notify("on_step_end", iteration=self._round)
+                self._notify("on_step_end", iteration=self._step)
         except BaseException:
             self._progress.leave()
-            self._stop()
+            self._interrupt_trials()
             raise
         finally:
             self._has_ended = True
@@ -213,42 +234,42 @@ class TuneController:
                 trial.undo_copy()
             self._finished += unfinished + self._study.dropped
             self._write_checkpoints()
-            self._searcher_at = -inf
+            self._save_searcher_at = -inf
             self._save()
             self._study.close()
             for slot in {*self._calls.values(), *self._idle}:
                 slot.kill()
 
-    def _stop(self) -> None:
+    def _interrupt_trials(self) -> None:
         """Interrupt the running trials and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
-        stops = [slot.actor.stop.remote() for slot in self._calls.values() if slot.where is not None]
+        stops = [slot.actor.stop.remote() for slot in self._calls.values() if slot.process is not None]
         if stops:
             with suppress(KeyboardInterrupt):
-                api.wait(stops, num_returns=len(stops), timeout=STOP_S)
+                api.wait(stops, num_returns=len(stops), timeout=CLEANUP_TIMEOUT_S)
 
     def _add_slots(self) -> None:
         """Start as many actors as fit, but no more than there are trials to run."""
-        if self._varies:
+        if self._resources_vary:
             self._add_slots_for_trials()
             return
         now = time.monotonic()
         if now - self._checked_at > POLL_INTERVAL_S:
-            self._checked_at, self._fits = now, self._count_fits()
-        most = min(self._fits, self._remaining(), self._study.rules.concurrent or self._fits)
-        while self._study.has_more and len(self._calls) + len(self._idle) < most:
-            self._start(self._more)
+            self._checked_at, self._capacity = now, self._measure_capacity()
+        target = min(self._capacity, self._unfinished_count(), self._study.rules.concurrent or self._capacity)
+        while self._study.has_more and len(self._calls) + len(self._idle) < target:
+            self._start_slot(self._extra_resources)
 
     def _add_slots_for_trials(self) -> None:
-        """Start one actor per trial until STARTING_MAX actors are waiting for resources."""
-        while sum(slot.where is None for slot in self._calls.values()) < STARTING_MAX:
+        """Start one actor per trial until MAX_PENDING_SLOTS actors are waiting for resources."""
+        while sum(slot.process is None for slot in self._calls.values()) < MAX_PENDING_SLOTS:
             trial = self._study.next_trial()
             if trial is None:
                 return
-            self._unsaved[trial.trial_id] = trial  # a later trial may start first, and the numbers must have no gaps
+            self._unsaved[trial.trial_id] = trial  # a later trial may start first, and saved numbers must have no gaps
             try:
                 needs = resources.normalize_resources(self._trainable.resources(trial.config))  # type: ignore[operator]
-                self._start(needs).trials = {trial.trial_id: trial}
-            except Exception as error:  # user code
+                self._start_slot(needs).trials = {trial.trial_id: trial}
+            except Exception as error:  # raised by user code
                 self._fail_unschedulable(trial, error)
 
     def _fail_unschedulable(self, trial: Trial, error: Exception) -> None:
@@ -258,8 +279,8 @@ class TuneController:
         self._unsaved[trial.trial_id] = trial
         self._save()
 
-    def _start(self, needs: resources.Resources) -> SlotState:
-        slot = SlotState(*resources.start(self._actor_class, needs, (*self._arguments, self._replicas)))
+    def _start_slot(self, needs: resources.Resources) -> SlotState:
+        slot = SlotState(*resources.start(self._actor_class, needs, (*self._slot_arguments, self._replicas)))
         self._calls[slot.actor.process_info.remote()] = slot
         return slot
 
@@ -268,31 +289,32 @@ class TuneController:
         """The number of hosts that hold a copy of each checkpoint."""
         return min(2, self._db.hosts)
 
-    def _remaining(self) -> float:
+    def _unfinished_count(self) -> float:
         """Return the number of unfinished trials."""
         return inf if self._total is None else max(1, self._total - self._study.ended_count)
 
-    def _count_fits(self) -> int:
-        there = self._refresh_nodes()
+    def _measure_capacity(self) -> int:
+        """Return how many trials fit into the cluster's total resources."""
+        node_resources = self._refresh_nodes()
         needs = [(name, amount) for name, amount in self._needs.items() if amount]
-        if not needs:  # any number would fit, and each is a process
-            return self._study.rules.concurrent or max(1, int(sum(one.get("CPU", 0) for one in there)))
-        return max(1, int(min(sum(one.get(name, 0) for one in there) / amount for name, amount in needs)))
+        if not needs:  # any number would fit, but each trial needs a process, so default to one per CPU
+            return self._study.rules.concurrent or max(1, int(sum(node.get("CPU", 0) for node in node_resources)))
+        return max(1, int(min(sum(node.get(name, 0) for node in node_resources) / amount for name, amount in needs)))
 
     def _refresh_nodes(self) -> list[dict[str, float]]:
         """Return the resources of each node, and refresh the cached node addresses."""
         nodes = cluster.nodes()
-        self._addresses = {one["NodeID"]: one["NodeManagerAddress"] for one in nodes}
-        return [one["Resources"] for one in nodes]
+        self._addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in nodes}
+        return [node["Resources"] for node in nodes]
 
     def _assign_trials(self) -> None:
         """Assign trials to idle slots."""
-        waiting = self._idle
+        idle = self._idle
         self._idle = []
-        for slot in waiting:
+        for slot in idle:
             size = slot.batch_size if self._can_batch else 1
-            if size > 1 and self._total is not None:  # the last ones are shared out
-                size = min(size, ceil(self._remaining() / (2 * len(waiting) + 2 * len(self._calls))))
+            if size > 1 and self._total is not None:  # smaller batches spread the last trials over all slots
+                size = min(size, ceil(self._unfinished_count() / (2 * len(idle) + 2 * len(self._calls))))
             trials: list[Trial] = []
             while len(trials) < size and (trial := self._study.next_trial()) is not None:
                 trials.append(trial)
@@ -300,13 +322,13 @@ class TuneController:
                 self._idle.append(slot)
                 continue
             if not trials:
-                slot.kill()  # tasks of the last trials can use its CPU
+                slot.kill()  # frees its CPU for tasks that the remaining trials submit
                 continue
-            self._begin(slot, trials)
+            self._send_trials(slot, trials)
 
-    def _begin(self, slot: SlotState, trials: list[Trial]) -> None:
+    def _send_trials(self, slot: SlotState, trials: list[Trial]) -> None:
         for trial in trials:
-            trial.where = slot.where or {}
+            trial.where = slot.process or {}
             trial.local_path = os.path.join(self._db.folder, trial.folder)
             self._notify("on_trial_start", trial)
             if trial.checkpoint is not None:
@@ -314,18 +336,18 @@ class TuneController:
         slot.trials = {trial.trial_id: trial for trial in trials}
         slot.start_checkpoints = [trial.checkpoint for trial in trials]
         self._unsaved |= slot.trials
-        self._is_urgent = True
+        self._should_save_soon = True
         slot.worked_s = 0.0
         if self._deadline == inf:
             self._deadline = time.monotonic() + self._budget_s
-        is_here = self._replicas == 1 and (slot.where or {}).get("hostname") == socket.gethostname()
-        given = [tuple(self._request_for(trial, is_here=is_here)) for trial in trials]
-        self._calls[slot.actor.run_trials.remote(given, self._deadline - time.monotonic())] = slot
+        is_local = self._replicas == 1 and (slot.process or {}).get("hostname") == socket.gethostname()
+        requests = [tuple(self._request_for(trial, is_local=is_local)) for trial in trials]
+        self._calls[slot.actor.run_trials.remote(requests, self._deadline - time.monotonic())] = slot
 
-    def _request_for(self, trial: Trial, *, is_here: bool) -> TrialRequest:
+    def _request_for(self, trial: Trial, *, is_local: bool) -> TrialRequest:
         until = self._study.next_decision_at(trial)
         checkpoint = trial.checkpoint
-        if checkpoint is not None and not (checkpoint.is_lent and is_here):
+        if checkpoint is not None and not (checkpoint.is_lent and is_local):
             checkpoint = checkpoint.shared(self._replicas)
         return TrialRequest(
             trial.trial_id, trial.name, trial.config, trial.local_path, until, *trial.reached, checkpoint
@@ -337,79 +359,80 @@ class TuneController:
             time.sleep(0.01)  # the searcher has no config yet, and nothing is running
             return
         refs = list(self._calls)
-        ready, _ = api.wait(refs, num_returns=1, timeout=0.0 if self._is_urgent else POLL_INTERVAL_S)
-        if not ready and self._is_urgent:
-            self._save()  # while the slots work
+        ready, _ = api.wait(refs, num_returns=1, timeout=0.0 if self._should_save_soon else POLL_INTERVAL_S)
+        if not ready and self._should_save_soon:
+            self._save()  # the slots are busy, so saving now delays no trial
         for ref in ready:
             self._handle_reply(self._calls[ref], ref)
             del self._calls[ref]
 
     def _handle_reply(self, slot: SlotState, ref: ObjectRef[Any]) -> None:
         try:
-            answer = api.get(ref)
-        except Exception as error:  # a report that cannot be pickled also costs its process
+            reply = api.get(ref)
+        except Exception as error:  # includes a report that cannot be pickled, after which the slot is replaced
             slot.kill()
-            if slot.where is None and not isinstance(error, ActorError):
-                if not (self._varies and isinstance(error, _UNSCHEDULABLE)):
+            if slot.process is None and not isinstance(error, ActorError):
+                if not (self._resources_vary and isinstance(error, _UNSCHEDULABLE)):
                     raise  # no host can run trials
                 for trial in slot.trials.values():
                     self._fail_unschedulable(trial, error)
                 return
             self._handle_actor_death(slot, error)
             return
-        if slot.where is not None:
-            self._handle_events(slot, *answer)
+        if slot.process is not None:
+            self._handle_events(slot, *reply)
             return
-        node, facts = answer
+        node, process = reply
         if node not in self._addresses:
             self._refresh_nodes()
-        slot.node, slot.where = node, facts | {"node_ip": self._addresses.get(node, "")}
+        slot.node, slot.process = node, process | {"node_ip": self._addresses.get(node, "")}
         if slot.trials:
-            self._begin(slot, list(slot.trials.values()))
+            self._send_trials(slot, list(slot.trials.values()))
         else:
             self._idle.append(slot)
 
-    def _handle_events(self, slot: SlotState, events: list[tuple[str, list[Row], str | None]], state: str) -> None:
+    def _handle_events(self, slot: SlotState, events: list[Event], state: str) -> None:
+        """Pass a slot's reports and outcomes to the study, then send the slot its decision or release it."""
         study = self._study
         decision, current = TrialScheduler.CONTINUE, None
-        study.has_unplaced = self._varies and any(other.where is None for other in self._calls.values())
-        for trial_id, rows, end in events:
+        study.has_unplaced = self._resources_vary and any(other.process is None for other in self._calls.values())
+        for trial_id, rows, outcome in events:
             trial = slot.trials[trial_id]
             for row in rows:
                 if (checkpoint := checkpoint_of(row)) is not None:
-                    checkpoint.own(self._dropped.append)
-            news = self._with_callbacks(trial, rows) if self._callbacks else rows
-            decision, current = stronger_decision(slot.decision, study.on_reports(trial, news)), trial
-            if end is not None:
+                    checkpoint.own(self._unused_folders.append)
+            reports = self._with_callbacks(trial, rows) if self._callbacks else rows
+            decision, current = stronger_decision(slot.decision, study.on_reports(trial, reports)), trial
+            if outcome is not None:
                 del slot.trials[trial_id]
                 slot.worked_s += elapsed_of(trial.rows[-1]) if trial.rows else BATCH_TARGET_S
-                self._ended(slot, trial, end)
-                self._is_urgent = True
+                self._handle_outcome(slot, trial, outcome)
+                self._should_save_soon = True
                 decision, current = TrialScheduler.CONTINUE, None
             if trial.is_finished() and trial.kept:
                 self._finished.append(trial)
                 continue
             self._db.persist_checkpoints(trial, last=trial.is_finished())
             self._unsaved[trial_id] = trial
-        if study.non_finite_report and not self._has_warned:
-            self._has_warned = True
+        if study.non_finite_report and not self._has_warned_non_finite:
+            self._has_warned_non_finite = True
             self._progress.hide()
             _log.warning("%s; non-finite values rank as the worst", study.non_finite_report)
         if state in (IDLE, RETIRED):
-            self._free(slot, is_retired=state == RETIRED)
+            self._release_slot(slot, is_retired=state == RETIRED)
             return
-        answer: tuple[Any, ...] = ()
+        arguments: tuple[Any, ...] = ()
         if current is not None and (state == PAUSED or decision != TrialScheduler.CONTINUE):
             self._can_batch = False
             slot.decision = decision
-            goes_on = decision == TrialScheduler.CONTINUE
-            answer = current.trial_id, study.next_decision_at(current) if goes_on else None
-        self._calls[slot.actor.advance.remote(*answer)] = slot
+            continues = decision == TrialScheduler.CONTINUE
+            arguments = current.trial_id, study.next_decision_at(current) if continues else None
+        self._calls[slot.actor.advance.remote(*arguments)] = slot
 
     def _with_callbacks(self, trial: Trial, rows: list[Row]) -> Iterator[Row]:
         """Yield reports, calling the callbacks after each one so that they see the trial as it was at that report."""
         for row in rows:
-            is_amended = bool(trial.rows) and trial.rows[-1][:2] == row[:2]
+            is_amended = bool(trial.rows) and identity_of(trial.rows[-1]) == identity_of(row)
             yield row
             if not is_amended:
                 self._notify("on_trial_result", trial, result=trial.last_result)
@@ -422,44 +445,47 @@ class TuneController:
         for trial in self._finished:
             self._db.persist_checkpoints(trial, last=True)
             self._unsaved[trial.trial_id] = trial
-            self._is_urgent = True
+            self._should_save_soon = True
         self._finished.clear()
-        while self._dropped:
-            remove_folder(self._dropped.pop())
+        while self._unused_folders:
+            remove_folder(self._unused_folders.pop())
 
     def _save(self) -> None:
         self._db.save_searcher_space(self._study.rules.searcher)
         self._db.save(self._unsaved.values(), self._study.goals)
         self._save_searcher()
-        self._recorded |= {one: trial.checkpoints() for one, trial in self._unsaved.items() if trial.kept}
+        self._saved_checkpoints |= {
+            trial_id: trial.checkpoints() for trial_id, trial in self._unsaved.items() if trial.kept
+        }
         self._unsaved.clear()
-        self._is_urgent = False
+        self._should_save_soon = False
         self._saved_at = time.monotonic()
 
     def _save_searcher(self) -> None:
         """Save the state of a custom searcher, spending at most a tenth of the time on it."""
-        began = time.monotonic()
-        if self._searcher is None or began < self._searcher_at:
+        started_at = time.monotonic()
+        if self._searcher is None or started_at < self._save_searcher_at:
             return
         try:
             self._db.set_metadata(searcher=save_state(self._searcher))
-        except Exception as error:  # user code
+        except Exception as error:  # raised by user code
             self._searcher = None
             _log.warning(
                 "the searcher's save() raised %r; it will lose its state if the experiment is interrupted", error
             )
-        self._searcher_at = began + 10 * (time.monotonic() - began)
+        self._save_searcher_at = started_at + 10 * (time.monotonic() - started_at)
 
-    def _end_dropped(self) -> None:
+    def _finalize_dropped(self) -> None:
         """Finalize the trials that the scheduler terminated while they were paused."""
         for trial in self._study.dropped:
             self._notify_end(trial)
         self._finished += self._study.dropped
         self._study.dropped.clear()
 
-    def _ended(self, slot: SlotState, trial: Trial, end: str) -> None:
+    def _handle_outcome(self, slot: SlotState, trial: Trial, outcome: str) -> None:
+        """Tell the study and the callbacks that a trial has finished, failed, stopped or paused."""
         study = self._study
-        if end == FAILED:
+        if outcome == FAILED:
             try:
                 api.get(slot.actor.error.remote(trial.trial_id))
             except Exception as error:  # zmesh errors arrive unwrapped, not as TaskError
@@ -470,9 +496,9 @@ class TuneController:
                     study.on_checkpoint_lost(trial, error)
                 else:
                     study.on_failed(trial, trial.error or error)
-        elif slot.decision == TrialScheduler.PAUSE and end == STOPPED:
+        elif slot.decision == TrialScheduler.PAUSE and outcome == STOPPED:
             study.on_paused(trial)
-        elif end == STOPPED:
+        elif outcome == STOPPED:
             study.on_stopped(trial)
         else:
             study.on_finished(trial)
@@ -487,9 +513,9 @@ class TuneController:
         elif trial.status == PENDING and trial.failures:
             self._notify("on_trial_recover", trial)
 
-    def _free(self, slot: SlotState, *, is_retired: bool) -> None:
+    def _release_slot(self, slot: SlotState, *, is_retired: bool) -> None:
         """Return a slot that has finished its batch to the idle pool, or kill it if it cannot be reused."""
-        for trial in slot.trials.values():  # they have not begun
+        for trial in slot.trials.values():  # the slot did not reach these
             self._study.on_not_started(trial)
         slot.trials = {}
         if is_retired or not self._reuse:
@@ -504,23 +530,23 @@ class TuneController:
     def _handle_actor_death(self, slot: SlotState, error: Exception) -> None:
         """Handle an actor's death. If it is unknown which trial of a batch was running, retry each one separately."""
         trials = list(slot.trials.values())
-        if slot.where is None:
-            self._false_starts += not self._study.closing
-            if getattr(error, "actor_init_failed", False) or self._false_starts > FALSE_STARTS_MAX:
+        if slot.process is None:
+            self._startup_failures += not self._study.closing
+            if getattr(error, "actor_init_failed", False) or self._startup_failures > MAX_STARTUP_FAILURES:
                 raise error
             for trial in trials:
                 self._study.on_not_started(trial)
             return
         is_host_lost = isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None
-        ran = trials[0] if len(trials) == 1 else slot.trials.get(last_started_trial(self._db.folder, slot.where))
-        if ran is None and trials and not is_host_lost:
-            ran = slot.trials.get(self._ask_host(slot))
-        self._can_batch = self._can_batch and ran is not None
+        running = trials[0] if len(trials) == 1 else slot.trials.get(last_started_trial(self._db.folder, slot.process))
+        if running is None and trials and not is_host_lost:
+            running = slot.trials.get(self._fetch_last_trial(slot))
+        self._can_batch = self._can_batch and running is not None
         slot.trials = {}
         for trial in trials:
             if self._study.closing:
                 self._study.on_stopped(trial)
-            elif trial is not ran:
+            elif trial is not running:
                 self._study.on_not_started(trial)
             elif is_host_lost:
                 self._study.on_host_lost(trial, error)
@@ -530,11 +556,11 @@ class TuneController:
         self._finished += [trial for trial in trials if trial.kept and trial.is_finished()]
         self._db.save(trials, self._study.goals)
 
-    def _ask_host(self, slot: SlotState) -> str:
-        """Return the ID of a dead slot's last trial as its host has recorded it, or "" if that does not reply."""
-        there = NodeAffinitySchedulingStrategy(slot.node, soft=False)
-        read = remote(last_started_trial).options(num_cpus=0, max_retries=0, scheduling_strategy=there)
-        ref = read.remote(self._db.folder, slot.where or {})
+    def _fetch_last_trial(self, slot: SlotState) -> str:
+        """Ask a dead slot's host for the ID of the last trial that it started. Return "" if there is no reply."""
+        on_its_node = NodeAffinitySchedulingStrategy(slot.node, soft=False)
+        read = remote(last_started_trial).options(num_cpus=0, max_retries=0, scheduling_strategy=on_its_node)
+        ref = read.remote(self._db.folder, slot.process or {})
         try:
             return api.get(ref, timeout=HOST_REPLY_TIMEOUT_S)
         except MeshError:
@@ -547,20 +573,20 @@ class TuneController:
         stopper = self._study.rules.stopper
         if now >= self._deadline or (stopper is not None and stopper.stop_all()):
             self._study.close()
-        if self._study.closing and self._ends_at == inf:
-            self._ends_at = now + (0 if self._study.rules.fail_fast else GRACE_S)
-        if now >= self._ends_at:
+        if self._study.closing and self._kill_at == inf:
+            self._kill_at = now + (0 if self._study.rules.fail_fast else GRACE_S)
+        if now >= self._kill_at:
             for slot in self._calls.values():
                 kill(slot.actor)  # `_poll` handles the resulting actor errors
 
-    def _notify(self, name: str, trial: Trial | None = None, **facts: Any) -> None:
+    def _notify(self, name: str, trial: Trial | None = None, **arguments: Any) -> None:
         if trial is not None:
-            facts |= {"iteration": self._round, "trial": trial}
+            arguments |= {"iteration": self._step, "trial": trial}
         for callback in tuple(self._callbacks):
-            if not isinstance(callback, LoggerCallback):  # these write to files
+            if not isinstance(callback, LoggerCallback):  # loggers write to files, but other callbacks may print
                 self._progress.hide()
             try:
-                getattr(callback, name)(trials=self._study.trials, **facts)
+                getattr(callback, name)(trials=self._study.trials, **arguments)
             except BaseException as error:
                 if not (isinstance(callback, LoggerCallback) and isinstance(error, Exception)):
                     if trial is not None and trial.is_finished():  # the caller will not get to save it
@@ -570,11 +596,11 @@ class TuneController:
                 _log.warning("%s failed and has been disabled: %r", type(callback).__name__, error)
 
 
-def _slot_for(trainable: TrainableSpec) -> type[Slot]:
+def _slot_class_for(trainable: TrainableSpec) -> type[Slot]:
     """Return the actor class. The function is a class attribute so that in-process tests share its state."""
 
     class TrialSlot(Slot):
-        __preload__ = (Slot.__module__, *trainable.classes)  # each host imports it once, for all workers
+        __preload__ = (Slot.__module__, *trainable.classes)  # imported once per host, for all workers
         function = staticmethod(trainable.function)
 
     TrialSlot.__name__ = TrialSlot.__qualname__ = trainable.__name__  # the prefix of each line that a trial prints

@@ -1,8 +1,8 @@
 """The experiment directory as one slot sees it, on a host that may not share the driver's.
 
-Such a host keeps trial directories at the same path, or among its own results if it cannot write there, as when the
-path is in another user's home directory. Only reports and checkpoints return to the driver, so the first trial that
-leaves other files on a host causes a warning.
+Such a host creates trial directories at the same path. If it cannot write there, for example because the path is in
+another user's home directory, it uses its default results directory. Only reports and checkpoints are sent to the
+driver, so the first trial that leaves other files on a host causes a warning.
 """
 
 import contextlib
@@ -27,12 +27,12 @@ class HostFolder:
         marker: The stamp of a file that the driver has created there. Drivers older than 0.4 create none.
 
     Attributes:
-        is_shared: Whether this host sees that very directory.
+        is_shared: Whether this host sees the driver's directory, and not merely one with the same path.
         path: The experiment directory on this host.
     """
 
     def __init__(self, folder: str, marker: stamps.Stamp | None = None) -> None:
-        self._original = self.path = folder
+        self._driver_path = self.path = folder
         self.is_shared = stamps.is_shared(marker) if marker else os.path.exists(os.path.join(folder, FILE))
         self._should_warn = not self.is_shared
         if not self.is_shared:
@@ -44,11 +44,11 @@ class HostFolder:
             internal.announces_files_in(self.path)
 
     def locate(self, directory: str) -> str:
-        """Return where this host keeps a trial directory of the driver."""
-        return self.path + directory.removeprefix(self._original)
+        """Translate the driver's path of a trial directory to this host's."""
+        return self.path + directory.removeprefix(self._driver_path)
 
     def warn_of_files(self, directory: str) -> None:
-        """Warn if a trial has left files that the driver does not see, unless a slot on this host has done so."""
+        """Warn if a trial has left files that the driver cannot see. Each host warns once per job."""
         if not self._should_warn:
             return
         names = sorted(name for _, _, names in os.walk(directory) for name in names)

@@ -23,25 +23,26 @@ def run_function(trial: TrialSession, function: Callable[..., Any], parameters: 
     """
     returned = function(trial.request.config, **parameters)
     if isinstance(returned, GeneratorType):
-        returned = _drain(trial, returned)
-    before = {} if trial.last is None else metrics_of(trial.last)
-    if returned is None or (before and not isinstance(returned, dict) and not _is_number(plain(returned))):
+        returned = _report_yielded(trial, returned)
+    last_metrics = {} if trial.last is None else metrics_of(trial.last)
+    if returned is None or (last_metrics and not isinstance(returned, dict) and not _is_number(plain(returned))):
         return
-    trial.report(before | _named(returned), last=True)
+    trial.report(last_metrics | _as_metrics(returned), last=True)
 
 
-def _drain(trial: TrialSession, values: "GeneratorType[Any, Any, Any]") -> Any:
+def _report_yielded(trial: TrialSession, values: "GeneratorType[Any, Any, Any]") -> Any:
     """Report each value that a generator yields, and return its return value."""
     try:
         while True:
-            trial.report(_named(next(values)))
+            trial.report(_as_metrics(next(values)))
     except StopIteration as end:
         return end.value
     finally:
         values.close()
 
 
-def _named(value: Any) -> dict[str, Any]:
+def _as_metrics(value: Any) -> dict[str, Any]:
+    """Convert a value that a trial has returned or yielded to a dict of metrics."""
     if isinstance(value, dict):
         return value
     number = plain(value)
@@ -62,47 +63,55 @@ def wrap_trainable_class(cls: type[Trainable], config: CheckpointConfig, pauses:
         config: When to save checkpoints.
         pauses: Whether the scheduler can pause trials. If so, a checkpoint is also saved before each decision.
     """
-    saves_last = config.checkpoint_at_end is None and cls.save_checkpoint is not Trainable.save_checkpoint
+    saves_by_default = config.checkpoint_at_end is None and cls.save_checkpoint is not Trainable.save_checkpoint
 
+    # This function is pickled by value and may run on a worker of an earlier release. The functions that it calls are
+    # pickled by name, so they must not be renamed.
     def run(values: dict[str, Any], **parameters: Any) -> None:
-        one = cls(values, **parameters)
-        is_wanted = False  # a checkpoint, if the trial ends now
+        trainable = cls(values, **parameters)
+        save_on_stop = False  # whether to save a checkpoint if the trial is stopped now
         try:
             checkpoint = get_checkpoint()
             if checkpoint is not None:
-                _load(one, checkpoint)
-            while True:  # until `report` ends it
-                is_wanted = bool(config.checkpoint_at_end)  # a state from the middle of a step may be inconsistent
-                metrics = one.step()
-                one.training_iteration += 1
-                often = config.checkpoint_frequency
-                is_due = (bool(often) and one.training_iteration % often == 0) or (pauses and is_decision_due())
-                is_wanted = (is_wanted or saves_last) and not is_due  # a second one would undo what PBT has copied
-                with _saved(one) if is_due else nullcontext() as made:
-                    report(metrics, made)
+                _load(trainable, checkpoint)
+            while True:  # ends when `report` raises TrialStopped
+                # The state may be inconsistent in the middle of a step, so it is saved then only on explicit request.
+                save_on_stop = bool(config.checkpoint_at_end)
+                metrics = trainable.step()
+                trainable.training_iteration += 1
+                frequency = config.checkpoint_frequency
+                is_due = (bool(frequency) and trainable.training_iteration % frequency == 0) or (
+                    pauses and is_decision_due()
+                )
+                # A second checkpoint for this report would replace the one that PBT may have copied from a donor.
+                save_on_stop = (save_on_stop or saves_by_default) and not is_due
+                with _saved(trainable) if is_due else nullcontext() as saved:
+                    report(metrics, saved)
         except TrialStopped:
-            if is_wanted:
-                with _saved(one) as made:
-                    amend(made)
+            if save_on_stop:
+                with _saved(trainable) as saved:
+                    amend(saved)
             raise
         finally:
-            one.cleanup()
+            trainable.cleanup()
 
     run.__name__ = run.__qualname__ = cls.__name__
     return run
 
 
 @contextmanager
-def _saved(one: Trainable) -> Iterator[Checkpoint]:
+def _saved(trainable: Trainable) -> Iterator[Checkpoint]:
     """Yield a temporary checkpoint of a trainable."""
     with scratch.folder() as path:
-        state = one.save_checkpoint(path)
-        made = Checkpoint.from_dict(state) if isinstance(state, dict) else Checkpoint.from_directory(path)
-        made.set_metadata({"training_iteration": one.training_iteration, "is_dict": isinstance(state, dict)})
-        yield made
+        state = trainable.save_checkpoint(path)
+        checkpoint = Checkpoint.from_dict(state) if isinstance(state, dict) else Checkpoint.from_directory(path)
+        checkpoint.set_metadata(
+            {"training_iteration": trainable.training_iteration, "is_dict": isinstance(state, dict)}
+        )
+        yield checkpoint
 
 
-def _load(one: Trainable, checkpoint: Checkpoint) -> None:
-    facts = checkpoint.get_metadata()
-    one.load_checkpoint(checkpoint.to_dict() if facts["is_dict"] else checkpoint.path)
-    one.training_iteration = facts["training_iteration"]
+def _load(trainable: Trainable, checkpoint: Checkpoint) -> None:
+    metadata = checkpoint.get_metadata()
+    trainable.load_checkpoint(checkpoint.to_dict() if metadata["is_dict"] else checkpoint.path)
+    trainable.training_iteration = metadata["training_iteration"]

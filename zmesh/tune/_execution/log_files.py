@@ -16,7 +16,8 @@ class LogFiles:
 
     def __init__(self, out: str, err: str) -> None:
         self._names = {"stdout": out, "stderr": err}
-        self._tees = {stream: Tee() for stream in self._names}  # a logger of one trial may still hold them in the next
+        # All trials share these, because a logging handler that one trial creates may still be used by the next.
+        self._tees = {stream: Tee() for stream in self._names}
 
     @contextlib.contextmanager
     def open(self, folder: str) -> Iterator[None]:
@@ -29,7 +30,7 @@ class LogFiles:
                     os.makedirs(os.path.dirname(path), exist_ok=True)
                     file = open(path, "a", buffering=1, encoding="utf-8", errors="backslashreplace")  # noqa: SIM115
                     files[name] = stack.enter_context(file)
-                stack.enter_context(self._tees[stream].between(stream, files[name]))
+                stack.enter_context(self._tees[stream].installed_as(stream, files[name]))
             yield
 
 
@@ -41,7 +42,7 @@ class Tee:
         self._file: TextIO | None = None
 
     @contextlib.contextmanager
-    def between(self, name: str, file: TextIO) -> Iterator[None]:
+    def installed_as(self, name: str, file: TextIO) -> Iterator[None]:
         """Replace `sys.stdout` or `sys.stderr` during the `with` block."""
         self._stream, self._file = getattr(sys, name), file
         setattr(sys, name, self)
@@ -52,16 +53,16 @@ class Tee:
             setattr(sys, name, self._stream)
 
     def write(self, text: str) -> int:
-        """Write to both."""
+        """Write to the file and to the original stream."""
         file = self._file
         if file is not None:
             file.write(text)
-        if self._stream is not None:  # in a program without standard streams
+        if self._stream is not None:  # None in a program without standard streams
             self._stream.write(text)
         return len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
-        """Write to both."""
+        """Write to the file and to the original stream."""
         self.write("".join(lines))
 
     def __getattr__(self, name: str) -> Any:

@@ -21,13 +21,33 @@ from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import ArgumentError, StoreFullError
 from zmesh.tune.reporting import TrialStopped
 
-# The states that a trial's thread signals to its slot.
+# The states that a trial's thread signals to its slot; see `Slot.advance`. A slot and its controller may run different
+# releases, so the strings must not change.
 REPORTED, PAUSED, IDLE, RETIRED = "reported", "paused", "idle", "spent"
 UNSTOPPABLE = "deaf"  # the trial keeps catching TrialStopped
 
-CAUGHT_MAX = 10  # reports allowed after a stop, as from `finally` blocks, before the process is retired
+# A stopped trial may still call `report`, for example in a `finally` block. After this many calls, it is assumed to
+# ignore TrialStopped, and its process is retired.
+MAX_REPORTS_AFTER_STOP = 10
 
-Row = tuple[int, float, float, dict[str, Any], Checkpoint | None]  # (iteration, timestamp, elapsed seconds, ...)
+# A report: (iteration, timestamp, elapsed seconds, metrics, checkpoint). It is a plain tuple because it is sent between
+# releases and stored with pickled trials. Use the functions below to read its fields.
+Row = tuple[int, float, float, dict[str, Any], Checkpoint | None]
+
+
+def iteration_of(row: Row) -> int:
+    """Return the training iteration of a report."""
+    return row[0]
+
+
+def timestamp_of(row: Row) -> float:
+    """Return the Unix time of a report."""
+    return row[1]
+
+
+def identity_of(row: Row) -> tuple[int, float]:
+    """Return (iteration, timestamp), which identifies a report even if its trial has repeated the iteration."""
+    return row[:2]
 
 
 def elapsed_of(row: Row) -> float:
@@ -46,6 +66,11 @@ def checkpoint_of(row: Row) -> Checkpoint | None:
     """Return the checkpoint of a report, if it has one."""
     _, _, _, _, checkpoint = row
     return checkpoint
+
+
+def with_checkpoint(row: Row, checkpoint: Checkpoint | None) -> Row:
+    """Return a copy of a report with another checkpoint, or with none."""
+    return (*row[:4], checkpoint)
 
 
 class TrialRequest(NamedTuple):
@@ -84,13 +109,17 @@ class TrialSession:
         decisions: From the controller: the iteration up to which the trial may continue, or None to stop it.
         rows: Reports that have not been sent to the controller.
         last: The latest report.
-        spare: The name that the trial directory gets if it stays empty, or "" to keep the directory.
+        iteration: The number of reports, including those before the checkpoint that the trial resumed from.
+        until: The iteration at which the trial next waits for a decision.
+        started_at: When the trial would have started if it had run without interruption, by time.time().
+        checkpoint: The latest checkpoint.
+        spare: The path to which the trial directory is renamed if it stays empty, or "" to keep the directory.
         is_waiting: Whether the trial is waiting for a decision.
         stopped: Whether the trial has been asked to stop.
         lock: Serializes `report`, which any of the trial's threads may call.
         is_done: Whether the trial has met its own stopping condition, such as a `stop` limit, and will not resume.
         has_asked: Whether the trial has called `get_checkpoint`.
-        caught: The number of reports since the trial was asked to stop.
+        reports_after_stop: The number of reports since the trial was asked to stop.
     """
 
     request: TrialRequest
@@ -105,19 +134,19 @@ class TrialSession:
     last: Row | None = None
     iteration: int = 0
     until: float = inf
-    begun: float = 0.0  # time.time() minus the seconds it ran before
+    started_at: float = 0.0
     checkpoint: Checkpoint | None = None
     spare: str = ""
     is_waiting: bool = False
     stopped: bool = False
     is_done: bool = False
     has_asked: bool = False
-    caught: int = 0
+    reports_after_stop: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
         self.iteration, self.until = self.request.iteration, self.request.until
-        self.begun = time.time() - self.request.seconds
+        self.started_at = time.time() - self.request.seconds
         self.checkpoint = self.request.checkpoint
 
     def report(self, metrics: dict[str, Any], checkpoint: Checkpoint | None = None, *, last: bool = False) -> None:
@@ -134,9 +163,9 @@ class TrialSession:
             self._report(metrics, checkpoint, last=last)
 
     def _report(self, metrics: dict[str, Any], checkpoint: Checkpoint | None, *, last: bool) -> None:
-        if self.stopped:  # the function has caught the exception
-            self.caught += 1
-            if self.caught == CAUGHT_MAX:
+        if self.stopped:  # the function has caught TrialStopped and continued
+            self.reports_after_stop += 1
+            if self.reports_after_stop == MAX_REPORTS_AFTER_STOP:
                 warnings.warn(
                     "this trial cannot stop because it catches TrialStopped; use `except Exception` instead",
                     stacklevel=4,
@@ -153,14 +182,14 @@ class TrialSession:
         now = time.time()
         metrics = {key: value if type(value) in PLAIN else plain(value) for key, value in metrics.items()}
         if checkpoint is not None:
-            self.checkpoint = self._shared(checkpoint)
+            self.checkpoint = self._snapshot(checkpoint)
             self.checkpoint_config.warn_without_score(metrics)
         saved = None if checkpoint is None else self.checkpoint
-        self.last = self.iteration, now, now - self.begun, metrics, saved
+        self.last = self.iteration, now, now - self.started_at, metrics, saved
         self.rows.append(self.last)
         if last:
             return
-        if metrics.get("done") or now >= self.deadline or (self.stop and self._is_stopped_by(metrics, now)):
+        if metrics.get("done") or now >= self.deadline or (self.stop and self._meets_stop_condition(metrics, now)):
             self.stopped = self.is_done = True
             raise TrialStopped
         if self.iteration >= self.until or checkpoint is not None:
@@ -174,24 +203,25 @@ class TrialSession:
         elif len(self.rows) == 1:
             self.signals.put(REPORTED)
 
-    def _shared(self, checkpoint: Checkpoint) -> Checkpoint:
+    def _snapshot(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Return a copy of a checkpoint that the controller can read, and that the trial can no longer modify."""
         if self.lend_dir and not checkpoint.is_shared:
             try:
                 return checkpoint.lent(self.lend_dir)
             except FileNotFoundError:
                 raise
-            except OSError:  # the disk is full, but shared memory may have room
+            except OSError:  # the disk may be full, so try the object store
                 pass
         try:
             return checkpoint.shared(self.replicas)
-        except StoreFullError:  # shared memory has no room for it, so the disk must
+        except StoreFullError:  # fall back to the trial directory
             checkpoint.keep(os.path.join(self.request.directory, folder_name(self.iteration)))
             return checkpoint
 
     def amend(self, checkpoint: Checkpoint) -> None:
         """Queue the last report again with a checkpoint. It replaces the original."""
         if self.last is not None:
-            self.rows.append((*self.last[:4], self._shared(checkpoint)))
+            self.rows.append(with_checkpoint(self.last, self._snapshot(checkpoint)))
 
     def take_rows(self) -> list[Row]:
         """Remove and return the unsent reports. Safe to call concurrently with `report`."""
@@ -206,7 +236,7 @@ class TrialSession:
             self.spare = spare
             try:
                 os.rename(spare, self.request.directory)
-            except OSError:  # there is none, as the last trial has kept it
+            except OSError:  # there is no spare directory, because the previous trial kept it
                 os.makedirs(self.request.directory, exist_ok=True)
         os.chdir(self.request.directory)
 
@@ -222,11 +252,11 @@ class TrialSession:
             if self.spare and self.checkpoint is None and not os.listdir(self.request.directory):
                 os.rename(self.request.directory, self.spare)
 
-    def _is_stopped_by(self, metrics: dict[str, Any], now: float) -> bool:
-        known = {"done": False, **metrics, "training_iteration": self.iteration, "time_total_s": now - self.begun}
+    def _meets_stop_condition(self, metrics: dict[str, Any], now: float) -> bool:
+        result = {"done": False, **metrics, "training_iteration": self.iteration, "time_total_s": now - self.started_at}
         for key, limit in self.stop.items():
-            value = lookup(known, key, MISSING)
-            if value is MISSING:  # it may be in others
+            value = lookup(result, key, MISSING)
+            if value is MISSING:  # not an error, because other reports may contain it
                 warnings.warn(
                     f"the stop condition {{{key!r}: {limit!r}}} names a metric that is missing from the report, which "
                     f"contains {keys(metrics)}",

@@ -30,13 +30,13 @@ from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, RETIRED, UNSTO
 from zmesh.tune.reporting import TrialStopped, set_session
 
 DELIVER_S = 0.1  # reports that need no decision are buffered for this long
-HEARTBEAT_S = 1.0  # `advance` returns at least this often, as `stop` waits for it
-THREAD = "trial"  # the name of the thread that runs trials
+HEARTBEAT_S = 1.0  # `advance` returns at least this often, because a call to `stop` queues behind it
+TRIAL_THREAD_NAME = "trial"  # the name of the thread that runs trials
 
-# How a trial has ended.
+# The outcomes of a trial. A slot and its controller may run different releases, so the strings must not change.
 ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
 
-Event = tuple[str, list[Row], str | None]  # (trial, its new reports, how it ended or None)
+Event = tuple[str, list[Row], str | None]  # (trial ID, its new reports, its outcome or None if it is still running)
 
 
 class Slot:
@@ -45,8 +45,8 @@ class Slot:
     Args:
         parameters: {name: ref} for the keyword arguments that every trial receives.
         stop: {metric: value at which a trial stops}.
-        driver: The controller's hostname and pid, and perhaps the marker for `HostFolder`. A slot in the controller's
-            own process never changes directory.
+        driver: The controller's hostname and pid, optionally followed by the marker for `HostFolder`. A slot in the
+            controller's own process never changes directory.
         folder: The experiment directory.
         log_files: The file names for `LogFiles`, or ().
         checkpoint_config: Which checkpoints the experiment retains. None retains all.
@@ -78,26 +78,27 @@ class Slot:
         self._host = socket.gethostname()
         self._has_own_process = driver[:2] != (self._host, os.getpid())
         self._changes_directory = self._has_own_process and not keep_cwd
-        self._original = api.put(self.function) if isolate and self._has_own_process else None
+        # With `isolate`, each trial unpickles its own copy of the function from this ref.
+        self._function_ref = api.put(self.function) if isolate and self._has_own_process else None
         self._folder = HostFolder(folder, *driver[2:])
         self._scratch = os.path.join(self._folder.path, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
         self._checkpoint_config, self._replicas = checkpoint_config or CheckpointConfig(), replicas
         may_lend = replicas == 1 and driver[0] == self._host and self._folder.is_shared
         self._lend_dir = os.path.join(folder, LENT_DIR) if may_lend else ""
-        self._mark: int | None = None  # a file that records which trial of a batch is running
-        if self._has_own_process:  # trials change the directory, and may import modules afterwards
+        self._marker_fd: int | None = None  # descriptor of the file that names the running trial of a batch
+        if self._has_own_process:  # imports must still work after a trial changes the working directory
             sys.path[:] = [os.path.abspath(path) for path in sys.path]
             with suppress(FileNotFoundError):  # the directory was deleted
                 os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
-        self._others = set(threading.enumerate())  # threads that trials did not start
+        self._initial_threads = set(threading.enumerate())  # threads that trials did not start
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
         self._errors: dict[str, BaseException] = {}
         self._collect_at = inf  # when garbage is collected, by time.monotonic()
-        self._ends_at = inf  # the end of the time budget, by time.monotonic()
-        self._deadline = 0.0  # the same by time.time(); no trial begins later
+        self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
+        self._deadline = 0.0  # the end of the time budget, by time.time(); no trial starts after it
 
     def process_info(self) -> tuple[str, dict[str, Any]]:
         """Return the node ID, and the process details that are added to each result."""
@@ -110,11 +111,11 @@ class Slot:
             trials: The fields of one `TrialRequest` per trial. Plain tuples are cheaper to serialize.
             seconds_left: The remaining time budget of the experiment.
         """
-        if len(trials) > 1 and self._mark is None and self._has_own_process:
-            self._mark = os.open(f"{self._scratch}.mark", os.O_CREAT | os.O_WRONLY, 0o600)
-        self._ends_at = time.monotonic() + seconds_left
+        if len(trials) > 1 and self._marker_fd is None and self._has_own_process:
+            self._marker_fd = os.open(f"{self._scratch}.mark", os.O_CREAT | os.O_WRONLY, 0o600)
+        self._interrupt_at = time.monotonic() + seconds_left
         self._deadline = time.time() + seconds_left
-        self._thread = threading.Thread(target=self._work, args=(trials,), name=THREAD, daemon=True)
+        self._thread = threading.Thread(target=self._run_batch, args=(trials,), name=TRIAL_THREAD_NAME, daemon=True)
         self._thread.start()
         return self.advance()
 
@@ -122,7 +123,7 @@ class Slot:
         """Wait until a trial needs a decision, all trials have finished, or there are reports to deliver.
 
         Args:
-            answered: The ID of the trial that this call carries a decision for, or "".
+            decided: The ID of the trial that this call carries a decision for, or "".
             until: The iteration up to which that trial may continue, or None to stop it.
 
         Returns:
@@ -134,14 +135,14 @@ class Slot:
         state = self._wait()
         if time.monotonic() >= self._collect_at:
             self._collect_at = inf
-            gc.collect()  # handles in finished trials' garbage keep actors, and their CPUs, alive
+            gc.collect()  # actor handles in reference cycles would keep the actors of finished trials alive
         if state == UNSTOPPABLE and self._trial is not None:
             self._ended.append((self._trial, ENDED if self._trial.is_done else STOPPED))
             self._trial, state = None, RETIRED
         events: list[Event] = []
         while self._ended:
-            trial, end = self._ended.popleft()
-            events.append((trial.request.trial_id, trial.take_rows(), end))
+            trial, outcome = self._ended.popleft()
+            events.append((trial.request.trial_id, trial.take_rows(), outcome))
         running = self._trial
         rows = [] if running is None else running.take_rows()
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
@@ -151,7 +152,7 @@ class Slot:
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial
         if trial is None or trial.request.trial_id != trial_id:
-            return  # it has ended meanwhile
+            return  # the trial finished before the decision arrived
         if trial.is_waiting:
             set_session(trial)
             trial.is_waiting = False
@@ -160,23 +161,24 @@ class Slot:
             trial.stopped = True
 
     def _wait(self) -> str:
+        """Block until `advance` should return, and return the slot's state. Enforces the time budget meanwhile."""
         deliver_at = time.monotonic() + HEARTBEAT_S
         while True:
-            until = min(deliver_at, self._ends_at)
+            wake_at = min(deliver_at, self._interrupt_at)
             try:
-                signal = self._signals.get(timeout=max(0.0, until - time.monotonic()))
+                signal = self._signals.get(timeout=max(0.0, wake_at - time.monotonic()))
             except Empty:
-                if until == deliver_at:
+                if wake_at == deliver_at:
                     if self._has_own_process or has_deferred_interrupt() or time.time() >= self._deadline:
                         return REPORTED
                     deliver_at += HEARTBEAT_S  # trials in the driver's process share one session, so none may overlap
                     continue
-                self._ends_at = inf
+                self._interrupt_at = inf
                 interrupt(self._thread, TrialStopped)  # a trial that reports would have stopped itself
                 continue
             if signal != REPORTED:
                 return signal
-            if self._has_own_process:  # else the driver and the trial would run at the same time
+            if self._has_own_process:  # otherwise, returning would let the driver and the trial run concurrently
                 deliver_at = min(deliver_at, time.monotonic() + DELIVER_S)
 
     def stop(self) -> None:
@@ -188,18 +190,19 @@ class Slot:
             interrupt(self._thread, TrialStopped)
         self._thread.join()
 
-    def _work(self, trials: list[tuple[Any, ...]]) -> None:
+    def _run_batch(self, trials: list[tuple[Any, ...]]) -> None:
         get_runtime_context().work_in_this_thread()
         state = IDLE
-        with suppress(TrialStopped):  # `interrupt` may come a moment after the end of a trial
+        with suppress(TrialStopped):  # `interrupt` may take effect just after a trial has finished
             for request in map(TrialRequest._make, trials):
                 if time.time() >= self._deadline:
                     break
                 if not self._folder.is_shared:
                     request = request._replace(directory=self._folder.locate(request.directory))
-                if self._mark is not None:
-                    os.pwrite(self._mark, f"{request.trial_id}\n".encode(), 0)  # it stays when the process is killed
-                facts = (
+                if self._marker_fd is not None:
+                    os.pwrite(self._marker_fd, f"{request.trial_id}\n".encode(), 0)  # survives a crash of this process
+                self._trial = trial = TrialSession(
+                    request,
                     self._stop,
                     self._deadline,
                     self._signals,
@@ -207,50 +210,53 @@ class Slot:
                     self._lend_dir,
                     self._checkpoint_config,
                 )
-                self._trial = trial = TrialSession(request, *facts)
                 set_session(trial)
-                end = ENDED
+                outcome = ENDED
                 try:
                     if self._changes_directory:
                         trial.enter_directory(self._scratch)
                     with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
-                        self._call(trial)
-                except BaseException as error:  # user code; `error` raises it
+                        self._call_function(trial)
+                except BaseException as error:  # raised by user code; the controller fetches it with `Slot.error`
                     if _is_stop(error):
-                        end = ENDED if trial.is_done else STOPPED
+                        outcome = ENDED if trial.is_done else STOPPED
                     elif not is_clean_exit(error):
                         self._errors[request.trial_id] = error
-                        end = FAILED
+                        outcome = FAILED
                 set_session(None)
                 trial.leave_directory()
                 self._folder.warn_of_files(request.directory)
                 self._trial = None  # clear this first, so that a trial is never seen as both finished and running
-                self._ended.append((trial, end))
+                self._ended.append((trial, outcome))
                 self._collect_at = min(self._collect_at, time.monotonic() + HEARTBEAT_S)
-                if self._original is None:
+                if self._function_ref is None:
                     continue
-                if self._has_left_thread() or _has_process_group():
+                if self._has_leftover_thread() or _has_process_group():
                     state = RETIRED
                     break
                 _reset_process_state()
         self._signals.put(state)
 
-    def _has_left_thread(self) -> bool:
+    def _has_leftover_thread(self) -> bool:
         """Return whether a thread started by a trial is still alive and might report."""
-        left = [one for one in threading.enumerate() if one not in self._others and one.name != THREAD]
-        frames = sys._current_frames() if left else {}
-        return any(_may_report(frames[one.ident]) for one in left if one.ident in frames)
+        leftovers = [
+            thread
+            for thread in threading.enumerate()
+            if thread not in self._initial_threads and thread.name != TRIAL_THREAD_NAME
+        ]
+        frames = sys._current_frames() if leftovers else {}
+        return any(_may_report(frames[thread.ident]) for thread in leftovers if thread.ident in frames)
 
-    def _call(self, trial: TrialSession) -> None:
+    def _call_function(self, trial: TrialSession) -> None:
         """Run the function. A trial's changes to its parameters, such as model weights, are private to it."""
 
         def read() -> tuple[Callable[..., Any], dict[str, Any]]:
-            function = self.function if self._original is None else api.get(self._original)
+            function = self.function if self._function_ref is None else api.get(self._function_ref)
             return function, {name: api.get(ref) for name, ref in self._parameters.items()}
 
         if trial.iteration and trial.iteration >= self._stop.get("training_iteration", inf):
-            return  # it resumes from the last checkpoint of a trial that was about to end, which PBT may have copied
-        if self._original is None:
+            return  # the checkpoint is already at the iteration limit, as when PBT has copied a trial's final state
+        if self._function_ref is None:
             run_function(trial, *read())
         else:
             run_function(trial, *internal.load_private_copy(read))
@@ -288,10 +294,12 @@ def _may_report(frame: FrameType) -> bool:
 
     Idle threads left by libraries such as tqdm and thread pools do not justify replacing the process.
     """
-    places = [(str(one.f_globals.get("__name__")).partition(".")[0], one.f_code) for one, _ in walk_stack(frame)]
-    return all(package == "threading" for package, _ in places) or not all(
+    stack = [
+        (str(caller.f_globals.get("__name__")).partition(".")[0], caller.f_code) for caller, _ in walk_stack(frame)
+    ]
+    return all(package == "threading" for package, _ in stack) or not all(
         package == "zmesh" or package in sys.stdlib_module_names or f"-packages{os.sep}" in code.co_filename
-        for package, code in places
+        for package, code in stack
     )
 
 

@@ -28,10 +28,10 @@ MAX_BACKUPS = 2
 DISCOVERY_INTERVAL_S = 2.0  # how often to check for hosts; shorter experiments get no backups
 REPLY_TIMEOUT_S = 10.0  # a backup that takes longer to reply is treated as dead
 
-DRIVER = "driver"  # the metadata key of `describe_driver`
+DRIVER = "driver"  # the metadata key under which the result of `describe_driver` is stored
 
 Statement = tuple[str, list[tuple[Any, ...]]]  # (SQL, rows)
-Checkpoints = dict[int, dict[int, Checkpoint]]  # {trial: {report: checkpoint}}
+Checkpoints = dict[int, dict[int, Checkpoint]]  # {trial number: {iteration: checkpoint}}
 
 
 def snapshot(connection: sqlite3.Connection) -> bytes:
@@ -50,9 +50,12 @@ def _merge(known: Checkpoints, new: Checkpoints) -> None:
     The driver releases a checkpoint's objects once it has written the files. Those files can be lost with the driver's
     host, so the copies made here continue to reference the objects.
     """
-    for trial, kept in new.items():
-        before = known.get(trial, {})
-        known[trial] = {at: copy(one) if one.is_shared else before.get(at, one) for at, one in kept.items()}
+    for trial, checkpoints in new.items():
+        previous = known.get(trial, {})
+        known[trial] = {
+            iteration: copy(checkpoint) if checkpoint.is_shared else previous.get(iteration, checkpoint)
+            for iteration, checkpoint in checkpoints.items()
+        }
 
 
 class StudyBackup:
@@ -93,12 +96,12 @@ def _kill_stale(name: str) -> None:
 
 
 def describe_driver() -> tuple[str, str, str]:
-    """Return a digest that identifies the files that this process sees, and the ID and name of its node."""
+    """Return a digest that identifies this process's view of the file system, and the ID and name of its node."""
     node = cluster.nodes()[0]
     # A restarted container has an empty disk, and may differ only in the start time of its first process.
     view = socket.gethostname(), _system.file_view_id(), _system.start_ticks(1)
-    files = hashlib.sha256(repr(view).encode()).hexdigest()
-    return files, node["NodeID"], node["NodeName"]
+    view_digest = hashlib.sha256(repr(view).encode()).hexdigest()
+    return view_digest, node["NodeID"], node["NodeName"]
 
 
 def was_written_here(content: bytes) -> bool:
@@ -112,9 +115,9 @@ def was_written_here(content: bytes) -> bool:
         row = connection.execute("select value from study where key = ?", (DRIVER,)).fetchone()
     if row is None:  # written by an earlier release
         return False
-    (files, node_id, node_name), (own_files, _, own_name) = stored.loads(row[0]), describe_driver()
+    (view_digest, node_id, node_name), (own_digest, _, own_name) = stored.loads(row[0]), describe_driver()
     is_alive = any(node["NodeID"] == node_id and node["Alive"] for node in cluster.nodes())
-    return bool(files == own_files and (is_alive or node_name == own_name))
+    return bool(view_digest == own_digest and (is_alive or node_name == own_name))
 
 
 def has_backups(folder: str) -> bool:
@@ -122,7 +125,7 @@ def has_backups(folder: str) -> bool:
     try:
         content, _ = api.get(get_actor(f"tune:{folder}:0").read.remote(), timeout=REPLY_TIMEOUT_S)
     except MeshError as error:
-        return isinstance(error, TimeoutError)  # a slow backup exists
+        return isinstance(error, TimeoutError)  # a timeout means that the actor exists but is slow
     return not (content and was_written_here(content))
 
 
@@ -152,24 +155,26 @@ class BackupManager:
         if self.hosts > 1:
             try:
                 self._take_lease(folder)
-            except GetTimeoutError:  # the host of the other program has just died, which the mesh knows by now
+            except GetTimeoutError:  # the previous holder's host has just died; the mesh has detected that by now
                 self._take_lease(folder)
 
     def _take_lease(self, folder: str) -> None:
-        try:  # the name is unique in the mesh, and free when the program has ended
+        # A named placement group serves as the lease: its name is unique in the mesh, and is released when its program
+        # exits.
+        try:
             self._lease = placement_group([{"memory": 1}], name=self._name)
         except ConfigError:
-            where = get_placement_group(self._name).id[:8].hex()
-            host = next((one["NodeManagerAddress"] for one in cluster.nodes() if one["NodeID"] == where), where)
+            node_id = get_placement_group(self._name).id[:8].hex()
+            host = next((node["NodeManagerAddress"] for node in cluster.nodes() if node["NodeID"] == node_id), node_id)
             raise ConfigError(f"the experiment in {folder} is already running on host {host}") from None
 
     def read(self) -> list[tuple[bytes, Checkpoints]]:
         """Return the contents of the backups left by an earlier driver."""
-        found = []
+        backups = []
         for name in self._names() if self.hosts > 1 else ():
             with contextlib.suppress(MeshError):
-                found.append(api.get(get_actor(name).read.remote(), timeout=REPLY_TIMEOUT_S))
-        return [(content, checkpoints) for content, checkpoints in found if content]
+                backups.append(api.get(get_actor(name).read.remote(), timeout=REPLY_TIMEOUT_S))
+        return [(content, checkpoints) for content, checkpoints in backups if content]
 
     def write(self, statements: list[Statement], checkpoints: Checkpoints) -> None:
         """Send SQL statements and checkpoints to the backups, without waiting."""
@@ -194,16 +199,18 @@ class BackupManager:
         if now - self._checked_at < DISCOVERY_INTERVAL_S:
             return
         self._checked_at = now
-        here = get_runtime_context().get_node_id()
-        others = [node for node in cluster.compatible_node_ids() if node != here]
+        own_node = get_runtime_context().get_node_id()
+        others = [node for node in cluster.compatible_node_ids() if node != own_node]
         self.hosts = len(others) + 1
         for name in [name for name in self._actors if self._nodes[name] not in others or self._has_failed(name)]:
             del self._actors[name], self._nodes[name]
-        free = [name for name in self._names() if name not in self._actors and name not in self._starting]
-        for name, node in zip(free, [one for one in others if one not in self._nodes.values()], strict=False):
+        unused_names = [name for name in self._names() if name not in self._actors and name not in self._starting]
+        for name, node in zip(
+            unused_names, [other for other in others if other not in self._nodes.values()], strict=False
+        ):
             _kill_stale(name)
-            place = NodeAffinitySchedulingStrategy(node)
-            self._starting[name] = _create_backup.options(scheduling_strategy=place).remote(name)
+            on_node = NodeAffinitySchedulingStrategy(node)
+            self._starting[name] = _create_backup.options(scheduling_strategy=on_node).remote(name)
             self._nodes[name] = node
 
     def _names(self) -> list[str]:
@@ -215,7 +222,7 @@ class BackupManager:
             return False
         try:
             api.get(self._calls[name])
-        except Exception:  # after any error, a new backup replaces it
+        except Exception:  # whatever the error was, the backup must be replaced
             kill(self._actors[name])
             return True
         return False

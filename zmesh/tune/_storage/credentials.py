@@ -12,7 +12,7 @@ from zmesh._base.urls import without_credentials
 from zmesh._runs.settings import RunConfig
 
 FILESYSTEM_FILE = ".filesystem"
-SET_ASIDE: Any = "set aside"  # the stored placeholder for a filesystem
+FILESYSTEM_PLACEHOLDER: Any = "set aside"  # the stored placeholder for a filesystem
 
 _log = logging.getLogger("zmesh.tune")
 
@@ -20,23 +20,24 @@ _log = logging.getLogger("zmesh.tune")
 def storable_config(config: RunConfig, folder: str) -> RunConfig:
     """Return the config to store in the database.
 
-    A filesystem object pickles its keys, and there is no general way to remove them. It goes to a local file that only
-    this user can read, as does a URL with credentials, so that the experiment can still be restored by its name.
+    A pickled filesystem contains its access keys, and there is no general way to remove them. A filesystem, or a URL
+    with credentials, is therefore written to a local file that only this user can read. That file lets the experiment
+    still be restored by its name.
     """
     config = copy(config)
     if config.storage_filesystem is not None:
-        _set_aside(config, folder)
-        config.storage_path, config.storage_filesystem = None, SET_ASIDE
+        _write_private_file(config, folder)
+        config.storage_path, config.storage_filesystem = None, FILESYSTEM_PLACEHOLDER
     elif (
         isinstance(config.storage_path, str)
         and (url := without_credentials(config.storage_path)) != config.storage_path
     ):
-        _set_aside(config, folder)
+        _write_private_file(config, folder)
         config.storage_path = url
     return config
 
 
-def _set_aside(config: RunConfig, folder: str) -> None:
+def _write_private_file(config: RunConfig, folder: str) -> None:
     content = stored.cloud_dumps((config.storage_path, config.storage_filesystem))
     path = os.path.join(folder, FILESYSTEM_FILE)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
@@ -44,7 +45,7 @@ def _set_aside(config: RunConfig, folder: str) -> None:
 
 
 def with_filesystem(config: RunConfig, folder: str) -> RunConfig:
-    """Return a stored config with the filesystem or URL that `storable_config` has set aside, if this user has it."""
+    """Undo `storable_config`: restore the filesystem or full URL, if this user can read the file that holds it."""
     needs_filesystem = isinstance(config.storage_filesystem, str)
     if not (needs_filesystem or is_url(config.storage_path or "")):
         return config

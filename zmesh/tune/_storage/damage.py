@@ -1,6 +1,6 @@
 """Recognizes checkpoints that a power failure has damaged.
 
-Checkpoints are not synced to disk, so the database may name one whose files are missing, cut short, or filled with
+Checkpoints are not synced to disk, so the database may name one whose files are missing, truncated, or filled with
 zeros. It therefore also stores the size of each file, and which of some sampled blocks hold data. A checksum would mean
 reading everything again, and would reject a checkpoint that the user has edited.
 """
@@ -9,7 +9,7 @@ import os
 
 from zmesh._base.files.local import files_below
 
-KEY_PREFIX = "files:"  # of the rows in the table `study`
+KEY_PREFIX = "files:"  # the key prefix of listings in the `study` table
 SAMPLES = 8  # blocks per file, including the first and the last
 BLOCK_BYTES = 512
 

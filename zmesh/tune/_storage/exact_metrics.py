@@ -1,6 +1,7 @@
 """Stores a report's metrics a second time, as pickles, if JSON would change their values or types.
 
-Earlier releases ignore this table. If one of them repeats a report, the timestamp tells that the row is outdated.
+Earlier releases ignore this table. If one of them repeats an iteration, the new report has another timestamp, so the
+outdated row no longer matches it.
 """
 
 import contextlib
@@ -14,7 +15,7 @@ from zmesh._runs.metrics import PLAIN
 TABLE = """create table if not exists exact_metrics(trial integer, iteration integer, timestamp real, items blob,
     primary key (trial, iteration));"""
 INSERT = "insert or replace into exact_metrics values (?, ?, ?, ?)"
-REPORT_BYTES_MAX = 4 << 20  # a program may report a whole model in every epoch
+REPORT_BYTES_MAX = 4 << 20  # limits the pickles of one report, since a program may report a whole model per epoch
 
 
 def is_json(value: Any) -> bool:
@@ -26,19 +27,19 @@ def is_json(value: Any) -> bool:
 
 def encode(metrics: dict[str, Any]) -> bytes:
     """Pickle each metric separately, so that one that cannot be stored or loaded does not affect the others."""
-    items, room = [], REPORT_BYTES_MAX
+    items, free_bytes = [], REPORT_BYTES_MAX
     for item in metrics.items():
         pickled = _pickled(item)
-        if len(pickled) > room:
+        if len(pickled) > free_bytes:
             pickled = b""
-        room -= len(pickled)
+        free_bytes -= len(pickled)
         items.append((str(item[0]), pickled))
     return stored.dumps(items)
 
 
 def _pickled(value: Any) -> bytes:
     for dumps in (stored.dumps, stored.cloud_dumps):
-        with contextlib.suppress(Exception):  # whatever the user's objects raise
+        with contextlib.suppress(Exception):  # pickling a user's object can raise anything
             return dumps(value)
     return b""
 
@@ -52,7 +53,13 @@ def read(connection: sqlite3.Connection) -> dict[tuple[int, int, float], bytes]:
 
 
 def decode(text: str, encoded: bytes | None, failures: dict[str, str]) -> Any:
-    """Return a report's metrics. Those that must come from the JSON `text` are added to {name: reason}."""
+    """Return a report's metrics.
+
+    Args:
+        text: The metrics as JSON, used for any that cannot be unpickled.
+        encoded: The result of `encode`, or None if the JSON is exact.
+        failures: Receives {name: reason} for each metric that falls back to JSON.
+    """
     if encoded is None:
         return json.loads(text)
     metrics: dict[Any, Any] = {}

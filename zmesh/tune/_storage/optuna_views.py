@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._base.extras import missing_package
 from zmesh._runs.metrics import lookup, score
-from zmesh.tune._execution.session import elapsed_of, metrics_of
+from zmesh.tune._execution.session import elapsed_of, iteration_of, metrics_of, timestamp_of
 from zmesh.tune.experiment import ERROR, PENDING, RUNNING, Trial
 from zmesh.tune.search._variants import is_grid, parts
 from zmesh.tune.search.sample import Categorical, Domain, Float, Function, Integer, Normal
@@ -23,7 +23,7 @@ from zmesh.tune.search.sample import Categorical, Domain, Float, Function, Integ
 if TYPE_CHECKING:
     import optuna
 
-# Optuna counts trials by their numbers, and its rows need IDs of their own.
+# Optuna's trial IDs are the trial numbers. Its other rows need unique IDs too, which the views derive from those.
 TABLES = """
 create table goal(number integer primary key, metric text, path text, direction text);
 create table parameter(number integer primary key, name text, path text, choices text, distribution text);
@@ -79,62 +79,65 @@ def _json_default(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") and not isinstance(value, type) else str(value)
 
 
-def _brief(value: Any) -> Any:
+def _abbreviate(value: Any) -> Any:
     """Convert a value as `_json_default` does, but abbreviate large arrays to their string form."""
     shape = getattr(value, "shape", ())
-    return str(value) if isinstance(shape, tuple) and math.prod(shape) > NUMBERS_MAX else _json_default(value)
+    return str(value) if isinstance(shape, tuple) and math.prod(shape) > MAX_ARRAY_ELEMENTS else _json_default(value)
 
 
-NUMBERS_MAX = 10_000  # larger arrays are abbreviated in a config's JSON; the pickled config is complete
+MAX_ARRAY_ELEMENTS = 10_000  # larger arrays are abbreviated in a config's JSON; the pickled config is complete
 text = json.JSONEncoder(default=_json_default, skipkeys=True).encode
-_brief_text = json.JSONEncoder(default=_brief, skipkeys=True).encode
+_abbreviated_json = json.JSONEncoder(default=_abbreviate, skipkeys=True).encode
 _STRING_OR_CONSTANT = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|Infinity|NaN')
-_CONSTANTS = {"Infinity": "9e999", "NaN": "null"}  # Python's own spellings are not JSON, and SQLite refuses them
+_CONSTANTS = {"Infinity": "9e999", "NaN": "null"}  # SQLite rejects Python's non-standard JSON constants
 
 
-def _strict(encoded: str) -> str:
+def _to_strict_json(encoded: str) -> str:
     """Convert Python's JSON output to strict JSON that SQLite accepts."""
     if "Infinity" not in encoded and "NaN" not in encoded:
         return encoded
-    return _STRING_OR_CONSTANT.sub(lambda found: _CONSTANTS.get(found[0], found[0]), encoded)
+    return _STRING_OR_CONSTANT.sub(lambda match: _CONSTANTS.get(match[0], match[0]), encoded)
 
 
 def config_text(config: Any) -> str:
     """Return the JSON of a config."""
-    return _strict(_brief_text(config))
+    return _to_strict_json(_abbreviated_json(config))
 
 
 def goal_rows(goals: tuple[tuple[str, str], ...]) -> list[tuple[Any, ...]]:
     """Return the rows of `goal`."""
-    ways = {"min": "MINIMIZE", "max": "MAXIMIZE"}
-    return [(number, metric, _path(metric.split("/")), ways[mode]) for number, (metric, mode) in enumerate(goals)]
+    directions = {"min": "MINIMIZE", "max": "MAXIMIZE"}
+    return [
+        (number, metric, _json_path(metric.split("/")), directions[mode]) for number, (metric, mode) in enumerate(goals)
+    ]
 
 
 def parameter_rows(space: Any) -> list[tuple[Any, ...]]:
     """Return the rows of `parameter`: one for each domain or grid in a search space."""
-    found = []
+    rows = []
     for number, (path, part) in enumerate(_sampled_parts(space)):
         if not isinstance(part, Function):
             name = "/".join(map(str, path))
-            found.append((number, name, _path(path), *_distribution(part)))
-    return found
+            rows.append((number, name, _json_path(path), *_distribution(part)))
+    return rows
 
 
 def searcher_rows(searcher: Any) -> list[tuple[Any, ...]]:
-    """Return the rows for ADD_PARAMETER of a space that an OptunaSearch has of its own, if it is one."""
-    own = getattr(getattr(searcher, "searcher", searcher), "_own_distributions", None)  # it may be in a limiter
-    if not own:
+    """Return the rows for ADD_PARAMETER if the searcher is an OptunaSearch with its own search space."""
+    searcher = getattr(searcher, "searcher", searcher)  # unwraps a ConcurrencyLimiter
+    distributions = getattr(searcher, "_own_distributions", None)
+    if not distributions:
         return []
     from optuna.distributions import distribution_to_json
 
     return [
         (
             name,
-            _path([name]),
-            _strict(text(one.choices)) if hasattr(one, "choices") else None,
-            distribution_to_json(one),
+            _json_path([name]),
+            _to_strict_json(text(distribution.choices)) if hasattr(distribution, "choices") else None,
+            distribution_to_json(distribution),
         )
-        for name, one in own.items()
+        for name, distribution in distributions.items()
     ]
 
 
@@ -145,14 +148,14 @@ def _sampled_parts(space: Any) -> Iterator[tuple[tuple[Any, ...], Any]]:
         if not any(list(parts(value)) for value in values):
             yield path, part
             continue
-        inside: dict[tuple[Any, ...], list[Any]] = {}
+        leaves_by_path: dict[tuple[Any, ...], list[Any]] = {}
         for value in values:
-            for at, one in _leaves(value, path):
-                inside.setdefault(at, []).append(one)
-        for at, found in inside.items():
-            joined = _joined(found)
-            if joined is not None:
-                yield at, joined
+            for leaf_path, leaf in _leaves(value, path):
+                leaves_by_path.setdefault(leaf_path, []).append(leaf)
+        for leaf_path, leaves in leaves_by_path.items():
+            domain = _covering_domain(leaves)
+            if domain is not None:
+                yield leaf_path, domain
 
 
 def _leaves(tree: Any, path: tuple[Any, ...]) -> Iterator[tuple[tuple[Any, ...], Any]]:
@@ -164,15 +167,15 @@ def _leaves(tree: Any, path: tuple[Any, ...]) -> Iterator[tuple[tuple[Any, ...],
         yield path, tree
 
 
-def _joined(found: list[Any]) -> Domain | None:
+def _covering_domain(leaves: list[Any]) -> Domain | None:
     """Return one domain that covers what the alternatives of a choice have at one path, or None."""
-    first = found[0]
-    is_one_kind = all(type(one) is type(first) for one in found)
-    if is_one_kind and isinstance(first, Float | Integer) and not isinstance(first, Normal):
-        joined = copy(first)
-        joined.lower, joined.upper = min(one.lower for one in found), max(one.upper for one in found)
-        return joined
-    values = [value for one in found for value in (one.categories if isinstance(one, Categorical) else [one])]
+    first = leaves[0]
+    have_same_type = all(type(leaf) is type(first) for leaf in leaves)
+    if have_same_type and isinstance(first, Float | Integer) and not isinstance(first, Normal):
+        union = copy(first)
+        union.lower, union.upper = min(leaf.lower for leaf in leaves), max(leaf.upper for leaf in leaves)
+        return union
+    values = [value for leaf in leaves for value in (leaf.categories if isinstance(leaf, Categorical) else [leaf])]
     if any(isinstance(value, Domain) for value in values):
         return None
     return Categorical(list({text(value): value for value in values}.values()))
@@ -181,18 +184,24 @@ def _joined(found: list[Any]) -> Domain | None:
 def outcome(trial: Trial, goals: tuple[tuple[str, str], ...]) -> tuple[Any, ...]:
     """Return Optuna's view of a trial: (state, start time, end time, results as JSON or None, last iteration)."""
     rows = trial.rows
-    begun = rows[0][1] - elapsed_of(rows[0]) if rows else None
-    last = rows[-1][0] if rows else None
+    started_at = timestamp_of(rows[0]) - elapsed_of(rows[0]) if rows else None
+    last_iteration = iteration_of(rows[-1]) if rows else None
     if trial.status in (PENDING, RUNNING):
-        return ("RUNNING" if trial.status == RUNNING else "WAITING"), begun, None, None, last
+        return ("RUNNING" if trial.status == RUNNING else "WAITING"), started_at, None, None, last_iteration
     values = [lookup(metrics_of(rows[-1]), metric, None) if rows else None for metric, _ in goals]
-    is_whole = bool(values) and all(score(value, "max") > -inf for value in values)
-    failed = trial.status == ERROR or not is_whole
+    are_finite = bool(values) and all(score(value, "max") > -inf for value in values)
+    failed = trial.status == ERROR or not are_finite
     state = "FAIL" if failed else "PRUNED" if trial.pruned else "COMPLETE"
-    return state, begun, rows[-1][1] if rows else None, _strict(text(values)) if is_whole else None, last
+    return (
+        state,
+        started_at,
+        timestamp_of(rows[-1]) if rows else None,
+        _to_strict_json(text(values)) if are_finite else None,
+        last_iteration,
+    )
 
 
-def _path(keys: Any) -> str:
+def _json_path(keys: Any) -> str:
     """Return a path in the syntax of SQLite's JSON functions."""
     return "$" + "".join(f"[{key}]" if isinstance(key, int) else f'."{key}"' for key in keys)
 
@@ -201,11 +210,13 @@ def _distribution(part: Domain | dict[str, Any]) -> tuple[str | None, str]:
     """Return (choices, distribution) as JSON."""
     if is_grid(part) or isinstance(part, Categorical):
         values = part.categories if isinstance(part, Categorical) else part["grid_search"]  # type: ignore[index]
-        shown = [value if isinstance(value, int | float | str | None) else text(value) for value in values]
-        return _strict(text(values)), text({"name": "CategoricalDistribution", "attributes": {"choices": shown}})
+        labels = [value if isinstance(value, int | float | str | None) else text(value) for value in values]
+        return _to_strict_json(text(values)), text(
+            {"name": "CategoricalDistribution", "attributes": {"choices": labels}}
+        )
     if isinstance(part, Integer):
-        facts = {"log": part.log, "step": 1 if part.log else part.q, "low": part.lower}
-        return None, text({"name": "IntDistribution", "attributes": facts | {"high": part.upper - (part.q == 1)}})
+        attributes = {"log": part.log, "step": 1 if part.log else part.q, "low": part.lower}
+        return None, text({"name": "IntDistribution", "attributes": attributes | {"high": part.upper - (part.q == 1)}})
     low, high, log, step = -inf, inf, False, None
     if isinstance(part, Normal):
         low, high = part.mean - 10 * part.sd, part.mean + 10 * part.sd
@@ -225,20 +236,20 @@ def load_study(connection: sqlite3.Connection) -> "optuna.Study":
         import optuna
     except ImportError:
         raise missing_package("to_optuna()", "Optuna") from None
-    before = optuna.logging.get_verbosity()
+    verbosity = optuna.logging.get_verbosity()
     optuna.logging.set_verbosity(optuna.logging.WARNING)  # Optuna logs each new study
     storage = None
     try:
-        # Not by URL: SQLAlchemy 2.1 decodes the path in it, and 2.0 does not.
+        # Pass a connection instead of a URL, because SQLAlchemy 2.1 percent-decodes the path in a URL and 2.0 does not.
         storage = optuna.storages.RDBStorage("sqlite://", engine_kwargs={"creator": lambda: connection})
         study = optuna.load_study(study_name=None, storage=storage)
         memory = optuna.storages.InMemoryStorage()
-        number = memory.create_new_study(study.directions, study.study_name)
-        for trial in study.trials:  # `add_trial` refuses values that have left their range, as in a population
-            memory.create_new_trial(number, trial)
+        study_id = memory.create_new_study(study.directions, study.study_name)
+        for trial in study.trials:  # `Study.add_trial` would reject the out-of-range values that PBT can produce
+            memory.create_new_trial(study_id, trial)
         return optuna.load_study(study_name=study.study_name, storage=memory)
     finally:
         if storage is not None:
             storage.remove_session()
             storage.engine.dispose()
-        optuna.logging.set_verbosity(before)
+        optuna.logging.set_verbosity(verbosity)

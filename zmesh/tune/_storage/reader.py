@@ -17,10 +17,7 @@ from zmesh._runs.settings import CheckpointConfig
 from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh.exceptions import ConfigError
 from zmesh.tune._storage import exact_metrics
-from zmesh.tune._storage.schema import (
-    FILE,
-    connect_to_read,
-)
+from zmesh.tune._storage.schema import FILE, connect_to_read
 from zmesh.tune.experiment import Trial
 
 _log = logging.getLogger("zmesh.tune")
@@ -83,6 +80,7 @@ def load_trials(
     """Load all trials. Their checkpoints may be in the directory, on another host, or in remote storage.
 
     Args:
+        elsewhere: {(trial number, iteration): checkpoint} for the checkpoints that backups keep in the object store.
         lent: Include the temporary checkpoints of running trials. Only safe if no driver is running the experiment,
             because it would delete them.
         is_uploaded: Whether the checkpoint of a (trial, iteration, timestamp) is complete in remote storage. Only a
@@ -90,7 +88,7 @@ def load_trials(
     """
 
     @cache
-    def remote_folders() -> set[str]:  # databases of earlier releases still name the checkpoints that were dropped
+    def remote_folders() -> set[str]:  # databases of earlier releases also refer to deleted checkpoints
         files = [] if storage is None else storage.files("")
         return {str(parent) for name, _, _ in files for parent in pathlib.PurePath(name).parents}
 
@@ -102,24 +100,24 @@ def load_trials(
     for number, iteration, timestamp, seconds, metrics, path in rows:
         trial = trials[number]
         checkpoint = elsewhere.get((number, iteration))
-        place = f"{trial.folder}/{folder_name(iteration)}"
+        relative_path = f"{trial.folder}/{folder_name(iteration)}"
         if path and is_lent_path(path):
             path = os.path.join(folder, LENT_DIR, os.path.basename(path))
             if lent and is_directory(path):
                 checkpoint = Checkpoint(path)
                 checkpoint.is_lent = True
-        elif path and is_directory(os.path.join(folder, place)):  # the folder may have moved since
-            checkpoint = Checkpoint(os.path.join(folder, place))
+        elif path and is_directory(os.path.join(folder, relative_path)):  # the experiment may have been moved
+            checkpoint = Checkpoint(os.path.join(folder, relative_path))
             checkpoint.is_kept = True
         elif path and checkpoint is None and storage is not None:
             is_complete = is_uploaded is None or is_uploaded(number, iteration, timestamp)
-            if is_complete and os.path.normpath(place) in remote_folders():
-                checkpoint = stored_in(storage.child(place))
+            if is_complete and os.path.normpath(relative_path) in remote_folders():
+                checkpoint = stored_in(storage.child(relative_path))
         values = exact_metrics.decode(metrics, exact.pop((number, iteration, timestamp), None), failures)
         trial.add((iteration, timestamp, seconds, values, checkpoint))
     for name, reason in failures.items():
         _log.warning("the stored metric %r is available only as JSON, with strings for objects: %s", name, reason)
     for trial in trials.values():
         if not trial.is_finished():
-            trial.undo_copy()  # the checkpoint that it borrowed is not stored with it
+            trial.undo_copy()  # a checkpoint that PBT copied from a donor is not stored with this trial
     return list(trials.values())

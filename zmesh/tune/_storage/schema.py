@@ -22,7 +22,7 @@ from zmesh.tune._storage.optuna_views import text
 from zmesh.tune.experiment import Trial
 
 FILE = "study.db"
-FORMAT = 2  # in the table `zmesh_format`, which format 1 lacks
+FORMAT = 2  # stored in the table `zmesh_format`; a database without that table has format 1
 _NO_LOCKS = ("SQLITE_IOERR_LOCK", "SQLITE_IOERR_RDLOCK")
 TABLES = """
 create table study(key text primary key, value blob);
@@ -77,7 +77,7 @@ def connect_to_read(folder: str) -> sqlite3.Connection:
         connection = on_error.enter_context(contextlib.closing(sqlite3.connect(path)))
         try:
             version = format_version(connection)
-        except sqlite3.OperationalError:  # the disk has no locks, or it is read-only and there is a write-ahead log
+        except sqlite3.OperationalError:  # the disk has no locks, or is read-only and holds a write-ahead log
             connection.close()
             connection = on_error.enter_context(contextlib.closing(_copy_in_memory(path)))
             version = format_version(connection)
@@ -89,9 +89,9 @@ def connect_to_read(folder: str) -> sqlite3.Connection:
 def _copy_in_memory(path: str) -> sqlite3.Connection:
     with scratch.folder() as folder:
         copy = shutil.copyfile(path, os.path.join(folder, FILE))
-        for ending in ("-wal", "-journal"):
+        for suffix in ("-wal", "-journal"):
             with contextlib.suppress(FileNotFoundError):
-                shutil.copyfile(path + ending, copy + ending)
+                shutil.copyfile(path + suffix, copy + suffix)
         connection = sqlite3.connect(":memory:")
         with contextlib.closing(sqlite3.connect(copy)) as source:
             connection.deserialize(without_log(source.serialize()))
@@ -131,29 +131,29 @@ def report_row(number: int, row: Any) -> tuple[Any, ...]:
 def pickle_trial(trial: Trial) -> bytes:
     """Pickle the state of a trial, replacing or omitting what cannot be pickled."""
     names = ("name", "folder", "config", "former", "where", "failures", "losses", "begun", "pruned")
-    facts = {name: getattr(trial, name) for name in names}
-    facts["error"] = trial.error
+    state = {name: getattr(trial, name) for name in names}
+    state["error"] = trial.error
     try:
-        return stored.dumps(facts)
-    except Exception:  # functions and classes of the script, or an error that cannot be pickled
+        return stored.dumps(state)
+    except Exception:  # the state contains functions or classes of the script, or an unpicklable error
         if trial.error is not None:
-            facts["error"] = TuneError(f"{type(trial.error).__name__}: {trial.error}")
+            state["error"] = TuneError(f"{type(trial.error).__name__}: {trial.error}")
     try:
-        return stored.cloud_dumps(facts)
-    except Exception:  # refs and actors in the config
-        facts["config"] = _storable(trial.config)
-        facts["former"] = [(until, _storable(config)) for until, config in trial.former]
-        return stored.cloud_dumps(facts)
+        return stored.cloud_dumps(state)
+    except Exception:  # the config contains object refs or actor handles
+        state["config"] = _storable(trial.config)
+        state["former"] = [(until, _storable(config)) for until, config in trial.former]
+        return stored.cloud_dumps(state)
 
 
 def _storable(config: dict[str, Any]) -> dict[str, Any]:
     """Return a config without its unpicklable values. On resume they are taken from the search space."""
-    kept = {}
+    storable = {}
     for key, value in config.items():
         if isinstance(value, dict):
-            kept[key] = _storable(value)
+            storable[key] = _storable(value)
             continue
         with contextlib.suppress(Exception):
             stored.cloud_dumps(value)
-            kept[key] = value
-    return kept
+            storable[key] = value
+    return storable

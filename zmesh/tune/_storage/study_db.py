@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from itertools import chain, count
 from math import inf
 from operator import is_
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from zmesh import stored
@@ -37,6 +37,7 @@ from zmesh._runs.checkpoints import (
 )
 from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
+from zmesh.tune._execution.session import identity_of, iteration_of
 from zmesh.tune._storage import damage, exact_metrics, optuna_views
 from zmesh.tune._storage.backups import DRIVER, BackupManager, Statement, describe_driver, snapshot, was_written_here
 from zmesh.tune._storage.optuna_views import config_text
@@ -61,18 +62,26 @@ from zmesh.tune.search.searcher import _without_limiter
 
 LOCK = ".lock"
 ORIGIN = ".url"  # records the URL of the remote storage, without credentials
-SUPERSEDED_DIR = ".superseded"  # local checkpoints of a history that another host has replaced, and damaged ones
+SUPERSEDED_DIR = ".superseded"  # holds damaged checkpoints, and those that a newer copy of the database lacks
 CHECKPOINT_INTERVAL_S = 10.0  # how often a running trial's latest checkpoint is written; the rest follow at its end
-TABLES_S = 0.5  # delay from writing a checkpoint to the next upload, which covers all trials
+UPLOAD_DELAY_S = 0.5  # delay from writing a checkpoint to the next upload, which covers all trials
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
 LARGE_CONFIG_BYTES = 1 << 20  # warn if the first trial's config is larger
-WARN_S = 60.0  # minimum interval between warnings about write errors
-_SHADOWED = "shadowed:"  # followed by a trial ID; see `restore_searcher_space`
+WARNING_INTERVAL_S = 60.0  # minimum interval between warnings about write errors
+_SHADOWED_PREFIX = "shadowed:"  # a metadata key prefix, followed by a trial ID; see `restore_searcher_space`
 _SET_METADATA = "insert or replace into study values (?, ?)"
 _ADD_LISTING = "insert or ignore into study values (?, ?)"
 
 
 _log = logging.getLogger("zmesh.tune")
+
+
+class _EncodedTrial(NamedTuple):
+    """The columns of a trial's row that are expensive to compute, and the attributes that they were computed from."""
+
+    inputs: tuple[Any, ...]
+    config_json: str
+    pickled_state: bytes
 
 
 class StudyDB:
@@ -94,43 +103,45 @@ class StudyDB:
         self, folder: str, storage: Storage | None = None, *, is_shared: bool = False, is_new: bool = False
     ) -> None:
         self.folder = folder
-        self._writes_best = False
+        self._persists_all_retained = (
+            False  # whether running trials persist all retained checkpoints, not only the latest
+        )
         self._storage = storage
         self._has_started = False  # otherwise the experiment is only being inspected, and nothing is uploaded
         self._is_in_memory = False  # the file could not be created
         self._trial_folders: dict[int, str] = {}
-        # {trial: {(iteration, timestamp): path}} of the written checkpoints that the database names
-        self._named: dict[int, dict[tuple[int, float], str]] = {}
-        self._backlog: list[Statement] = []  # statements that failed, and are repeated ahead of the next ones
+        # {trial: {(iteration, timestamp): path}} for the checkpoints on disk that the database refers to
+        self._checkpoint_paths: dict[int, dict[tuple[int, float], str]] = {}
+        self._backlog: list[Statement] = []  # failed statements, to be retried before the next write
         self._unwritten: dict[Trial, OSError] = {}  # trials whose checkpoints could not be written
         self._uploaded_at = time.monotonic()
-        self._saved: dict[int, int] = {}  # {trial: how many of its reports are written}
-        self._states: dict[int, tuple[Any, tuple[str, bytes]]] = {}  # {trial: (cache key, (config JSON, state))}
-        self._written: dict[int, float] = {}  # {trial: when a checkpoint of it was written, by time.monotonic()}
+        self._saved_report_counts: dict[int, int] = {}  # {trial: how many of its reports are written}
+        self._encoded_trials: dict[int, _EncodedTrial] = {}  # by trial number, for running trials
+        self._checkpoint_written_at: dict[int, float] = {}  # {trial: time.monotonic() of its last checkpoint write}
         self._holders: WeakValueDictionary[str, Checkpoint] = WeakValueDictionary()  # {directory: its checkpoint}
-        self._shadowed: set[str] = set()  # IDs of the trials for which that key has been written
+        self._shadowed: set[str] = set()  # IDs of the trials whose shadowed parameters have been saved
         self._warned_at = -inf
         self._goals: tuple[tuple[str, str], ...] = ()
         if StudyDB.exists_in(folder):
-            with contextlib.suppress(sqlite3.Error):  # `_open` reports it
+            with contextlib.suppress(sqlite3.Error):  # only the format is checked here; `_open` reports other errors
                 connect_to_read(folder).close()
-        copy = None if storage is None or is_new else storage.read(FILE)
-        if storage is not None and copy:
-            check_copy(copy, redact(join(storage.url, FILE)))
-            if not is_intact(copy):
+        remote_copy = None if storage is None or is_new else storage.read(FILE)
+        if storage is not None and remote_copy:
+            check_copy(remote_copy, redact(join(storage.url, FILE)))
+            if not is_intact(remote_copy):
                 if not StudyDB.exists_in(folder):
                     raise ConfigError(
                         f"{redact(join(storage.url, FILE))} is damaged. Resume the run on the host that wrote it"
                     )
-                copy = None
+                remote_copy = None
         try:
             os.makedirs(folder, exist_ok=True)
-            self._lock = open(os.path.join(folder, LOCK), "a+")  # noqa: SIM115 - open as long as the search runs
+            self._lock = open(os.path.join(folder, LOCK), "a+")  # noqa: SIM115 - stays open until `close`
         except OSError as error:
             raise ConfigError(
                 f"cannot write the experiment's results: {error}. Choose a different storage_path"
             ) from None
-        # {(trial, report): checkpoint that other hosts have}
+        # {(trial, iteration): checkpoint} for those that backups keep in the object store
         self._remote_checkpoints: dict[tuple[int, int], Checkpoint] = {}
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._lock.close)
@@ -139,9 +150,9 @@ class StudyDB:
             self._backups = BackupManager(folder) if is_shared else None
             if self._backups is not None:
                 on_error.callback(self._backups.close, forget=False)
-            self._connection = self._open(copy, is_new=is_new)
+            self._connection = self._open(remote_copy, is_new=is_new)
             self._uploader = (
-                None if storage is None else Uploader(folder, storage, copy, self._trial_folders, self._warn)
+                None if storage is None else Uploader(folder, storage, remote_copy, self._trial_folders, self._warn)
             )
             on_error.pop_all()
 
@@ -150,7 +161,7 @@ class StudyDB:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
-                return  # some network disks have no locks
+                return  # some network file systems do not support locks
             self._lock.seek(0)
             owner = self._lock.read()
             self._lock.close()
@@ -158,7 +169,7 @@ class StudyDB:
                 f"the experiment in {self.folder} is already running ({owner}). Use tune.ExperimentAnalysis to read "
                 "its results"
             ) from None
-        with contextlib.suppress(OSError):  # on a full disk, the lock works without the name of its owner
+        with contextlib.suppress(OSError):  # the owner's name is only for error messages, and the disk may be full
             self._lock.truncate(0)
             os.write(self._lock.fileno(), f"process {os.getpid()} on {socket.gethostname()}".encode())
 
@@ -182,17 +193,17 @@ class StudyDB:
         if url != location:
             _replace_file(str(origin), location.encode())
 
-    def _open(self, copy: bytes | None, *, is_new: bool) -> sqlite3.Connection:
+    def _open(self, remote_copy: bytes | None, *, is_new: bool) -> sqlite3.Connection:
         """Open the local database, first replacing it with a newer backup if the experiment continued elsewhere.
 
         Copies are ordered by creation time (`application_id`), then by the number of starts (`user_version`), and
         then by their latest report.
         """
         path = os.path.join(self.folder, FILE)
-        has_history = bool(copy) or (exists(path) and os.path.getsize(path) > 0)
+        has_history = bool(remote_copy) or (exists(path) and os.path.getsize(path) > 0)
         try:
             connection = connect(path)
-            ours = tuple(
+            local_version = tuple(
                 connection.execute(f"pragma {name}").fetchone()[0] for name in ("application_id", "user_version")
             )
             copies = [] if self._backups is None else self._backups.read()
@@ -207,30 +218,35 @@ class StudyDB:
                         "afresh, choose a different name",
                         self.folder,
                     )
-            if copy:
-                copies.append((copy, {}))
+            if remote_copy:
+                copies.append((remote_copy, {}))
             for content, checkpoints in [] if is_new else copies:
-                version = tuple(int.from_bytes(content[at : at + 4]) for at in (68, 60))  # Source: SQLite's format
-                if version > ours or (version == ours and _is_ahead(content, connection)):
+                # SQLite's file header has `application_id` at offset 68 and `user_version` at offset 60.
+                version = tuple(int.from_bytes(content[offset : offset + 4]) for offset in (68, 60))
+                if version > local_version or (version == local_version and _is_ahead(content, connection)):
                     with contextlib.closing(connection):
                         check_copy(content, f"another host's copy of {path}")
-                        if any(ours):
+                        if any(local_version):
                             _move_superseded_checkpoints(self.folder, connection, content)
                     _replace_database(path, content)
-                    connection, ours = connect(path), version
-                if version == ours:
+                    connection, local_version = connect(path), version
+                if version == local_version:
                     for trial, kept in checkpoints.items():
-                        self._remote_checkpoints |= {(trial, at): one for at, one in kept.items()}
-        except sqlite3.Error as error:  # as on a full disk
+                        self._remote_checkpoints |= {
+                            (trial, iteration): checkpoint for iteration, checkpoint in kept.items()
+                        }
+        except sqlite3.Error as error:  # for example, the disk is full
             if has_history:  # starting afresh would replace its checkpoints
                 raise ConfigError(f"cannot open {path} to resume the run: {error}") from error
             self._warn(error)
-            connection, ours, self._is_in_memory = connect(":memory:"), (0, 0), True
-        if not any(ours):
-            marks = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
-            connection.executescript(f"begin; {TABLES} {exact_metrics.TABLE} {optuna_views.TABLES} {marks} commit")
+            connection, local_version, self._is_in_memory = connect(":memory:"), (0, 0), True
+        if not any(local_version):
+            version_pragmas = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
+            connection.executescript(
+                f"begin; {TABLES} {exact_metrics.TABLE} {optuna_views.TABLES} {version_pragmas} commit"
+            )
             connection.execute("insert into studies values (1, ?)", (os.path.basename(self.folder),))
-        # format 1 differs only in the names in its pickles, which are still understood
+        # Format 1 needs no conversion. It differs only in the names in its pickles, which can still be loaded.
         if format_version(connection) < FORMAT:
             try:
                 connection.executescript(f"begin; create table zmesh_format as select {FORMAT} as version; commit")
@@ -264,7 +280,7 @@ class StudyDB:
         return 1 if self._backups is None else self._backups.hosts
 
     def close(self, *, forget: bool = True, failure: BaseException | None = None) -> None:
-        """Repeat failed writes, finish uploads, close the database and release the lock.
+        """Retry failed writes, finish uploads, close the database and release the lock.
 
         Args:
             forget: Whether to discard the backups on other hosts.
@@ -276,7 +292,7 @@ class StudyDB:
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(self._lock.close)
             cleanup.callback(disconnect, self._connection)
-            if self._backups is not None:  # otherwise it was only inspected
+            if self._backups is not None:  # otherwise the experiment was only inspected
                 cleanup.callback(self._backups.close, forget=forget)
                 cleanup.callback(self._remove_work_folders)
             if self._uploader is not None:
@@ -306,7 +322,7 @@ class StudyDB:
             if self._is_in_memory:
                 _replace_database(os.path.join(self.folder, FILE), snapshot(self._connection))
         except OSError as caught:  # a local search without checkpoints returns all its results, so a warning suffices
-            if self._storage is not None or self._named:
+            if self._storage is not None or self._checkpoint_paths:
                 error = error or caught
         if self._uploader is None or not self._has_started:
             return error
@@ -315,7 +331,7 @@ class StudyDB:
     def _remove_work_folders(self) -> None:
         with contextlib.suppress(OSError):  # a missing or read-only directory must not lose the results
             for entry in list(os.scandir(self.folder)):
-                if entry.name.startswith(".work-"):  # where trials of this host have worked
+                if entry.name.startswith(".work-"):  # scratch directories, marker files and lent checkpoints
                     shutil.rmtree(entry.path) if entry.is_dir() else os.unlink(entry.path)
 
     def maintain(self) -> None:
@@ -347,24 +363,24 @@ class StudyDB:
         """
         return load_settings(self._connection)
 
-    def set_metadata(self, **facts: Any) -> None:
+    def set_metadata(self, **values: Any) -> None:
         """Store experiment-wide values.
 
         Raises:
             Exception: A value cannot be pickled.
         """
-        rows = [(key, stored.cloud_dumps(value)) for key, value in facts.items()]
+        rows = [(key, stored.cloud_dumps(value)) for key, value in values.items()]
         self._backlog = [  # a searcher's state can be large, and is saved often
             (statement, earlier)
             for statement, earlier in self._backlog
-            if statement != _SET_METADATA or any(key not in facts for key, _ in earlier)
+            if statement != _SET_METADATA or any(key not in values for key, _ in earlier)
         ]
         self._write([(_SET_METADATA, rows)])
 
     def save_checkpoint_config(self, config: dict[str, Any]) -> None:
         """Store the CheckpointConfig fields. With a score metric, running trials persist all retained checkpoints."""
         self.set_metadata(checkpoints=config)
-        self._writes_best = config["checkpoint_score_attribute"] is not None
+        self._persists_all_retained = config["checkpoint_score_attribute"] is not None
 
     def save_search_space(self, space: Any) -> None:
         """Store the search space in the form that Optuna reads."""
@@ -377,14 +393,16 @@ class StudyDB:
             self._write([(optuna_views.ADD_PARAMETER, rows)])
         shadowed = getattr(_without_limiter(searcher), "_shadowed", {})
         if new := shadowed.keys() - self._shadowed:
-            self.set_metadata(**{_SHADOWED + trial_id: shadowed[trial_id] for trial_id in new})
+            self.set_metadata(**{_SHADOWED_PREFIX + trial_id: shadowed[trial_id] for trial_id in new})
             self._shadowed |= new
 
     def restore_searcher_space(self, searcher: Any) -> None:
         """Give an OptunaSearch the parameters of earlier trials that their configs do not contain."""
         shadowed = getattr(_without_limiter(searcher), "_shadowed", {})
         shadowed |= {
-            key.removeprefix(_SHADOWED): value for key, value in self.metadata().items() if key.startswith(_SHADOWED)
+            key.removeprefix(_SHADOWED_PREFIX): value
+            for key, value in self.metadata().items()
+            if key.startswith(_SHADOWED_PREFIX)
         }
 
     def save(self, trials: Iterable[Trial], goals: tuple[tuple[str, str], ...] = ()) -> None:
@@ -397,13 +415,13 @@ class StudyDB:
         rows, reports, repeated, exact, listings = [], [], [], [], []
         checkpoints: dict[int, dict[int, Checkpoint]] = {}
         for trial in trials:
-            first = 0 if trial.repeats else self._saved.get(trial.number, 0)
+            first = 0 if trial.repeats else self._saved_report_counts.get(trial.number, 0)
             self._trial_folders[trial.number] = trial.folder
-            new = [report_row(trial.number, row) for row in trial.rows[first:]]
+            new_reports = [report_row(trial.number, row) for row in trial.rows[first:]]
             if trial.repeats:
                 repeated.append((trial.number,))
-                new = self._with_written_checkpoints(trial, new)
-            reports += new
+                new_reports = self._with_written_checkpoints(trial, new_reports)
+            reports += new_reports
             for iteration, timestamp, _, _, checkpoint in trial.rows[first:]:
                 if checkpoint is not None and checkpoint.is_lent:
                     listings += _listing_rows(checkpoint, trial.number, iteration, timestamp)
@@ -412,9 +430,9 @@ class StudyDB:
                 for iteration, timestamp, _, metrics, _ in trial.rows[first:]
                 if not exact_metrics.is_json(metrics)
             ]
-            facts = optuna_views.outcome(trial, goals)
-            rows.append((trial.number, trial.trial_id, trial.status, *self._config_and_state(trial), *facts))
-            self._saved[trial.number] = len(trial.rows)
+            outcome = optuna_views.outcome(trial, goals)
+            rows.append((trial.number, trial.trial_id, trial.status, *self._config_and_state(trial), *outcome))
+            self._saved_report_counts[trial.number] = len(trial.rows)
             trial.repeats = False
             if self._backups is not None and trial.kept:
                 checkpoints[trial.number] = _backup_checkpoints(trial)
@@ -433,16 +451,16 @@ class StudyDB:
         self._write(statements, checkpoints)
 
     def _with_written_checkpoints(self, trial: Trial, reports: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-        """Keep naming checkpoints that retention has dropped, but whose successors have not been written yet."""
-        named = self._named.get(trial.number, {})
+        """Keep referring to checkpoints that retention has dropped, until their successors have been written."""
+        paths = self._checkpoint_paths.get(trial.number, {})
         return [
-            (number, iteration, timestamp, seconds, metrics, path or named.get((iteration, timestamp)))
+            (number, iteration, timestamp, seconds, metrics, path or paths.get((iteration, timestamp)))
             for number, iteration, timestamp, seconds, metrics, path in reports
         ]
 
     def _config_and_state(self, trial: Trial) -> tuple[str, bytes]:
         """Return (config as JSON, pickled state). They are cached, because most trials finish with both unchanged."""
-        key: tuple[Any, ...] = (
+        inputs = (
             trial.config,
             trial.where,
             trial.failures,
@@ -450,19 +468,21 @@ class StudyDB:
             trial.begun,
             trial.pruned,
             trial.error,
+            trial.former or None,
         )
-        key += (trial.former or None,)
-        known = self._states.pop(trial.number, None)
-        is_known = known is not None and all(map(is_, known[0], key))
-        made = known[1] if known is not None and is_known else (config_text(trial.config), pickle_trial(trial))
-        if trial.number == 0 and known is None and len(made[1]) > LARGE_CONFIG_BYTES:
+        cached = self._encoded_trials.pop(trial.number, None)
+        if cached is not None and all(map(is_, cached.inputs, inputs)):
+            encoded = cached
+        else:
+            encoded = _EncodedTrial(inputs, config_text(trial.config), pickle_trial(trial))
+        if trial.number == 0 and cached is None and len(encoded.pickled_state) > LARGE_CONFIG_BYTES:
             _log.warning(
                 "each trial's config is %d MB; use tune.with_parameters to store large values only once",
-                len(made[1]) >> 20,
+                len(encoded.pickled_state) >> 20,
             )
         if trial.status == RUNNING:
-            self._states[trial.number] = key, made
-        return made
+            self._encoded_trials[trial.number] = encoded
+        return encoded.config_json, encoded.pickled_state
 
     def _write(self, statements: list[Statement], checkpoints: dict[int, dict[int, Checkpoint]] | None = None) -> bool:
         """Run statements in one transaction and send them to the backups. Return whether the local write succeeded."""
@@ -476,7 +496,8 @@ class StudyDB:
         except sqlite3.Error as error:
             with contextlib.suppress(sqlite3.Error):
                 self._connection.rollback()
-            if isinstance(error, sqlite3.OperationalError):  # the disk may recover, whereas a value stays too large
+            # A disk error may be temporary. Other errors, such as an oversized value, would recur on every retry.
+            if isinstance(error, sqlite3.OperationalError):
                 self._backlog += [(statement, rows) for statement, rows in statements if rows]
             self._warn(error)
             return False
@@ -484,7 +505,7 @@ class StudyDB:
         return True
 
     def _warn(self, error: BaseException) -> None:
-        if time.monotonic() - self._warned_at > WARN_S:
+        if time.monotonic() - self._warned_at > WARNING_INTERVAL_S:
             self._warned_at = time.monotonic()
             _log.warning("cannot save the run to %s; continuing anyway: %s", redact(self.location), error)
 
@@ -492,8 +513,8 @@ class StudyDB:
         """Write a trial's checkpoints to disk: all retained ones if `last`, otherwise the latest periodically."""
         kept = trial.checkpoints()
         now = time.monotonic()
-        if kept and (last or now - self._written.setdefault(trial.number, now) >= CHECKPOINT_INTERVAL_S):
-            self._written[trial.number] = now
+        if kept and (last or now - self._checkpoint_written_at.setdefault(trial.number, now) >= CHECKPOINT_INTERVAL_S):
+            self._checkpoint_written_at[trial.number] = now
             self._unwritten.pop(trial, None)
             try:
                 self._write_checkpoints(trial, kept, last=last)
@@ -507,13 +528,13 @@ class StudyDB:
         """Write new checkpoints, then record them, and only then delete those that retention has dropped."""
         folder = os.path.join(self.folder, trial.folder)
         os.makedirs(folder, exist_ok=True)
-        named = self._named.setdefault(trial.number, {})
+        paths = self._checkpoint_paths.setdefault(trial.number, {})
         changes: list[tuple[str | None, int, int, float]] = []
         listings: list[tuple[str, bytes]] = []
         failure: Exception | None = None
-        for checkpoint, index in kept if last or self._writes_best else kept[-1:]:
-            report = trial.rows[index][:2]
-            if report in named and checkpoint.is_kept:  # possibly in remote storage only
+        for checkpoint, index in kept if last or self._persists_all_retained else kept[-1:]:
+            report = identity_of(trial.rows[index])
+            if report in paths and checkpoint.is_kept:  # already written, although possibly only to remote storage
                 continue
             path = os.path.join(folder, folder_name(report[0]))
             if self._holders.get(path, checkpoint) is not checkpoint:  # the trial resumed from an earlier iteration
@@ -524,21 +545,22 @@ class StudyDB:
                 self._warn(error)
                 failure = failure if isinstance(failure, OSError) else error
                 continue
-            self._holders[path], named[report] = checkpoint, path
+            self._holders[path], paths[report] = checkpoint, path
             changes.append((path, trial.number, *report))
             listings += _listing_rows(checkpoint, trial.number, *report)
-        retained = {trial.rows[index][:2] for _, index in kept}
-        # Otherwise the controller saves a finished trial together with the reports of others that decided its end.
-        if not last or named.keys() - retained:
+        retained = {identity_of(trial.rows[index]) for _, index in kept}
+        # Saving a finished trial is left to the controller, unless checkpoints are about to be deleted. The controller
+        # saves it in one transaction with the other trials' reports, on which the decision to stop it was based.
+        if not last or paths.keys() - retained:
             self.save([trial], self._goals)
         elif self._backups is not None:  # the backups must reference the objects before the driver releases them
             self._backups.write([], {trial.number: _backup_checkpoints(trial)})
-        for report in named.keys() - retained if failure is None else ():
-            del named[report]
+        for report in paths.keys() - retained if failure is None else ():
+            del paths[report]
             changes.append((None, trial.number, *report))
         update = "update report set checkpoint = ? where trial = ? and iteration = ? and timestamp = ?"
         is_recorded = self._write([(update, changes), (_ADD_LISTING, listings)])
-        self._uploaded_at = min(self._uploaded_at, time.monotonic() - CHECKPOINT_INTERVAL_S + TABLES_S)
+        self._uploaded_at = min(self._uploaded_at, time.monotonic() - CHECKPOINT_INTERVAL_S + UPLOAD_DELAY_S)
         for checkpoint, _ in kept if last else ():
             checkpoint.release()
         if isinstance(failure, OSError):
@@ -567,26 +589,32 @@ class StudyDB:
         self._goals = load_goals(self._connection)
         for trial in trials:
             self._trial_folders[trial.number] = trial.folder
-            self._named[trial.number] = {
-                trial.rows[at][:2]: os.path.join(self.folder, trial.folder, folder_name(trial.rows[at][0]))
-                for checkpoint, at in trial.checkpoints()
+            self._checkpoint_paths[trial.number] = {
+                identity_of(trial.rows[index]): os.path.join(
+                    self.folder, trial.folder, folder_name(iteration_of(trial.rows[index]))
+                )
+                for checkpoint, index in trial.checkpoints()
                 if checkpoint.is_kept
             }
         if self._uploader is not None:
             self._uploader.add_missing(trials)
-        self._saved = {trial.number: len(trial.rows) for trial in trials}
-        kept = (one for trial in trials for one, _ in trial.checkpoints() if one.is_kept)
-        self._holders.update({str(one.location): one for one in kept})
+        self._saved_report_counts = {trial.number: len(trial.rows) for trial in trials}
+        kept = (checkpoint for trial in trials for checkpoint, _ in trial.checkpoints() if checkpoint.is_kept)
+        self._holders.update({str(checkpoint.location): checkpoint for checkpoint in kept})
         for trial in trials:
-            was_shared = any((trial.number, trial.rows[at][0]) in self._remote_checkpoints for at in trial.kept)
-            if (was_shared or trial.is_finished()) and not all(one.is_kept for one, _ in trial.checkpoints()):
-                self.persist_checkpoints(trial, last=True)  # the program was killed first, or its folder is lost
+            was_shared = any(
+                (trial.number, iteration_of(trial.rows[index])) in self._remote_checkpoints for index in trial.kept
+            )
+            if (was_shared or trial.is_finished()) and not all(
+                checkpoint.is_kept for checkpoint, _ in trial.checkpoints()
+            ):
+                self.persist_checkpoints(trial, last=True)  # the driver died before writing them, or its disk was lost
             if was_shared:
-                self._share_again(trial)
+                self._replicate_checkpoints(trial)
         return trials
 
     def _set_aside_damaged_checkpoints(self) -> None:
-        """Move away the latest checkpoints of each unfinished trial until one is intact. Backups may replace them."""
+        """Move aside each unfinished trial's latest checkpoints until one is intact. Backups may replace them."""
         reports = "select iteration, timestamp, checkpoint from report where trial = ? order by iteration desc"
         unfinished = self._connection.execute("select number, state from trial where status != ?", (TERMINATED,))
         for number, state in unfinished.fetchall():
@@ -594,26 +622,32 @@ class StudyDB:
                 if recorded is None:
                     continue
                 if is_lent_path(recorded):
-                    place = os.path.join(LENT_DIR, os.path.basename(recorded))
+                    relative_path = os.path.join(LENT_DIR, os.path.basename(recorded))
                 else:
-                    place = os.path.join(stored.loads(state)["folder"], folder_name(iteration))
-                path, key = os.path.join(self.folder, place), damage.key_of(number, iteration, timestamp)
+                    relative_path = os.path.join(stored.loads(state)["folder"], folder_name(iteration))
+                path, key = os.path.join(self.folder, relative_path), damage.key_of(number, iteration, timestamp)
                 if not exists(path):
                     continue
                 row = self._connection.execute("select value from study where key = ?", (key,)).fetchone()
                 if row is None or not (reason := damage.find_damage(path, stored.loads(row[0]))):
                     break
-                target = os.path.join(self.folder, SUPERSEDED_DIR, uuid.uuid4().hex[:8], place)
+                target = os.path.join(self.folder, SUPERSEDED_DIR, uuid.uuid4().hex[:8], relative_path)
                 os.makedirs(os.path.dirname(target))
                 os.rename(path, target)
                 _log.warning("skipping a damaged checkpoint, in which %s. It is now in %s", reason, target)
 
-    def _share_again(self, trial: Trial) -> None:
+    def _replicate_checkpoints(self, trial: Trial) -> None:
         """Replicate an earlier driver's checkpoints to two hosts again, since one of their holders may have failed."""
         assert self._backups is not None
-        kept = [(one, trial.rows[at][0]) for one, at in trial.checkpoints() if one.is_kept]
+        kept = [
+            (checkpoint, iteration_of(trial.rows[index]))
+            for checkpoint, index in trial.checkpoints()
+            if checkpoint.is_kept
+        ]
         try:
-            self._backups.write([], {trial.number: {at: one.shared(min(2, self.hosts)) for one, at in kept}})
+            self._backups.write(
+                [], {trial.number: {iteration: checkpoint.shared(min(2, self.hosts)) for checkpoint, iteration in kept}}
+            )
         except (OSError, MeshError) as error:
             self._warn(error)
 
@@ -624,14 +658,17 @@ def archive_finished_run(folder: str, storage: Storage | None) -> bool:
         with contextlib.closing(StudyDB(folder, storage)) as db:
             ended = db.metadata().get("ended")
         if ended:
-            when = time.strftime("_until_%Y-%m-%d_%H-%M-%S", time.localtime(os.path.getmtime(folder)))
-            endings = chain([when], (f"{when}_{number}" for number in count(2)))  # others may have ended in that second
-            ending = next(
-                one for one in endings if not (exists(folder + one) or (storage and storage.sibling(one).has("")))
+            base_suffix = time.strftime("_until_%Y-%m-%d_%H-%M-%S", time.localtime(os.path.getmtime(folder)))
+            # Several runs of this name may have finished within the same second.
+            suffixes = chain([base_suffix], (f"{base_suffix}_{number}" for number in count(2)))
+            suffix = next(
+                candidate
+                for candidate in suffixes
+                if not (exists(folder + candidate) or (storage and storage.sibling(candidate).has("")))
             )
             if storage is not None:
-                rename_remote(storage, ending, FILE)
-            rename(folder, folder + ending)
+                rename_remote(storage, suffix, FILE)
+            rename(folder, folder + suffix)
             return True
     return False
 
@@ -650,13 +687,13 @@ def _replace_file(path: str, content: bytes) -> None:
 
 
 def _replace_database(path: str, content: bytes) -> None:
-    for ending in ("-wal", "-shm", "-journal"):
-        pathlib.Path(path + ending).unlink(missing_ok=True)
+    for suffix in ("-wal", "-shm", "-journal"):
+        pathlib.Path(path + suffix).unlink(missing_ok=True)
     _replace_file(path, content)
 
 
 def _move_superseded_checkpoints(folder: str, connection: sqlite3.Connection, content: bytes) -> None:
-    """Move aside the checkpoints of reports that a newer copy lacks. They would be taken for those of its reports."""
+    """Move aside the checkpoints of reports that a newer copy lacks, as its own reports may use the same names."""
     reports = "select trial, iteration, timestamp from report"
     with open_copy(content) as copy:
         superseded = set(connection.execute(reports)) - set(copy.execute(reports))
@@ -681,4 +718,8 @@ def _is_ahead(content: bytes, connection: sqlite3.Connection) -> bool:
 
 def _backup_checkpoints(trial: Trial) -> dict[int, Checkpoint]:
     """Return {iteration: checkpoint} for the checkpoints that other hosts can read."""
-    return {trial.rows[at][0]: one for one, at in trial.checkpoints() if not one.is_lent}
+    return {
+        iteration_of(trial.rows[index]): checkpoint
+        for checkpoint, index in trial.checkpoints()
+        if not checkpoint.is_lent
+    }

@@ -1,8 +1,9 @@
 """Copies a run to remote storage in the background.
 
-The remote database names only checkpoints that are completely there, whenever the driver dies or a request fails. An
-upload therefore sends the new checkpoints first, then the database, and only then deletes the checkpoints that the
-database no longer names. What is missing from the local directory says nothing: a resumed run starts with an empty one.
+The remote database must refer only to completely uploaded checkpoints, no matter when the driver dies or a request
+fails. An upload therefore sends the new checkpoints first, then the database, and only then deletes the checkpoints
+that the database no longer refers to. A file is never deleted just because it is missing locally, since a run that
+resumes on another host starts with an empty directory.
 """
 
 import os
@@ -19,11 +20,12 @@ from zmesh.tune._storage.backups import snapshot
 from zmesh.tune._storage.schema import FILE, is_intact, open_copy
 from zmesh.tune.experiment import Trial
 
-RETRY_DELAYS_S = (0.2, 1.0, 4.0)  # between the attempts at a run's last upload; earlier ones are repeated by the next
+# The delays before each retry of a run's final upload. Earlier uploads need no retries, as the next one catches up.
+RETRY_DELAYS_S = (0.2, 1.0, 4.0)
 
 
 class Entry(NamedTuple):
-    """A checkpoint that a database names. The timestamp differs if a trial has repeated the iteration."""
+    """A checkpoint that a database refers to. The timestamp differs if a trial has repeated the iteration."""
 
     trial: int
     iteration: int
@@ -55,7 +57,7 @@ class Uploader:
         if database:
             with open_copy(database) as connection:
                 self._complete = _entries(connection)
-        self._present = set(self._complete)  # also those of which only some files may be there
+        self._present = set(self._complete)  # includes partially uploaded checkpoints
         self._links: dict[Entry, Checkpoint] = {}  # hard links, which retention cannot delete during an upload
         self._artifacts: dict[str, bool] = {}  # {trial directory to upload: whether it has reported checkpoints}
         self._sent: dict[str, tuple[int, int, int]] = {}  # {artifact: (inode, mtime, size) at its last upload}
@@ -72,9 +74,9 @@ class Uploader:
         """Include the local files that an earlier driver did not upload."""
         sizes = {name: size for name, size, _ in self._storage.files("")} if trials else {}
         for entry in [entry for entry in self._complete if entry.trial in self._trial_folders]:
-            place = self._place(entry)
-            names = files_below(os.path.join(self._folder, place))
-            if any(f"{place}/{name}" not in sizes and not name.startswith(".") for name in names):
+            relative_path = self._relative_path(entry)
+            names = files_below(os.path.join(self._folder, relative_path))
+            if any(f"{relative_path}/{name}" not in sizes and not name.startswith(".") for name in names):
                 self._complete.remove(entry)
         for trial in trials:
             names = iter(self._artifacts_in(trial.folder, bool(trial.kept)))
@@ -87,12 +89,14 @@ class Uploader:
         for entry in entries - self._complete:
             if entry in self._links:
                 links[entry] = self._links[entry]
-            elif entry.trial in self._trial_folders and is_directory(path := f"{self._folder}/{self._place(entry)}"):
+            elif entry.trial in self._trial_folders and is_directory(
+                path := f"{self._folder}/{self._relative_path(entry)}"
+            ):
                 links[entry] = linked_copy(path, os.path.join(self._folder, LENT_DIR))
             else:
                 missing.add(entry)
         self._links = links
-        database = _without(snapshot(connection), missing)
+        database = _without_checkpoints(snapshot(connection), missing)
         if self._latest is not None:
             self._latest.cancel()
         self._latest = self._thread.submit(self._upload, database, entries, links)
@@ -116,7 +120,7 @@ class Uploader:
         self._thread.shutdown(cancel_futures=True)
         self._links = {}
 
-    def _place(self, entry: Entry) -> str:
+    def _relative_path(self, entry: Entry) -> str:
         return f"{self._trial_folders[entry.trial]}/{folder_name(entry.iteration)}"
 
     def _artifacts_in(self, folder: str, has_checkpoints: bool) -> list[str]:
@@ -125,7 +129,7 @@ class Uploader:
             f"{folder}/{name}" for name in names if not (has_checkpoints and is_checkpoint_folder(name.split("/")[0]))
         ]
 
-    # In the thread.
+    # The methods below run in the upload thread.
 
     def _upload(self, database: bytes, entries: set[Entry], links: dict[Entry, Checkpoint]) -> OSError | None:
         try:
@@ -140,16 +144,18 @@ class Uploader:
         return None
 
     def _upload_checkpoint(self, entry: Entry, source: str) -> None:
-        place, names = self._place(entry), list(files_below(source))
-        if leftovers := {name for name, _, _ in self._storage.files(place)}:  # an earlier attempt at this iteration
+        relative_path, names = self._relative_path(entry), list(files_below(source))
+        if leftovers := {
+            name for name, _, _ in self._storage.files(relative_path)
+        }:  # from an earlier attempt at this iteration
             database = self._storage.read(FILE)
-            if database and is_intact(database) and (changed := _without(database, {entry})) != database:
+            if database and is_intact(database) and (changed := _without_checkpoints(database, {entry})) != database:
                 self._storage.write(FILE, changed)
-            for name in sorted(leftovers - {f"{place}/{name}" for name in names}):
+            for name in sorted(leftovers - {f"{relative_path}/{name}" for name in names}):
                 self._storage.remove(name)
         self._present.add(entry)
         for name in names:
-            self._storage.upload(os.path.join(source, name), f"{place}/{name}")
+            self._storage.upload(os.path.join(source, name), f"{relative_path}/{name}")
         self._complete.add(entry)
 
     def _remove_dropped(self, entries: set[Entry]) -> None:
@@ -158,7 +164,7 @@ class Uploader:
             for entry in sorted(self._present - entries):
                 self._complete.discard(entry)
                 if entry.trial in self._trial_folders and (entry.trial, entry.iteration) not in in_use:
-                    self._storage.remove(self._place(entry))
+                    self._storage.remove(self._relative_path(entry))
                 self._present.remove(entry)
         except OSError as error:  # nothing is lost, and some buckets forbid deletion
             self._warn(error)
@@ -176,9 +182,9 @@ class Uploader:
     def _upload_artifact(self, name: str) -> None:
         path = os.path.join(self._folder, name)
         info = os.stat(path)
-        if self._sent.get(name) != (mark := (info.st_ino, info.st_mtime_ns, info.st_size)):
+        if self._sent.get(name) != (version := (info.st_ino, info.st_mtime_ns, info.st_size)):
             self._storage.upload(path, name)
-            self._sent[name] = mark
+            self._sent[name] = version
 
 
 def _entries(connection: sqlite3.Connection) -> set[Entry]:
@@ -186,8 +192,8 @@ def _entries(connection: sqlite3.Connection) -> set[Entry]:
     return {Entry(*key) for *key, path in rows if not is_lent_path(path)}
 
 
-def _without(database: bytes, entries: set[Entry]) -> bytes:
-    """Return a serialized database that names no checkpoint for the iterations of some entries."""
+def _without_checkpoints(database: bytes, entries: set[Entry]) -> bytes:
+    """Return a serialized database from which the checkpoints of these entries' iterations have been removed."""
     if not entries:
         return database
     with open_copy(database) as connection:
