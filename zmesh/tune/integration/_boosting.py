@@ -43,12 +43,12 @@ class RoundCallback:
             return cls._booster(model_file=os.path.join(folder, filename or cls.CHECKPOINT_NAME))
 
     def _report_round(
-        self, number: int, available: dict[str, Any], save: Callable[[str], Any] | None, *, is_last: bool = False
+        self, round_index: int, available: dict[str, Any], save: Callable[[str], Any] | None, *, is_last: bool = False
     ) -> tuple[dict[str, Any], bool]:
         """Report a round, counted from 0. Return the metrics and whether a checkpoint was due."""
         metrics = select_metrics(self._metrics, available)
         if self._change is not None:
             metrics = self._change(metrics)
-        saves = (is_last and self._saves_last) or (self._every > 0 and (number + 1) % self._every == 0)
-        self._report(metrics, self._filename, save if saves else None)
-        return metrics, saves
+        is_checkpoint_due = (is_last and self._saves_last) or (self._every > 0 and (round_index + 1) % self._every == 0)
+        self._report(metrics, self._filename, save if is_checkpoint_due else None)
+        return metrics, is_checkpoint_due

@@ -32,7 +32,7 @@ def select_metrics(metrics: Metrics, available: Mapping[str, Any]) -> dict[str, 
             raise ArgumentError(
                 f"cannot report the metric {name!r}; available metrics: {', '.join(available) or 'none yet'}"
             )
-    return {ours: available[theirs] for ours, theirs in wanted.items()}
+    return {reported_name: available[library_name] for reported_name, library_name in wanted.items()}
 
 
 def report_with_file(metrics: dict[str, Any], filename: str, save: Callable[[str], Any] | None) -> None:

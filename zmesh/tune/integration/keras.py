@@ -39,7 +39,7 @@ class ReportCheckpointCallback(Callback):  # type: ignore[misc]  # the library m
 
     def _reporter(self, *, saves: bool) -> Any:
         def report(*arguments: Any, logs: dict[str, Any] | None = None) -> None:
-            available = logs or next((one for one in arguments if isinstance(one, dict)), {})
+            available = logs or next((argument for argument in arguments if isinstance(argument, dict)), {})
             self._report(select_metrics(self._metrics, available), self._filename, self.model.save if saves else None)
 
         return report

@@ -14,16 +14,16 @@ class TuneReportCheckpointCallback(RoundCallback):
     """
 
     CHECKPOINT_NAME = "model.txt"
-    order = 20  # LightGBM calls those with a lower number first
+    order = 20  # LightGBM calls its callbacks in ascending `order`
     _booster = Booster
 
     def __call__(self, env: Any) -> None:
         """Report a round; `env` is LightGBM's CallbackEnv."""
-        found = {}
-        for data, name, *values in env.evaluation_result_list:
+        metrics = {}
+        for dataset, name, *values in env.evaluation_result_list:
             if len(values) == 2:
-                found[f"{data}-{name}"] = values[0]
-            else:  # of `lightgbm.cv`: mean, and deviation at the end
+                metrics[f"{dataset}-{name}"] = values[0]
+            else:  # `lightgbm.cv` gives the mean and the standard deviation over the folds
                 mean, _, deviation, *_ = values
-                found |= {f"{data}-{name}-mean": mean, f"{data}-{name}-stdv": deviation}
-        self._report_round(env.iteration, found, env.model.save_model, is_last=env.iteration == env.end_iteration - 1)
+                metrics |= {f"{dataset}-{name}-mean": mean, f"{dataset}-{name}-stdv": deviation}
+        self._report_round(env.iteration, metrics, env.model.save_model, is_last=env.iteration == env.end_iteration - 1)

@@ -7,8 +7,8 @@ from typing import Any
 from zmesh.tune.integration._reporting import Metrics, report_with_file, select_metrics
 
 # Lightning has two package names with incompatible classes. Use the one that the program imported.
-_IS_OLD = "pytorch_lightning" in sys.modules or not importlib.util.find_spec("lightning")
-package: Any = importlib.import_module("pytorch_lightning" if _IS_OLD else "lightning.pytorch")
+_USES_LEGACY_PACKAGE = "pytorch_lightning" in sys.modules or not importlib.util.find_spec("lightning")
+package: Any = importlib.import_module("pytorch_lightning" if _USES_LEGACY_PACKAGE else "lightning.pytorch")
 
 
 class TuneReportCheckpointCallback(package.Callback):  # type: ignore[misc]  # the library may be missing

@@ -20,10 +20,13 @@ class TuneReportCheckpointCallback(RoundCallback, TrainingCallback):  # type: ig
 
     def after_iteration(self, model: Any, epoch: int, evals_log: dict[str, dict[str, Any]]) -> bool:
         """Report a round. Called by XGBoost."""
-        found = {f"{data}-{name}": values[-1] for data, log in evals_log.items() for name, values in log.items()}
-        for name, (mean, spread) in [(name, one) for name, one in found.items() if isinstance(one, tuple)]:
-            found |= {name: mean, f"{name}-mean": mean, f"{name}-std": spread}  # of `xgboost.cv`
-        self._last = self._report_round(epoch, found, getattr(model, "save_model", None))
+        metrics = {
+            f"{dataset}-{name}": values[-1] for dataset, log in evals_log.items() for name, values in log.items()
+        }
+        # `xgboost.cv` gives the mean and the standard deviation over the folds.
+        for name, (mean, deviation) in [(name, value) for name, value in metrics.items() if isinstance(value, tuple)]:
+            metrics |= {name: mean, f"{name}-mean": mean, f"{name}-std": deviation}
+        self._last = self._report_round(epoch, metrics, getattr(model, "save_model", None))
         return False
 
     def after_training(self, model: Any) -> Any:

@@ -55,12 +55,12 @@ class AsyncHyperBandScheduler(TrialScheduler):
         self.metric, self.mode = metric, mode
         self.time_attr, self._max_t, self._stops_last = time_attr, max_t, stop_last_trials
         self._brackets = [_Bracket(grace_period, max_t, reduction_factor, skipped) for skipped in range(brackets)]
-        self._of: dict[str, _Bracket] = {}  # {trial: its bracket}
+        self._of: dict[str, _Bracket] = {}  # {trial ID: its bracket}
         self._rng = random.Random(0)
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
         """Assign the trial to a random bracket, favoring brackets with more rungs."""
-        if trial.number == 0:  # if this object resumes its run, trials return to their brackets
+        if trial.number == 0:  # if this object is reused to resume its run, trials must get the same brackets again
             self._rng.seed(0)
         weights = [2.718281828 ** len(bracket.rungs) for bracket in self._brackets]
         (self._of[trial.trial_id],) = self._rng.choices(self._brackets, weights)
@@ -70,8 +70,8 @@ class AsyncHyperBandScheduler(TrialScheduler):
         if self.has_all(result):
             return self.STOP
         now, value = lookup(result, self.time_attr), self.score_of(result)
-        goes_on = self._of[trial.trial_id].goes_on(trial.trial_id, now, value, catches_up=self._stops_last)
-        return self.CONTINUE if goes_on else self.STOP
+        continues = self._of[trial.trial_id].record(trial.trial_id, now, value, catches_up=self._stops_last)
+        return self.CONTINUE if continues else self.STOP
 
     def has_all(self, result: dict[str, Any]) -> bool:
         """Return whether the trial has reached `max_t` and must stop."""
@@ -82,7 +82,7 @@ class AsyncHyperBandScheduler(TrialScheduler):
         bracket = self._of.pop(trial.trial_id, None)
         if bracket is not None:
             value = self.score_of(result)
-            bracket.goes_on(trial.trial_id, lookup(result, self.time_attr), value, catches_up=self._stops_last)
+            bracket.record(trial.trial_id, lookup(result, self.time_attr), value, catches_up=self._stops_last)
 
     def on_trial_error(self, study: "Study", trial: "Trial") -> None:
         """Remove the trial from its bracket."""
@@ -109,22 +109,22 @@ class _Bracket:
         while time <= max_t * (1 + 1e-9):
             times.append(time)
             time *= factor
-        # [(time, sorted scores, {trial: None})], the latest first
+        # (time, sorted scores, IDs of the recorded trials) for each rung, from the highest to the lowest
         self.rungs: list[tuple[float, list[float], dict[str, None]]] = [(time, [], {}) for time in reversed(times)]
-        self._kept = 1 - 1 / factor
+        self._kept = 1 - 1 / factor  # the quantile of a rung's scores that a trial must reach to continue
 
-    def goes_on(self, trial: str, now: float, value: float, *, catches_up: bool) -> bool:
+    def record(self, trial: str, now: float, value: float, *, catches_up: bool) -> bool:
         """Record a trial's score at the highest new rung it has reached, and return whether it may continue.
 
         With `catches_up`, that may be a rung that the trial skipped. Ray ties this to `stop_last_trials`.
         """
-        for time, scores, seen in self.rungs:
-            if trial in seen and not catches_up:
+        for time, scores, recorded in self.rungs:
+            if trial in recorded and not catches_up:
                 break
-            if now < time or trial in seen:
+            if now < time or trial in recorded:
                 continue
-            goes_on = not scores or value >= percentile(scores, self._kept)
-            seen[trial] = None
+            continues = not scores or value >= percentile(scores, self._kept)
+            recorded[trial] = None
             insort(scores, value)
-            return goes_on
+            return continues
         return True

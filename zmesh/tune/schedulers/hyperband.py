@@ -59,9 +59,9 @@ class HyperBandScheduler(TrialScheduler):
             reduction_factor,
             stop_last_trials,
         )
-        self._halvings = int(log(max_t * (1 + 1e-9), reduction_factor))  # only part of the stored format
+        self._halvings = int(log(max_t * (1 + 1e-9), reduction_factor))  # unused, but part of the stored format
         self._brackets: list[_Bracket] = []
-        self._of: dict[str, _Bracket] = {}  # {trial: its bracket}, all that have not ended
+        self._of: dict[str, _Bracket] = {}  # {trial ID: its bracket} for the unfinished trials
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
         """Add the trial to the newest bracket, or to a new one if that is full."""
@@ -76,12 +76,14 @@ class HyperBandScheduler(TrialScheduler):
 
     def _cycle(self) -> list[tuple[int, int]]:
         """Return the time of the first comparison and the size of each bracket. Both are rounded as in Ray."""
-        kinds = round(log(self._max_t) / log(self._factor)) + 1
-        times = [time for halvings in range(kinds) if (time := int(self._max_t * self._factor**-halvings))]
-        return [(time, ceil(kinds / (halvings + 1) * self._factor**halvings)) for halvings, time in enumerate(times)]
+        bracket_count = round(log(self._max_t) / log(self._factor)) + 1
+        times = [time for halvings in range(bracket_count) if (time := int(self._max_t * self._factor**-halvings))]
+        return [
+            (time, ceil(bracket_count / (halvings + 1) * self._factor**halvings)) for halvings, time in enumerate(times)
+        ]
 
     def _warn_if_small(self, total: int | None) -> None:
-        """Warn if a search never reaches the bracket that stops the most trials, with which zmesh 0.2 began."""
+        """Warn if a search is too small to reach the most aggressive bracket, which zmesh 0.2 filled first."""
         before_last = sum(size for _, size in self._cycle()[:-1])
         if total is not None and 1 < total <= before_last:
             _log.warning(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._runs.metrics import lookup, percentile
 from zmesh._runs.types import Mode
+from zmesh.tune._execution.session import iteration_of
 from zmesh.tune.schedulers.scheduler import TrialScheduler
 
 if TYPE_CHECKING:
@@ -38,33 +39,33 @@ class MedianStoppingRule(TrialScheduler):
     ) -> None:
         self.metric, self.mode = metric, mode
         self.time_attr, self._grace_period, self._least = time_attr, grace_period, min_samples_required
-        self._seen: dict[str, _Curve] = {}  # {trial: its results so far}
+        self._seen: dict[str, _Curve] = {}  # {trial ID: its results so far}
 
     def on_trial_result(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> str:
         """Stop the trial if it is below the median."""
         now = lookup(result, self.time_attr)
         iteration, results = result.get("training_iteration", 0), [result]
-        mine = self._seen.setdefault(trial.trial_id, _Curve())
-        if 0 < iteration <= mine.iteration:  # the trial has gone back to a checkpoint
-            mine = self._seen[trial.trial_id] = _Curve()
-            results[:0] = [trial.result(at) for at, row in enumerate(trial.rows) if row[0] < iteration]
-        mine.iteration = iteration
+        curve = self._seen.setdefault(trial.trial_id, _Curve())
+        if 0 < iteration <= curve.iteration:  # the trial has resumed from an earlier checkpoint
+            curve = self._seen[trial.trial_id] = _Curve()
+            results[:0] = [trial.result(index) for index, row in enumerate(trial.rows) if iteration_of(row) < iteration]
+        curve.iteration = iteration
         for report in results:
             time = lookup(report, self.time_attr)
-            mine.add(time, self.score_of(report), counts=time >= self._grace_period)
+            curve.add(time, self.score_of(report), counts=time >= self._grace_period)
         if now < self._grace_period:
             return self.CONTINUE
-        others = [one.mean_until(now) for one in self._seen.values() if one is not mine and one.latest >= now]
-        others = [mean for mean in others if mean > -inf]
-        if len(others) < self._least or not others:
+        means = [other.mean_until(now) for other in self._seen.values() if other is not curve and other.latest >= now]
+        means = [mean for mean in means if mean > -inf]
+        if len(means) < self._least or not means:
             return self.CONTINUE
-        return self.CONTINUE if mine.best >= percentile(sorted(others), 0.5) else self.STOP
+        return self.CONTINUE if curve.best >= percentile(sorted(means), 0.5) else self.STOP
 
 
 class _Curve:
     """The results of a trial, with their running sums."""
 
-    iteration = 0  # of the latest result
+    iteration = 0  # the training iteration of the latest result
 
     def __init__(self) -> None:
         self.best = self.latest = -inf

@@ -83,10 +83,10 @@ class PopulationBasedTraining(TrialScheduler):
         self.time_attr, self._interval, self._burn_in = time_attr, perturbation_interval, burn_in_period
         self._mutations, self._explore_more = hyperparam_mutations or {}, custom_explore_fn
         self._fraction, self._resample, self._factors = quantile_fraction, resample_probability, perturbation_factors
-        self._compared_at: dict[str, float] = {}  # {trial: time of its last comparison}
-        self._scores: dict[str, list[float]] = {}  # {trial: its score at each comparison}
+        self._compared_at: dict[str, float] = {}  # {trial ID: time of its last comparison}
+        self._scores: dict[str, list[float]] = {}  # {trial ID: its score at each comparison}
         self._synch = synch
-        self._ready: dict[str, None] = {}  # {trial: None} for trials that may resume after a synchronous comparison
+        self._ready: dict[str, None] = {}  # IDs of the trials that may resume after a synchronous comparison
         self._rng = random.Random(0)
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
@@ -100,18 +100,18 @@ class PopulationBasedTraining(TrialScheduler):
 
     def on_trial_result(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> str:
         """Compare the trial if that is due. It is paused to switch configs or to let other trials run."""
-        if not self._note(trial.trial_id, result):
+        if not self._record_if_due(trial.trial_id, result):
             return self.CONTINUE
         if self._synch:
             return self.PAUSE
         worst, best = self._quantiles(len(self._scores[trial.trial_id]))
         if trial.trial_id in worst:
-            donors = [one for one in study.trials if one.trial_id in best and one.checkpoint is not None]
+            donors = [other for other in study.trials if other.trial_id in best and other.checkpoint is not None]
             if donors:
                 donor = self._rng.choice(donors)
-                self._copy(trial, donor)
+                self._copy_from_donor(trial, donor)
                 return self.PAUSE
-            if not any(one.checkpoint for one in study.trials):
+            if not any(other.checkpoint for other in study.trials):
                 return self.PAUSE  # pausing fails the trial; without checkpoints PBT would silently do nothing
         return self.PAUSE if study.has_waiting else self.CONTINUE
 
@@ -120,21 +120,21 @@ class PopulationBasedTraining(TrialScheduler):
         if not self._synch:
             return paused[0]
         if not self._ready and not study.running:
-            least = min(len(self._scores[trial.trial_id]) for trial in paused)  # after a restore some are ahead
-            due = [trial for trial in paused if len(self._scores[trial.trial_id]) == least]
-            ordered = sorted(paused, key=lambda trial: self._scores[trial.trial_id][least - 1])
-            count = self._count(len(ordered))
+            comparisons = min(len(self._scores[trial.trial_id]) for trial in paused)  # some are ahead after a restore
+            due = [trial for trial in paused if len(self._scores[trial.trial_id]) == comparisons]
+            ordered = sorted(paused, key=lambda trial: self._scores[trial.trial_id][comparisons - 1])
+            count = self._quantile_size(len(ordered))
             donors = [trial for trial in ordered[len(ordered) - count :] if trial in due]
             for trial in ordered[:count]:
                 if donors and trial in due:
-                    self._copy(trial, self._rng.choice(donors))
+                    self._copy_from_donor(trial, self._rng.choice(donors))
             self._ready = {trial.trial_id: None for trial in due}
         chosen = next((trial for trial in paused if trial.trial_id in self._ready), None)
         if chosen is not None:
             del self._ready[chosen.trial_id]
         return chosen
 
-    def _copy(self, trial: "Trial", donor: "Trial") -> None:
+    def _copy_from_donor(self, trial: "Trial", donor: "Trial") -> None:
         """Continue a trial from the donor's state, which may be at an earlier iteration."""
         # Rank the copy just below the donor, so that other trials prefer the donor.
         *past, last = self._scores[donor.trial_id]
@@ -144,7 +144,7 @@ class PopulationBasedTraining(TrialScheduler):
 
     def on_trial_restored(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
         """Record the score without perturbing the trial."""
-        self._note(trial.trial_id, result)
+        self._record_if_due(trial.trial_id, result)
 
     def was_paused(self, trial: "Trial") -> bool:
         """Return whether the trial is waiting for a synchronous comparison."""
@@ -152,7 +152,7 @@ class PopulationBasedTraining(TrialScheduler):
             return False
         return bool(lookup(trial.last_result, self.time_attr) == self._compared_at[trial.trial_id])
 
-    def _note(self, trial_id: str, result: dict[str, Any]) -> bool:
+    def _record_if_due(self, trial_id: str, result: dict[str, Any]) -> bool:
         """Record a trial's score if a comparison is due, and return whether it is."""
         now = lookup(result, self.time_attr)
         if now - self._compared_at[trial_id] < self._interval:
@@ -170,46 +170,46 @@ class PopulationBasedTraining(TrialScheduler):
         """
         scores = {trial: past[comparison - 1] for trial, past in self._scores.items() if len(past) >= comparison}
         ordered = sorted(scores, key=lambda trial: scores[trial])
-        count = self._count(len(ordered))
+        count = self._quantile_size(len(ordered))
         worst, best = ordered[:count], ordered[len(ordered) - count :]
         if comparison > 1 and 2 * len(scores) < len(self._scores):
-            before = self._quantiles(comparison - 1)
-            return worst + before[0], best or before[1]
+            previous_worst, previous_best = self._quantiles(comparison - 1)
+            return worst + previous_worst, best or previous_best
         return worst, best
 
-    def _count(self, trials: int) -> int:
+    def _quantile_size(self, trials: int) -> int:
         """Return the size of the top and bottom quantiles for a number of trials."""
         return min(math.ceil(trials * self._fraction), trials // 2)
 
     def explore(self, config: dict[str, Any]) -> dict[str, Any]:
         """Return a mutated copy of a config."""
-        changed = self._mutate(config, self._mutations)
+        mutated = self._mutate(config, self._mutations)
         if self._explore_more is None:
-            return changed
-        explored = self._explore_more(_deep_copy(changed))
+            return mutated
+        explored = self._explore_more(_deep_copy(mutated))
         if explored is None:
             raise ConfigError("custom_explore_fn must return the new config; got None")
         return explored
 
     def _mutate(self, config: dict[str, Any], mutations: dict[str, Any]) -> dict[str, Any]:
-        changed = dict(config)
+        mutated = dict(config)
         for key, values in mutations.items():
             old = config.get(key)
             if isinstance(values, dict):
-                changed[key] = self._mutate(old or {}, values)
+                mutated[key] = self._mutate(old or {}, values)
             elif self._rng.random() < self._resample or old is None:
-                changed[key] = self._draw(values)
+                mutated[key] = self._draw(values)
             elif isinstance(values, list | tuple):
-                place = (
+                index = (
                     values.index(old) + self._rng.choice((-1, 1)) if old in values else self._rng.randrange(len(values))
                 )
-                changed[key] = values[min(max(place, 0), len(values) - 1)]
+                mutated[key] = values[min(max(index, 0), len(values) - 1)]
             elif isinstance(old, int | float) and not isinstance(old, bool):
                 value = old * self._rng.choice(self._factors)
-                changed[key] = round(value) if isinstance(old, int) else value
+                mutated[key] = round(value) if isinstance(old, int) else value
             else:
-                changed[key] = self._draw(values)
-        return changed
+                mutated[key] = self._draw(values)
+        return mutated
 
     def _draw(self, values: Any) -> Any:
         if isinstance(values, dict):
@@ -239,5 +239,5 @@ def _deep_copy(value: Any) -> Any:
         return {key: _deep_copy(item) for key, item in value.items()}
     try:
         return copy.deepcopy(value)
-    except TypeError:  # such as a module
+    except TypeError:  # for example, a module cannot be copied
         return value

@@ -13,7 +13,7 @@ from zmesh.tune.search._variants import is_grid, parts
 from zmesh.tune.search.sample import Categorical, Domain
 
 Description = tuple[str, str]  # (name, fingerprint). The fingerprint is "" if it would not cover the whole object.
-_PATH_PREFIX = "path:"  # of a name that is a file's, and not that of a type or function
+_PATH_PREFIX = "path:"  # distinguishes file names from the names of types and functions
 
 
 def describe_objects(space: Any) -> dict[str, list[Description]]:
@@ -44,10 +44,11 @@ def _describe(value: Any) -> Description:
 
 
 def have_changed(before: list[Description], now: list[Description]) -> bool | None:
-    """Return whether a parameter's objects were reordered or replaced by other kinds, or None if that is uncertain.
+    """Return whether a parameter's objects were reordered or replaced by other types, or None if that is uncertain.
 
-    A different fingerprint or file name alone proves nothing: a network has other initial weights in each run, pickling
-    makes a strided array contiguous, and a temporary path has a random name. It does if it was at another position.
+    A different fingerprint or file name alone does not prove a change: a neural network has new initial weights in each
+    run, pickling makes a strided array contiguous, and a temporary path has a random name. It counts as a change only
+    if the earlier run had the same fingerprint or file name at another position.
     """
     if len(before) != len(now):
         return True

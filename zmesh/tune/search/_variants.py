@@ -77,7 +77,7 @@ def grid_points(space: Any) -> Iterator[Any]:
         point = space
         for (path, _), value in zip(reversed(grids), values, strict=True):
             point = replaced(point, path, value)
-        yield from grid_points(point)  # a value may hold grids itself
+        yield from grid_points(point)  # a grid value may contain further grids
 
 
 def draw(space: Any, rng: random.Random) -> Any:
@@ -91,11 +91,11 @@ def draw(space: Any, rng: random.Random) -> Any:
     for _ in range(PASSES_MAX):
         waiting = functions
         functions = []
-        for path, one in waiting:
+        for path, domain in waiting:
             try:
-                value = one.function(_ConfigView(config))
+                value = domain.function(_ConfigView(config))
             except _UnresolvedError:
-                functions.append((path, one))
+                functions.append((path, domain))
             else:
                 config = replaced(config, path, _fill(value, path, rng, functions))
         if not functions:
@@ -107,9 +107,9 @@ def draw(space: Any, rng: random.Random) -> Any:
 def sample_outside_grids(space: Any, rng: random.Random) -> Any:
     """Sample the domains that are outside all grids and do not depend on a grid value."""
     domains = [(path, part) for path, part in parts(space) if not is_grid(part)]
-    for path, one in sorted(domains, key=lambda domain: isinstance(domain[1], Function)):
+    for path, domain in sorted(domains, key=lambda entry: isinstance(entry[1], Function)):
         with contextlib.suppress(_UnresolvedError):
-            value = one.function(_ConfigView(space)) if isinstance(one, Function) else one
+            value = domain.function(_ConfigView(space)) if isinstance(domain, Function) else domain
             space = replaced(space, path, _fill(value, path, rng, []))
     return space
 
@@ -142,7 +142,7 @@ def replaced(tree: Any, path: tuple[Any, ...], value: Any) -> Any:
     key, *rest = path
     if isinstance(tree, tuple):
         values = (*tree[:key], replaced(tree[key], tuple(rest), value), *tree[key + 1 :])
-        return getattr(tree, "_make", tuple)(values)  # a named one stays so
+        return getattr(tree, "_make", tuple)(values)  # preserves the type of a named tuple
     copy = tree.copy()
     copy[key] = replaced(tree[key], tuple(rest), value)
     return copy
@@ -164,9 +164,9 @@ def merged(space: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
     """Return the space with some entries overridden. Nested dicts are merged recursively."""
     result = dict(space)
     for key, value in values.items():
-        below = result.get(key)
-        nested = isinstance(value, dict) and isinstance(below, dict) and not is_grid(below)
-        result[key] = merged(below, value) if nested and isinstance(below, dict) else value
+        existing = result.get(key)
+        nested = isinstance(value, dict) and isinstance(existing, dict) and not is_grid(existing)
+        result[key] = merged(existing, value) if nested and isinstance(existing, dict) else value
     return result
 
 

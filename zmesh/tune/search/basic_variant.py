@@ -42,11 +42,11 @@ class BasicVariantGenerator(Searcher):
             raise ConfigError(f"random_state must be an integer or a NumPy generator; got {random_state!r}")
         super().__init__()
         self.max_concurrent = max_concurrent
-        self.total: int | None = None  # how many configs there will be, if that is known
+        self.total: int | None = None  # the total number of configs, or None if it is unlimited or not known yet
         self._is_constant = constant_grid_search
         self._points = list(points_to_evaluate or [])
         self.seed: int | None = None if random_state is None else int(random_state)
-        self._plan: tuple[dict[str, Any], int] = {}, 0  # the space, and samples of each point of its grids
+        self._plan: tuple[dict[str, Any], int] = {}, 0  # (search space, number of samples per grid point)
         self._configs: Iterator[dict[str, Any]] = iter(())
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: dict[str, Any], **spec: Any) -> bool:
@@ -55,29 +55,32 @@ class BasicVariantGenerator(Searcher):
         if samples != -1:
             samples = max(samples, len(self._points))
         if self.seed is None:
-            import numpy  # programs seed its global state
+            import numpy  # the seed comes from NumPy's global state, so that `numpy.random.seed` takes effect
 
             self.seed = int(numpy.random.randint(2**31))
         self._plan = config, samples
-        self._configs = self._all(config, samples, random.Random(self.seed))
+        self._configs = self._generate_configs(config, samples, random.Random(self.seed))
         if samples != -1:
             spaces = [merged(config, point) for point in self._points]
-            whole = sum(1 for _ in grid_points(config))
-            self.total = sum(sum(1 for _ in grid_points(one)) for one in spaces) + (samples - len(spaces)) * whole
+            grid_size = sum(1 for _ in grid_points(config))
+            self.total = (
+                sum(sum(1 for _ in grid_points(space)) for space in spaces) + (samples - len(spaces)) * grid_size
+            )
         return True
 
     def __getstate__(self) -> dict[str, Any]:
-        return self.__dict__ | {"_configs": iter(())}  # a generator cannot be pickled; the next Tuner makes another
+        # A generator cannot be pickled. `set_search_properties` creates a new one.
+        return self.__dict__ | {"_configs": iter(())}
 
     def resume(self, seed: int | None, done: int) -> None:
         """Recreate the original sequence of configs and skip the first `done`."""
         self.seed = self.seed if seed is None else seed
-        self._configs = islice(self._all(*self._plan, random.Random(self.seed)), done, None)
+        self._configs = islice(self._generate_configs(*self._plan, random.Random(self.seed)), done, None)
 
-    def _all(self, space: dict[str, Any], samples: int, rng: random.Random) -> Iterator[dict[str, Any]]:
+    def _generate_configs(self, space: dict[str, Any], samples: int, rng: random.Random) -> Iterator[dict[str, Any]]:
         for number in count() if samples == -1 else range(samples):
-            part = merged(space, self._points[number]) if number < len(self._points) else space
-            for point in grid_points(sample_outside_grids(part, rng) if self._is_constant else part):
+            sample_space = merged(space, self._points[number]) if number < len(self._points) else space
+            for point in grid_points(sample_outside_grids(sample_space, rng) if self._is_constant else sample_space):
                 yield draw(point, rng)
 
     def suggest(self, trial_id: str) -> dict[str, Any] | str | None:

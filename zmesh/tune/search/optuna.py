@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     import optuna
 
 Domains = dict[str, tuple[tuple[Any, ...], Domain]]  # {name: (path in its part of the config, domain)}
-PLAIN = (type(None), bool, int, float, str)  # values that Optuna takes as categories
+PLAIN = (type(None), bool, int, float, str)  # the types that Optuna accepts as categories
 
-# TPE's cost grows with the number of trials, so it sees only this many of the best and the latest.
+# TPE's cost grows with the number of trials, so the sampler sees only the BEST_MAX best and the LAST_MAX latest ones.
 BEST_MAX, LAST_MAX = 50, 500
 _TRIAL_ID = "zmesh_trial_id"  # a user attribute of the trials in an Optuna storage
 
@@ -81,46 +81,48 @@ class OptunaSearch(Searcher):
             )
         if evaluated_rewards is not None and len(evaluated_rewards) != len(points_to_evaluate or ()):
             raise ConfigError("evaluated_rewards must have one value for each entry in points_to_evaluate")
-        self._given: Any = space
-        self._space: Any = space  # {name: distribution of Optuna}, or a function
-        self._template: dict[str, Any] = {}
+        self._given: Any = space  # the argument as the user passed it
+        self._space: Any = space  # {name: Optuna distribution}, or a define-by-run function
+        self._template: dict[str, Any] = {}  # the space of Tune's domains into which sampled values are inserted
         self._domains: Domains = {}
         self._inner: dict[tuple[str, Any], Domains] = {}  # {(name of a choice, index): domains in that value}
-        self._distributions: dict[str, Any] = {}  # {name: distribution of Optuna}, also of these
+        self._distributions: dict[str, Any] = {}  # {name: Optuna distribution}, including those of `_inner`
         self._points, self._rewards = points_to_evaluate or [], evaluated_rewards
-        self._next: list[dict[str, Any]] = []  # those of the points that come next
-        self._trials: dict[str, Any] = {}  # {ID: trial of Optuna} of those that run
+        self._next: list[dict[str, Any]] = []  # the points to evaluate that have not been proposed yet
+        self._trials: dict[str, Any] = {}  # {trial ID: Optuna trial} for the running trials
         self._sampler, self._seed = sampler, seed
+        # The arguments of `optuna.create_study` that say where the study is stored.
         self._place: dict[str, Any] = {"study_name": study_name, "storage": storage, "load_if_exists": True}
-        self._memory: Any = None  # see `_memory`
-        self._keys: list[str] = []  # the metrics
-        self._goes_on = False  # with the study of `restore`
+        self._memory: Any = None  # the storage returned by `_memory()`, if it is in use
+        self._keys: list[str] = []  # the metric of each objective
+        self._goes_on = False  # whether the next search continues the study that `restore` has loaded
         self._is_exhausted = False  # the sampler has nothing left to propose
         self._own_distributions: dict[str, Any] = {}  # {name: distribution} that `space` has defined so far
-        self._unfinished: dict[str, int] = {}  # {ID or number of an earlier program's trial: its number in the study}
+        # {trial ID, or its numeric suffix: Optuna's trial number} for the trials that an earlier driver left unfinished
+        self._unfinished: dict[str, int] = {}
         # {trial ID: parameters that its config lacks, because `space` returned other values under their names}
         self._shadowed: dict[str, dict[str, Any]] = {}
         self.study: Any = None
         if isinstance(space, dict) and any(parts(space)):
-            self._adopt(space)
+            self._adopt_space(space)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__ |= {"_unfinished": {}, "_shadowed": {}} | state  # earlier releases did not store these
 
     @property
     def _optuna(self) -> Any:
-        """The package. It is not an attribute, because other searchers save this one with plain pickle."""
+        """The `optuna` module. As an attribute, it would break wrappers that save this searcher with plain pickle."""
         import optuna
 
         return optuna
 
-    def _adopt(self, space: dict[str, Any]) -> None:
+    def _adopt_space(self, space: dict[str, Any]) -> None:
         """Use a search space that consists of Tune's domains."""
         self._template, self._distributions = space, {}
-        self._domains = self._find(space)
+        self._domains = self._collect_domains(space)
         self._space = {name: self._distributions[name] for name in self._domains}
 
-    def _begin_without_tuner(self) -> None:
+    def _ensure_study(self) -> None:
         """Create the study if another searcher uses this one directly."""
         if self.study is None:
             if self._space is None:
@@ -141,7 +143,7 @@ class OptunaSearch(Searcher):
         if self.study is None:
             self._evaluated = [*self._evaluated, (parameters, value)]
         else:
-            self._add(self._named(parameters), [value])
+            self._add_completed_trial(self._to_parameters(parameters), [value])
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: dict[str, Any], **spec: Any) -> bool:
         """Adopt the Tuner's objectives and search space, and create the study. See `Searcher`."""
@@ -150,79 +152,80 @@ class OptunaSearch(Searcher):
         if not self.goals and ((self._metric is None and not spec.get("infers_metric")) or self._mode is None):
             raise ConfigError('OptunaSearch needs a metric and a mode: TuneConfig(metric="loss", mode="min")')
         if self._given is None:
-            self._adopt(config)
+            self._adopt_space(config)
         elif any(not isinstance(part, Function) for _, part in parts(config)):
             return False
-        self._begin()
+        self._open_study()
         return True
 
-    def _find(self, tree: Any, prefix: str = "") -> Domains:
+    def _collect_domains(self, tree: Any, prefix: str = "") -> Domains:
         """Return the domains in part of the search space, and record the domains nested in choices."""
-        found: Domains = {}
+        domains: Domains = {}
         for path, part in parts(tree):
             if isinstance(part, Function):
                 continue
             if is_grid(part):
                 raise ConfigError("OptunaSearch does not support grid_search. Use choice, or sampler=GridSampler(...)")
             name = prefix + "/".join(map(str, path))
-            found[name] = path, part
+            domains[name] = path, part
             self._distributions[name] = self._distribution(name, part)
             for index, value in enumerate(part.categories if isinstance(part, Categorical) else ()):
-                self._inner[name, index] = self._find(value, f"{name}/{index}/")
-        return found
+                self._inner[name, index] = self._collect_domains(value, f"{name}/{index}/")
+        return domains
 
     def restore(self, checkpoint_path: str | os.PathLike[str]) -> None:
         """Load the state written by `save`, and continue its study."""
         super().restore(checkpoint_path)
         self._trials, self._unfinished, self._shadowed, self._goes_on = {}, {}, {}, True
 
-    def _begin(self) -> None:
+    def _open_study(self) -> None:
+        """Create the Optuna study, or continue a restored one, and add the points that the user has supplied."""
         self._is_exhausted, self._trials = False, {}
         self._unfinished, self._shadowed = {}, {}
         self._own_distributions = dict(self._given) if isinstance(self._given, dict) else {}
         goals = self.goals or ((str(self._metric), str(self._mode)),)
-        ways = [f"{mode}imize" for _, mode in goals]
+        directions = [f"{mode}imize" for _, mode in goals]
         if self._goes_on:
             self._goes_on = False
-            self._check_directions(ways)
+            self._check_directions(directions)
             return
         optuna = self._optuna
-        before = optuna.logging.get_verbosity()
+        verbosity = optuna.logging.get_verbosity()
         optuna.logging.set_verbosity(optuna.logging.WARNING)  # Optuna logs each new study
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
                 sampler = self._sampler or optuna.samplers.TPESampler(seed=self._seed, constant_liar=True)
             self._keys = [metric for metric, _ in goals]
-            place = self._place
-            if self._sampler is None and place["storage"] is None and len(goals) == 1:
-                self._memory = _memory(1 if ways == ["minimize"] else -1)
-                place = place | {"storage": self._memory}
-            self.study = optuna.create_study(sampler=sampler, directions=ways, **place)
+            storage_options = self._place
+            if self._sampler is None and storage_options["storage"] is None and len(goals) == 1:
+                self._memory = _memory(1 if directions == ["minimize"] else -1)
+                storage_options = storage_options | {"storage": self._memory}
+            self.study = optuna.create_study(sampler=sampler, directions=directions, **storage_options)
         finally:
-            optuna.logging.set_verbosity(before)
-        self._check_directions(ways)
+            optuna.logging.set_verbosity(verbosity)
+        self._check_directions(directions)
         if self.study.get_trials(deepcopy=False):  # the same seed would repeat the configs of the stored trials
             sampler.reseed_rng()
         for parameters, value in self._evaluated:
-            self._add(self._named(parameters), [value])
-        points = [self._named(point) for point in self._points]
+            self._add_completed_trial(self._to_parameters(parameters), [value])
+        points = [self._to_parameters(point) for point in self._points]
         if self._rewards is None:
             self._next = points
             return
         for point, reward in zip(points, self._rewards, strict=True):
-            self._add(point, list(reward) if isinstance(reward, list | tuple) else [reward])
+            self._add_completed_trial(point, list(reward) if isinstance(reward, list | tuple) else [reward])
 
-    def _check_directions(self, wanted: list[str]) -> None:
+    def _check_directions(self, expected: list[str]) -> None:
         """Raise ConfigError if the study has other directions: Optuna silently keeps those of an existing one."""
-        found = [direction.name.lower() for direction in self.study.directions]
-        if found != wanted:
+        actual = [direction.name.lower() for direction in self.study.directions]
+        if actual != expected:
             raise ConfigError(
-                f"the Optuna study {self.study.study_name!r} was created to {', '.join(found)}, but this search would "
-                f"{', '.join(wanted)}. Use the same mode, or another study_name"
+                f"the Optuna study {self.study.study_name!r} was created to {', '.join(actual)}, but this search would "
+                f"{', '.join(expected)}. Use the same mode, or another study_name"
             )
 
-    def _named(self, point: dict[str, Any]) -> dict[str, Any]:
+    def _to_parameters(self, point: dict[str, Any]) -> dict[str, Any]:
         """Convert a user-supplied config to Optuna's parameter names and values."""
         if not self._domains:
             return point
@@ -232,58 +235,67 @@ class OptunaSearch(Searcher):
                 f"points_to_evaluate has the unknown parameter {unknown[0]!r}; the search space defines "
                 f"{', '.join(self._domains)}"
             )
-        named: dict[str, Any] = {}
+        parameters: dict[str, Any] = {}
         for name, (path, domain) in self._domains.items():
-            value = lookup(point, name, _at(point, path))
+            value = lookup(point, name, _value_at(point, path))
             if value is MISSING:
                 continue
-            made = self._encoded(name, domain, value)
-            if made is None:
+            encoded = self._encode(name, domain, value)
+            if encoded is None:
                 raise ConfigError(f"points_to_evaluate has {value!r} for {name!r}, which is not one of its choices")
-            named |= made
-        return named
+            parameters |= encoded
+        return parameters
 
     def on_metric_found(self, metric: str) -> None:
         """Use the inferred metric as the objective."""
         self._keys = [metric]
 
-    def _values(self, result: dict[str, Any]) -> list[float] | None:
-        """Return the metrics of a result, None if one is missing or not finite."""
+    def _objective_values(self, result: dict[str, Any]) -> list[float] | None:
+        """Return the objective values of a result, or None if any is missing or not finite."""
         values = [lookup(result, key, None) for key in self._keys]
-        return [float(one) for one in values] if all(isfinite(score(one, "max")) for one in values) else None
+        return [float(value) for value in values] if all(isfinite(score(value, "max")) for value in values) else None
 
-    def _add(self, parameters: dict[str, Any], values: list[float]) -> None:
+    def _add_completed_trial(self, parameters: dict[str, Any], values: list[float]) -> None:
+        """Add a completed trial that this study did not propose."""
         if isinstance(self._space, dict):
-            known = {name: one for name, one in (self._space | self._distributions).items() if name in parameters}
+            distributions = {
+                name: distribution
+                for name, distribution in (self._space | self._distributions).items()
+                if name in parameters
+            }
         else:
             replay = self._optuna.trial.FixedTrial(parameters)
             try:
                 self._space(replay)
-                parameters, known = replay.params, replay.distributions
-                self._optuna.trial.create_trial(params=parameters, distributions=known, values=values)  # validates
-            except Exception as error:  # user code
+                parameters, distributions = replay.params, replay.distributions
+                self._optuna.trial.create_trial(
+                    params=parameters, distributions=distributions, values=values
+                )  # only to validate
+            except Exception as error:  # raised by the user's function, or by the validation
                 _log.warning("OptunaSearch cannot use a result, because its config does not fit the space: %s", error)
                 return
-        self.study.add_trial(self._optuna.trial.create_trial(params=parameters, distributions=known, values=values))
+        self.study.add_trial(
+            self._optuna.trial.create_trial(params=parameters, distributions=distributions, values=values)
+        )
 
     def _distribution(self, name: str, domain: Domain) -> Any:
-        make = self._optuna.distributions
+        distributions = self._optuna.distributions
         if isinstance(domain, Float) and not isinstance(domain, Normal):
             step = None if domain.log else domain.q
-            return make.FloatDistribution(domain.lower, domain.upper, log=domain.log, step=step)
+            return distributions.FloatDistribution(domain.lower, domain.upper, log=domain.log, step=step)
         if isinstance(domain, Integer):
             low, high = domain.rounded(domain.lower), domain.rounded(domain.upper)
-            return make.IntDistribution(low, high, log=domain.log, step=1 if domain.log else domain.q)
+            return distributions.IntDistribution(low, high, log=domain.log, step=1 if domain.log else domain.q)
         if isinstance(domain, Categorical):
-            values = domain.categories if _is_plain(domain) else range(len(domain.categories))
-            return make.CategoricalDistribution(values)
+            values = domain.categories if _has_plain_categories(domain) else range(len(domain.categories))
+            return distributions.CategoricalDistribution(values)
         raise ConfigError(
             f"Optuna cannot sample {name!r} from a {type(domain).__name__} domain. Use uniform or loguniform"
         )
 
     def suggest(self, trial_id: str) -> Any:
         """Return a config with the values that Optuna proposes, or FINISHED."""
-        self._begin_without_tuner()
+        self._ensure_study()
         if self._is_exhausted or self._is_rest_of_grid_running():
             return self.FINISHED
         if self._memory is None:
@@ -314,13 +326,13 @@ class OptunaSearch(Searcher):
             shadowed = {name: value for name, value in trial.params.items() if constants.get(name, value) is not value}
             if shadowed:
                 self._shadowed[trial_id] = shadowed
-            return _nested(trial.params | constants)
+            return _to_config(trial.params | constants)
         trial = self._ask(trial_id, self._space)
-        parameters, config = trial.params, self._template  # it copies them each time
+        parameters, config = trial.params, self._template  # read once, because `trial.params` makes a copy
         if not self._domains:
-            return _nested(parameters)
+            return _to_config(parameters)
         for name, (path, domain) in self._domains.items():
-            config = replaced(config, path, self._decoded(trial, name, domain, parameters[name]))
+            config = replaced(config, path, self._decode(trial, name, domain, parameters[name]))
         return config
 
     def _ask(self, trial_id: str, distributions: dict[str, Any] | None) -> Any:
@@ -329,68 +341,71 @@ class OptunaSearch(Searcher):
             trial.set_user_attr(_TRIAL_ID, trial_id)
         return trial
 
-    def _decoded(self, trial: Any, name: str, domain: Domain, drawn: Any) -> Any:
+    def _decode(self, trial: Any, name: str, domain: Domain, sampled: Any) -> Any:
         """Convert an Optuna parameter to a config value. Optuna also samples the domains nested in a choice."""
         if isinstance(domain, Float | Integer) and domain.log and domain.q not in (None, 1):
-            return domain.rounded(drawn)
-        if not isinstance(domain, Categorical) or _is_plain(domain):
-            return drawn
-        value = domain.categories[drawn]
-        for inner, (path, part) in self._inner[name, drawn].items():
-            distribution = self._distributions[inner]
+            return domain.rounded(sampled)
+        if not isinstance(domain, Categorical) or _has_plain_categories(domain):
+            return sampled
+        value = domain.categories[sampled]
+        for nested_name, (path, part) in self._inner[name, sampled].items():
+            distribution = self._distributions[nested_name]
             kind = type(distribution).__name__.removesuffix("Distribution").lower()
-            proposed = getattr(trial, f"suggest_{kind}")(inner, **vars(distribution))
-            value = replaced(value, path, self._decoded(trial, inner, part, proposed))
+            proposed = getattr(trial, f"suggest_{kind}")(nested_name, **vars(distribution))
+            value = replaced(value, path, self._decode(trial, nested_name, part, proposed))
         return value
 
-    def _encoded(self, name: str, domain: Domain, value: Any) -> dict[str, Any] | None:
-        """Invert `_decoded`: return the Optuna parameters for a value, or None if it is not a valid choice."""
-        if not isinstance(domain, Categorical) or _is_plain(domain):
+    def _encode(self, name: str, domain: Domain, value: Any) -> dict[str, Any] | None:
+        """Invert `_decode`: return the Optuna parameters for a value, or None if it is not a valid choice."""
+        if not isinstance(domain, Categorical) or _has_plain_categories(domain):
             return {name: value}
         for index, category in enumerate(domain.categories):
-            made: dict[str, Any] = {name: index}
+            parameters: dict[str, Any] = {name: index}
             for path, part in parts(category):
-                found = _at(value, path)
-                inner = f"{name}/{index}/" + "/".join(map(str, path))
-                if found is MISSING or (isinstance(part, Float | Integer) and not part.lower <= found <= part.upper):
+                nested_value = _value_at(value, path)
+                nested_name = f"{name}/{index}/" + "/".join(map(str, path))
+                if nested_value is MISSING or (
+                    isinstance(part, Float | Integer) and not part.lower <= nested_value <= part.upper
+                ):
                     break
-                more = {} if isinstance(part, Function) else self._encoded(inner, part, found)
-                if more is None:
+                nested_parameters = {} if isinstance(part, Function) else self._encode(nested_name, part, nested_value)
+                if nested_parameters is None:
                     break
-                made |= more
-                category = replaced(category, path, found)
+                parameters |= nested_parameters
+                category = replaced(category, path, nested_value)
             else:
-                if _is_same(category, value):
-                    return made
+                if _are_equal(category, value):
+                    return parameters
         return None
 
     def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
         """Record an intermediate value in a user-supplied storage. Optuna supports this for one objective only."""
         if self._place["storage"] is None or len(self._keys) != 1 or trial_id not in self._trials:
             return
-        if (values := self._values(result)) is not None:
-            with warnings.catch_warnings(action="ignore"):  # of a step that is reported again after a failure
+        if (values := self._objective_values(result)) is not None:
+            with warnings.catch_warnings(action="ignore"):  # Optuna warns if a retried trial repeats a step
                 self._trials[trial_id].report(values[0], result["training_iteration"])
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
         """Pass the final value to Optuna. A trial without a finite value is marked as failed."""
         trial = self._trials.pop(trial_id, None)
-        if trial is None:  # it began in an earlier program
+        if trial is None:  # an earlier driver started this trial
             self.on_trial_restored(trial_id, result["config"] if result else {}, result or {}, error)
         else:
-            self._tell(trial.number, None if error else self._values(result or {}))
+            self._tell(trial.number, None if error else self._objective_values(result or {}))
 
     def _tell(self, number: int, values: list[float] | None) -> None:
         states = self._optuna.trial.TrialState
         try:
             if values is None:
                 self.study.tell(number, state=states.FAIL)
-            elif self._memory is not None:  # `tell` returns a deep copy of the trial, which is most of what it costs
+            elif self._memory is not None:  # avoids `tell`, which spends most of its time deep-copying the trial
                 self._memory.set_trial_state_values(number, states.COMPLETE, values)
             else:
                 self.study.tell(number, values)
-        except RuntimeError as refusal:  # a sampler that has tried all stops the study, which only `optimize` allows
-            if "Study.stop" not in str(refusal):
+        except RuntimeError as error:
+            # An exhausted sampler calls `Study.stop`, which raises unless it is called from within `Study.optimize`.
+            if "Study.stop" not in str(error):
                 raise
             self._is_exhausted = True
 
@@ -401,7 +416,8 @@ class OptunaSearch(Searcher):
             numbers = {trial.user_attrs.get(_TRIAL_ID, ""): trial.number for trial in running}
             saved = {f"{number:05d}" for number in range(done)}  # later trials were lost, and will not finish
             self._unfinished = {key: number for key, number in numbers.items() if key.rpartition("_")[2] in saved}
-        elif isinstance(self._sampler, self._optuna.samplers.GridSampler):  # it counts only points that it proposed
+        elif isinstance(self._sampler, self._optuna.samplers.GridSampler):
+            # This sampler counts a point as visited only if it has proposed it, so replay its proposals.
             for number in range(done):
                 self._suggest("")
                 self._unfinished[f"{number:05d}"] = self._trials.pop("").number
@@ -411,24 +427,24 @@ class OptunaSearch(Searcher):
 
     def on_trial_restored(self, trial_id: str, config: dict[str, Any], result: dict[str, Any], error: bool) -> None:
         """Add a finished trial of a restored experiment to the study."""
-        values = self._values(result)
+        values = self._objective_values(result)
         for key in (trial_id, trial_id.rpartition("_")[2]):
             if key in self._unfinished:
                 self._tell(self._unfinished.pop(key), None if error else values)
                 return
-        if error or values is None or self._place["storage"] is not None:  # which has it
+        if error or values is None or self._place["storage"] is not None:  # the user's storage already has the trial
             return
         parameters: dict[str, Any] = {}
         for name, (path, domain) in self._domains.items():
-            parameters |= self._encoded(name, domain, _at(config, path)) or {}
+            parameters |= self._encode(name, domain, _value_at(config, path)) or {}
         if not self._domains and isinstance(self._space, dict):
             parameters = {name: value for name, value in (config | flat(config)).items() if name in self._space}
         if callable(self._space):
             parameters = config | flat(config) | self._shadowed.get(trial_id, {})
-        self._add(parameters, values)
+        self._add_completed_trial(parameters, values)
 
 
-def _nested(parameters: dict[str, Any]) -> dict[str, Any]:
+def _to_config(parameters: dict[str, Any]) -> dict[str, Any]:
     """Return Optuna's parameters as a config. In Ray, a name such as "a/b" stands for nested dicts."""
     return unflatten(parameters) if has_ray_semantics() else parameters
 
@@ -447,40 +463,40 @@ def _memory(sign: int) -> Any:
             super().__init__()
             self.is_short = False
             self._best: list[Any] = []
-            self._looked_at = 0  # how many trials there were when it looked for the best
+            self._looked_at = 0  # the number of trials when `_best` was last computed
 
         def __reduce__(self) -> tuple[Any, ...]:
-            return _memory, (sign,), self.__getstate__()  # so the name `_memory` is part of a stored format
+            return _memory, (sign,), self.__getstate__()  # this makes the name `_memory` part of a stored format
 
         def get_all_trials(self, study_id: int, deepcopy: bool = True, states: Any = None) -> list[Any]:
-            found: list[Any] = super().get_all_trials(study_id, deepcopy, states)
-            has_ended = states is None or TrialState.COMPLETE in states
-            if not self.is_short or not has_ended or len(found) <= BEST_MAX + LAST_MAX:
-                return found
-            if len(found) >= self._looked_at + BEST_MAX:
-                self._looked_at = len(found)
-                ended = (trial for trial in found[:-LAST_MAX] if trial.state == TrialState.COMPLETE)
-                self._best = nsmallest(BEST_MAX, ended, key=lambda trial: sign * trial.values[0])
-            return [*self._best, *found[-LAST_MAX:]]
+            trials: list[Any] = super().get_all_trials(study_id, deepcopy, states)
+            includes_completed = states is None or TrialState.COMPLETE in states
+            if not self.is_short or not includes_completed or len(trials) <= BEST_MAX + LAST_MAX:
+                return trials
+            if len(trials) >= self._looked_at + BEST_MAX:
+                self._looked_at = len(trials)
+                completed = (trial for trial in trials[:-LAST_MAX] if trial.state == TrialState.COMPLETE)
+                self._best = nsmallest(BEST_MAX, completed, key=lambda trial: sign * trial.values[0])
+            return [*self._best, *trials[-LAST_MAX:]]
 
     return Memory()
 
 
-def _is_plain(domain: Categorical) -> bool:
+def _has_plain_categories(domain: Categorical) -> bool:
     """Return whether Optuna accepts the categories directly. Otherwise it is given their indices."""
     return all(isinstance(value, PLAIN) for value in domain.categories)
 
 
-def _is_same(one: Any, other: Any) -> bool:
-    """Return whether two values are equal, also if they hold arrays."""
+def _are_equal(first: Any, second: Any) -> bool:
+    """Return whether two values are equal, even if they contain arrays."""
     try:
-        return bool(one == other)
-    except ValueError:  # arrays compare number by number, if they have the same shape
-        return repr(one) == repr(other)
+        return bool(first == second)
+    except ValueError:  # comparing arrays gives an array, which has no truth value
+        return repr(first) == repr(second)
 
 
-def _at(tree: Any, path: tuple[Any, ...]) -> Any:
-    """Return what is at a path in nested dicts, lists and tuples, MISSING if there is nothing."""
+def _value_at(tree: Any, path: tuple[Any, ...]) -> Any:
+    """Return the value at a path in nested dicts, lists and tuples, or MISSING if there is none."""
     for key in path:
         try:
             tree = tree[key]

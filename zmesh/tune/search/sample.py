@@ -1,7 +1,7 @@
 """Search space domains, which define the values that a parameter can take. The names and ranges are Ray Tune's.
 
-Uniform domains exclude their upper bound, and quantized domains include it. Domains are stored, so a sampler
-is derived from their attributes and is never one of them.
+Uniform domains exclude their upper bound, and quantized domains include it. The attributes of domains are a stored
+format, so a sampler is derived from them on demand instead of being another attribute.
 """
 
 import random
@@ -81,7 +81,7 @@ class Float(Domain):
         q: If set, round values to a multiple of `q`.
     """
 
-    # Libraries tell the kinds of domains apart by these classes.
+    # Third-party searchers identify a domain's distribution by testing its sampler against these classes.
     class _Uniform(Uniform):
         pass
 
@@ -287,7 +287,7 @@ def _values(name: str, given: Any) -> list[Any]:
     """Validate user-supplied values and return them as a list."""
     if isinstance(given, str | bytes) or not isinstance(given, Iterable) or not (values := list(given)):
         raise ConfigError(f"{name}() requires a non-empty list, such as {name}([1, 2, 3]); got {given!r}")
-    return sorted(values, key=repr) if isinstance(given, set | frozenset) else values  # the same in each program
+    return sorted(values, key=repr) if isinstance(given, set | frozenset) else values  # set order varies by process
 
 
 def _bounds(lower: float, upper: float, *, log: bool, q: float | None) -> tuple[float, float, bool, float | None]:

@@ -20,9 +20,9 @@ def parse_objectives(metric: Any, mode: Any) -> tuple[tuple[str, str], ...]:
         ConfigError: A mode is not "min" or "max", or the numbers of modes and metrics differ.
     """
     modes: list[Any] = [mode] if mode is None or isinstance(mode, str) else list(mode)
-    for one in modes:
-        if one not in (None, "min", "max"):
-            raise ConfigError(f'mode must be "min" or "max"; got {one!r}')
+    for direction in modes:
+        if direction not in (None, "min", "max"):
+            raise ConfigError(f'mode must be "min" or "max"; got {direction!r}')
     if metric is None or isinstance(metric, str):
         if len(modes) > 1:
             raise ConfigError(f"mode has {len(modes)} entries, so metric must be a list of the same length")
@@ -123,8 +123,9 @@ class ConcurrencyLimiter(Searcher):
         super().__init__()
         self.goals = searcher.goals
         self.searcher, self.max_concurrent, self.batch = searcher, max_concurrent, batch
-        self._live: dict[str, None] = {}
-        self._ended: dict[str, tuple[dict[str, Any] | None, bool]] = {}  # with `batch`: of the trials that run
+        self._live: dict[str, None] = {}  # the IDs of the trials that count towards the limit
+        # {trial ID: (last result, whether it failed)} for the finished trials of the current batch
+        self._ended: dict[str, tuple[dict[str, Any] | None, bool]] = {}
 
     @property
     def metric(self) -> str | None:
@@ -168,15 +169,15 @@ class ConcurrencyLimiter(Searcher):
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
         """Forward the call to the wrapped searcher. With `batch`, wait until the whole batch has finished."""
-        if trial_id not in self._live:  # it began in an earlier program
+        if trial_id not in self._live:  # an earlier driver started this trial
             self.searcher.on_trial_complete(trial_id, result, error)
             return
         self._ended[trial_id] = result, error
         if self.batch and len(self._ended) < len(self._live):
             return
-        for one, (last, failed) in self._ended.items():
-            self.searcher.on_trial_complete(one, last, failed)
-            del self._live[one]
+        for ended_id, (last_result, failed) in self._ended.items():
+            self.searcher.on_trial_complete(ended_id, last_result, failed)
+            del self._live[ended_id]
         self._ended.clear()
 
 
@@ -192,8 +193,10 @@ def _without_limiter(searcher: Searcher) -> Searcher:
 def stateful_searcher(searcher: Searcher) -> Searcher | None:
     """Return the searcher whose state must be saved in order to resume, or None if it rebuilds it from the trials."""
     inner = _without_limiter(searcher)
-    is_told = any(getattr(type(inner), name) is not getattr(Searcher, name) for name in ("resume", "on_trial_restored"))
-    return None if is_told else inner
+    rebuilds_state = any(
+        getattr(type(inner), name) is not getattr(Searcher, name) for name in ("resume", "on_trial_restored")
+    )
+    return None if rebuilds_state else inner
 
 
 def save_state(searcher: Searcher) -> bytes:
