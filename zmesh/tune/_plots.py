@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._base.extras import missing_package
 from zmesh._runs.metrics import MISSING, flat, lookup, score
 from zmesh.exceptions import ConfigError
-from zmesh.tune._execution.session import metrics_of
+from zmesh.tune._execution.session import iteration_of, metrics_of
 from zmesh.tune.experiment import Trial
 from zmesh.tune.trainables import DEFAULT_METRIC
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 PARAMETERS_MAX = 6  # one panel each; parameters with the most distinct values come first
 VALUES_MAX = 8  # parameters with up to this many values get a categorical axis with jitter
 CURVES_MAX = 500  # the number of learning curves to draw
-SPAN = 20  # the smallest max/min ratio for which a logarithmic axis is considered
+MIN_LOG_RATIO = 20  # the smallest max/min ratio for which a logarithmic axis is considered
 
 PALE, DEEP, BEST, GRID = "#d3dae2", "#1f5fa8", "#e8590c", "#eceff2"
 
@@ -41,58 +41,67 @@ def draw(trials: Sequence[Trial], metric: str, mode: str) -> "Figure":
     new_figure = _figure_class()
     from matplotlib.ticker import LogLocator, NullFormatter
 
-    ended = [(trial, lookup(trial.last_result, metric, None)) for trial in trials if trial.rows]
-    finite = sorted((pair for pair in ended if isfinite(score(pair[1], mode))), key=lambda pair: score(pair[1], mode))
+    last_values = [(trial, lookup(trial.last_result, metric, None)) for trial in trials if trial.rows]
+    finite = sorted(
+        (pair for pair in last_values if isfinite(score(pair[1], mode))), key=lambda pair: score(pair[1], mode)
+    )
     if not finite:
         raise ConfigError(f"no trial reported a finite value for {metric!r}")
-    # From the worst to the best, which is drawn above the others.
-    seen = [_RankedTrial(trial, float(value), (at + 1) / len(finite)) for at, (trial, value) in enumerate(finite)]
-    names = _parameters([one.trial for one in seen])
+    # Trials are ordered from worst to best, so that the best is drawn on top.
+    ranked = [
+        _RankedTrial(trial, float(value), (index + 1) / len(finite)) for index, (trial, value) in enumerate(finite)
+    ]
+    names = _parameters([entry.trial for entry in ranked])
     columns = (len(names) + 1) // 2
     figure = new_figure(figsize=(6.4 + 2.6 * columns, 5), layout="constrained")
     grid = figure.add_gridspec(2, 2 + columns, width_ratios=[1.3, 1.3, *[1] * columns])
     main = figure.add_subplot(grid[:, :2])
-    if max(len(one.trial.rows) for one in seen) > 1:
-        _draw_curves(main, seen, metric)
+    if max(len(entry.trial.rows) for entry in ranked) > 1:
+        _draw_curves(main, ranked, metric)
     else:
-        _draw_points(main, seen, mode)
-    called = "result" if metric == DEFAULT_METRIC else metric
-    main.set_ylabel(called)
-    if mode == "min" and _is_logarithmic([one.value for one in seen]):
+        _draw_points(main, ranked, mode)
+    label = "result" if metric == DEFAULT_METRIC else metric
+    main.set_ylabel(label)
+    if mode == "min" and _is_logarithmic([entry.value for entry in ranked]):
         main.set_yscale("log")
         low, high = main.get_ylim()
         main.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1e4 * low else (1,)))
         main.yaxis.set_major_formatter("{x:g}")
         main.yaxis.set_minor_formatter(NullFormatter())
     else:
-        _limit(main, [one.value for one in seen], mode)
+        _exclude_outliers(main, [entry.value for entry in ranked], mode)
     for number, name in enumerate(names):
         axes = figure.add_subplot(grid[number % 2, 2 + number // 2], sharey=main)
-        _draw_parameter(axes, seen, name)
-    best = seen[-1]
+        _draw_parameter(axes, ranked, name)
+    best = ranked[-1]
     config = flat(best.trial.config)
-    found = ", ".join(f"{name} {_short(config[name])}" for name in names if name in config)
-    title = f"Best of {len(seen)} trials: {called} {_short(best.value)}{' with ' if found else ''}{found}"
-    return _finished(figure, title)
+    best_parameters = ", ".join(f"{name} {_short_label(config[name])}" for name in names if name in config)
+    suffix = f" with {best_parameters}" if best_parameters else ""
+    title = f"Best of {len(ranked)} trials: {label} {_short_label(best.value)}{suffix}"
+    return _apply_style(figure, title)
 
 
 def draw_front(trials: Sequence[Trial], front: set[str], goals: Sequence[tuple[str, str]]) -> "Figure":
     """Plot the first two objectives. `front` holds the IDs of the Pareto-optimal trials."""
     figure = _figure_class()(figsize=(6.4, 5), layout="constrained")
     axes = figure.add_subplot()
-    (across, _), (upwards, _) = goals[:2]
-    beaten: list[tuple[Any, Any]] = []
-    best: list[tuple[Any, Any]] = []
+    (x_metric, _), (y_metric, _) = goals[:2]
+    dominated: list[tuple[Any, Any]] = []
+    optimal: list[tuple[Any, Any]] = []
     for trial in trials:
-        values = lookup(trial.last_result, across, None), lookup(trial.last_result, upwards, None)
+        values = lookup(trial.last_result, x_metric, None), lookup(trial.last_result, y_metric, None)
         if all(isfinite(score(value, "max")) for value in values):
-            (best if trial.trial_id in front else beaten).append(values)
-    best.sort()
-    axes.plot([x for x, _ in beaten], [y for _, y in beaten], "o", color="#7fa8d1", markersize=3.5, markeredgewidth=0)
-    axes.plot([x for x, _ in best], [y for _, y in best], "o-" if len(goals) == 2 else "o", color=BEST, linewidth=1.2)
-    axes.set_xlabel(across)
-    axes.set_ylabel(upwards)
-    return _finished(figure, f"{len(best)} of {len(best) + len(beaten)} trials are Pareto-optimal")
+            (optimal if trial.trial_id in front else dominated).append(values)
+    optimal.sort()
+    axes.plot(
+        [x for x, _ in dominated], [y for _, y in dominated], "o", color="#7fa8d1", markersize=3.5, markeredgewidth=0
+    )
+    axes.plot(
+        [x for x, _ in optimal], [y for _, y in optimal], "o-" if len(goals) == 2 else "o", color=BEST, linewidth=1.2
+    )
+    axes.set_xlabel(x_metric)
+    axes.set_ylabel(y_metric)
+    return _apply_style(figure, f"{len(optimal)} of {len(optimal) + len(dominated)} trials are Pareto-optimal")
 
 
 def _figure_class() -> type["Figure"]:
@@ -103,14 +112,14 @@ def _figure_class() -> type["Figure"]:
     return Figure
 
 
-def _finished(figure: "Figure", title: str) -> "Figure":
+def _apply_style(figure: "Figure", title: str) -> "Figure":
     """Apply the common style and the title to a figure."""
     for axes in figure.axes:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(color=GRID, linewidth=0.8)
         axes.set_axisbelow(True)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11, color=BEST)
-    figure._repr_png_ = partial(_png, figure)  # type: ignore[attr-defined]  # for notebooks
+    figure._repr_png_ = partial(_png, figure)  # type: ignore[attr-defined]  # lets notebooks display the figure
     return figure
 
 
@@ -120,7 +129,7 @@ def _png(figure: "Figure") -> bytes:
     return buffer.getvalue()
 
 
-def _called(value: Any) -> str:
+def _describe(value: Any) -> str:
     """Format a value. Functions and classes are shown by name, and closures with their captured values."""
     name = getattr(value, "__name__", "<lambda>")
     if name == "<lambda>":
@@ -129,17 +138,17 @@ def _called(value: Any) -> str:
     return f"{name}({', '.join(str(cell.cell_contents) for cell in cells)})" if cells else str(name)
 
 
-def _short(value: Any) -> str:
+def _short_label(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.3g}"
-    return _called(value)[:12].replace("$", r"\$")  # or it is TeX
+    return _describe(value)[:12].replace("$", r"\$")  # matplotlib would parse it as TeX
 
 
-def _colours(seen: Sequence[_RankedTrial]) -> Any:
-    """Return the colour of each trial, as an array of RGBA."""
+def _colors(ranked: Sequence[_RankedTrial]) -> Any:
+    """Return an array with the RGBA color of each trial."""
     from matplotlib.colors import LinearSegmentedColormap
 
-    return LinearSegmentedColormap.from_list("", [PALE, PALE, "#7fa8d1", DEEP])([one.rank for one in seen])
+    return LinearSegmentedColormap.from_list("", [PALE, PALE, "#7fa8d1", DEEP])([entry.rank for entry in ranked])
 
 
 def _parameters(trials: list[Trial]) -> list[str]:
@@ -148,60 +157,63 @@ def _parameters(trials: list[Trial]) -> list[str]:
     for trial in trials:
         for name, value in flat(trial.config).items():
             values.setdefault(name, {})[str(value)] = None
-    varying = [name for name, found in values.items() if len(found) > 1]
+    varying = [name for name, distinct in values.items() if len(distinct) > 1]
     return sorted(varying, key=lambda name: -min(len(values[name]), VALUES_MAX + 1))[:PARAMETERS_MAX]
 
 
-def _draw_curves(axes: "Axes", seen: list[_RankedTrial], metric: str) -> None:
-    """Draw what trials reported, one line each, and the best one above them."""
-    shown = [*seen[:-1][:: max(1, len(seen) // CURVES_MAX)], seen[-1]]
-    for one, colour in zip(shown, _colours(shown), strict=True):
+def _draw_curves(axes: "Axes", ranked: list[_RankedTrial], metric: str) -> None:
+    """Draw each trial's learning curve, with the best one on top."""
+    shown = [*ranked[:-1][:: max(1, len(ranked) // CURVES_MAX)], ranked[-1]]
+    for entry, color in zip(shown, _colors(shown), strict=True):
         points = [
-            (row[0], value)
-            for row in one.trial.rows
+            (iteration_of(row), value)
+            for row in entry.trial.rows
             if isinstance(value := lookup(metrics_of(row), metric, None), int | float)
         ]
-        is_best = one is seen[-1]
-        style: dict[str, Any] = {"color": BEST if is_best else colour, "linewidth": 2.2 if is_best else 0.9}
+        is_best = entry is ranked[-1]
+        style: dict[str, Any] = {"color": BEST if is_best else color, "linewidth": 2.2 if is_best else 0.9}
         axes.plot(*zip(*points, strict=True), **style)
         axes.plot(*points[-1], ".", color=style["color"], markersize=11 if is_best else 4)
     axes.set_xlabel("report")
 
 
-def _draw_points(axes: "Axes", seen: list[_RankedTrial], mode: str) -> None:
+def _draw_points(axes: "Axes", ranked: list[_RankedTrial], mode: str) -> None:
     """Draw one point per trial, and the best value so far."""
-    in_order = sorted(seen, key=lambda one: one.trial.number)
-    numbers = [one.trial.number for one in in_order]
-    until_then = list(accumulate([one.value for one in in_order], min if mode == "min" else max))
-    axes.step(numbers, until_then, where="post", color=BEST, linewidth=1.6)
-    _draw_dots(axes, [one.trial.number for one in seen], seen)
+    in_order = sorted(ranked, key=lambda entry: entry.trial.number)
+    numbers = [entry.trial.number for entry in in_order]
+    best_so_far = list(accumulate([entry.value for entry in in_order], min if mode == "min" else max))
+    axes.step(numbers, best_so_far, where="post", color=BEST, linewidth=1.6)
+    _draw_dots(axes, [entry.trial.number for entry in ranked], ranked)
     axes.set_xlabel("trial")
 
 
-def _draw_dots(axes: "Axes", places: Sequence[float], seen: Sequence[_RankedTrial]) -> None:
-    values = [one.value for one in seen]
-    axes.scatter(places, values, s=14, c=_colours(seen), linewidths=0)
-    if seen[-1].rank == 1:
-        axes.scatter(places[-1:], values[-1:], s=60, color=BEST, zorder=3)
+def _draw_dots(axes: "Axes", positions: Sequence[float], ranked: Sequence[_RankedTrial]) -> None:
+    values = [entry.value for entry in ranked]
+    axes.scatter(positions, values, s=14, c=_colors(ranked), linewidths=0)
+    if ranked[-1].rank == 1:
+        axes.scatter(positions[-1:], values[-1:], s=60, color=BEST, zorder=3)
 
 
-def _draw_parameter(axes: "Axes", seen: list[_RankedTrial], name: str) -> None:
-    """Draw the last value of each trial over a parameter."""
-    pairs = [(flat(one.trial.config).get(name, MISSING), one) for one in seen]
-    shown = [one for value, one in pairs if value is not MISSING]
+def _draw_parameter(axes: "Axes", ranked: list[_RankedTrial], name: str) -> None:
+    """Plot each trial's last metric value against a parameter."""
+    pairs = [(flat(entry.trial.config).get(name, MISSING), entry) for entry in ranked]
+    shown = [entry for value, entry in pairs if value is not MISSING]
     values: list[Any] = [value for value, _ in pairs if value is not MISSING]
     are_numbers = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
-    kinds = sorted(dict.fromkeys(values)) if are_numbers else list(dict.fromkeys(map(_called, values)))
-    if are_numbers and len(kinds) > min(VALUES_MAX, len(values) // 2):
+    categories = sorted(dict.fromkeys(values)) if are_numbers else list(dict.fromkeys(map(_describe, values)))
+    if are_numbers and len(categories) > min(VALUES_MAX, len(values) // 2):
         _draw_dots(axes, values, shown)
         if _is_logarithmic(values):
             axes.set_xscale("log")
     else:
-        places = [kinds.index(value if are_numbers else _called(value)) for value in values]
-        spread = [place + 0.5 * (one.trial.number * 0.618 % 1 - 0.5) for place, one in zip(places, shown, strict=True)]
-        _draw_dots(axes, spread, shown)
-        axes.set_xticks(range(len(kinds)), [_short(kind) for kind in kinds])
-        axes.set_xlim(-0.6, len(kinds) - 0.4)
+        positions = [categories.index(value if are_numbers else _describe(value)) for value in values]
+        jittered = [
+            position + 0.5 * (entry.trial.number * 0.618 % 1 - 0.5)
+            for position, entry in zip(positions, shown, strict=True)
+        ]
+        _draw_dots(axes, jittered, shown)
+        axes.set_xticks(range(len(categories)), [_short_label(category) for category in categories])
+        axes.set_xlim(-0.6, len(categories) - 0.4)
     axes.set_xlabel(name)
     axes.tick_params(labelleft=False)
 
@@ -210,16 +222,16 @@ def _is_logarithmic(values: Sequence[float]) -> bool:
     """Return whether the values are spread more evenly on a logarithmic axis."""
     ordered = sorted(values)
     low, middle, high = ordered[0], ordered[len(ordered) // 2], ordered[-1]
-    if low <= 0 or high < SPAN * low:
+    if low <= 0 or high < MIN_LOG_RATIO * low:
         return False
     return abs(log(middle / low) / log(high / low) - 0.5) < abs((middle - low) / (high - low) - 0.5)
 
 
-def _limit(axes: "Axes", values: list[float], mode: str) -> None:
+def _exclude_outliers(axes: "Axes", values: list[float], mode: str) -> None:
     """Exclude outliers from the axis range so that the good trials can be distinguished."""
     ordered = sorted(values, reverse=mode == "max")
-    top, usual = ordered[0], ordered[int(0.9 * (len(ordered) - 1))]
-    margin = 0.08 * abs(usual - top)
-    if margin and abs(ordered[-1] - top) > 3 * abs(usual - top):
+    best, percentile_90 = ordered[0], ordered[int(0.9 * (len(ordered) - 1))]
+    margin = 0.08 * abs(percentile_90 - best)
+    if margin and abs(ordered[-1] - best) > 3 * abs(percentile_90 - best):
         sign = 1 if mode == "min" else -1
-        axes.set_ylim(*sorted((top - sign * margin, usual + sign * margin)))
+        axes.set_ylim(*sorted((best - sign * margin, percentile_90 + sign * margin)))

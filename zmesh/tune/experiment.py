@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from zmesh._runs.checkpoints import Checkpoint, folder_name
 from zmesh._runs.metrics import flat, lookup, score
 from zmesh._runs.settings import CheckpointConfig
-from zmesh.tune._execution.session import Row, checkpoint_of, elapsed_of, metrics_of
+from zmesh.tune._execution.session import Row, checkpoint_of, elapsed_of, iteration_of, metrics_of, with_checkpoint
 
 PENDING, RUNNING, PAUSED, TERMINATED, ERROR = "PENDING", "RUNNING", "PAUSED", "TERMINATED", "ERROR"
 
@@ -101,14 +101,14 @@ class Trial:
     @property
     def metric_analysis(self) -> dict[str, dict[str, float]]:
         """The "min", "max", "avg" and "last" value of each numeric metric over all reports."""
-        found: dict[str, list[float]] = {}
+        history: dict[str, list[float]] = {}
         for row in self.rows:
             for name, value in flat(metrics_of(row)).items():
                 if isinstance(value, int | float):
-                    found.setdefault(name, []).append(value)
+                    history.setdefault(name, []).append(value)
         return {
             name: {"min": min(values), "max": max(values), "avg": sum(values) / len(values), "last": values[-1]}
-            for name, values in found.items()
+            for name, values in history.items()
         }
 
     @property
@@ -121,21 +121,25 @@ class Trial:
         iteration, timestamp, seconds, metrics, checkpoint = self.rows[index]
         if dict in map(type, metrics.values()):
             metrics = metrics | flat(metrics)
-        at = index % len(self.rows)
-        began, before = next((one for one in reversed(self.begun) if one[0] < iteration), (0, 0.0))
-        last = elapsed_of(self.rows[at - 1]) if at and self.rows[at - 1][0] > began else before
+        position = index % len(self.rows)
+        # Find the point from which the attempt that made this report started.
+        start_iteration, start_seconds = next(
+            (start for start in reversed(self.begun) if start[0] < iteration), (0, 0.0)
+        )
+        has_previous = position > 0 and iteration_of(self.rows[position - 1]) > start_iteration
+        previous_seconds = elapsed_of(self.rows[position - 1]) if has_previous else start_seconds
         return {
             **metrics,
             "training_iteration": iteration,
             "time_total_s": seconds,
-            "time_this_iter_s": seconds - last,
+            "time_this_iter_s": seconds - previous_seconds,
             "timestamp": int(timestamp),
             "date": _date(int(timestamp)),
-            "done": self.is_finished() and at == len(self.rows) - 1,
+            "done": self.is_finished() and position == len(self.rows) - 1,
             "trial_id": self.trial_id,
             "config": next((config for until, config in self.former if iteration <= until), self.config),
-            "iterations_since_restore": iteration - began,
-            "time_since_restore": seconds - before,
+            "iterations_since_restore": iteration - start_iteration,
+            "time_since_restore": seconds - start_seconds,
             "checkpoint_dir_name": None if checkpoint is None else folder_name(iteration),
             **self.where,
         }
@@ -145,19 +149,19 @@ class Trial:
         """The sampled parameters by path, such as `{"a/b": 1}`."""
         if not self.parameters:
             return flat(self.config)
-        found = {}
+        params = {}
         for path in self.parameters:
             value: Any = self.config
             for key in path:
                 value = value[key]
-            found["/".join(map(str, path))] = value
-        return found
+            params["/".join(map(str, path))] = value
+        return params
 
     @property
     def experiment_tag(self) -> str:
         """The trial's number and `evaluated_params` as a short string that is safe in file names."""
-        drawn = {name.rpartition("/")[2]: value for name, value in sorted(self.evaluated_params.items())}
-        texts = [f"{name}={value:.4f}" if type(value) is float else f"{name}={value}" for name, value in drawn.items()]
+        params = {name.rpartition("/")[2]: value for name, value in sorted(self.evaluated_params.items())}
+        texts = [f"{name}={value:.4f}" if type(value) is float else f"{name}={value}" for name, value in params.items()]
         return re.sub("[^\\w=.,-]+", "_", "_".join([str(self.number), *([",".join(texts)] if texts else [])]))
 
     def checkpoints(self) -> list[tuple[Checkpoint, int]]:
@@ -171,9 +175,9 @@ class Trial:
         if self.start is not None:
             self.former = [(min(until, self.start[0]), config) for until, config in self.former]
             self.start = None
-        if self.rows and self.rows[-1][0] >= row[0]:
+        if self.rows and iteration_of(self.rows[-1]) >= iteration_of(row):
             self.repeats = True
-            while self.rows and self.rows[-1][0] >= row[0]:
+            while self.rows and iteration_of(self.rows[-1]) >= iteration_of(row):
                 self.rows.pop()
             self.kept = [index for index in self.kept if index < len(self.rows)]
         self.rows.append(row)
@@ -186,20 +190,20 @@ class Trial:
         kept = self.checkpoints()
         if config.num_to_keep is None or len(kept) <= config.num_to_keep:
             return
-        places = [index for _, index in kept[:-1]]
+        candidates = [index for _, index in kept[:-1]]
         key = config.checkpoint_score_attribute
         if key is not None:
-            values = {at: lookup(metrics_of(self.rows[at]), key, None) for at in (*places, kept[-1][1])}
-            places = sorted(values, key=lambda at: score(values[at], config.checkpoint_score_order))
-        for at in places[: len(kept) - config.num_to_keep]:
-            if checkpoint_of(self.rows[at]) is not self.checkpoint:
-                self.rows[at] = (*self.rows[at][:4], None)
-                self.kept.remove(at)
+            values = {index: lookup(metrics_of(self.rows[index]), key, None) for index in (*candidates, kept[-1][1])}
+            candidates = sorted(values, key=lambda index: score(values[index], config.checkpoint_score_order))
+        for index in candidates[: len(kept) - config.num_to_keep]:
+            if checkpoint_of(self.rows[index]) is not self.checkpoint:
+                self.rows[index] = with_checkpoint(self.rows[index], None)
+                self.kept.remove(index)
 
     def copy_from(self, donor: "Trial", config: dict[str, Any]) -> None:
         """Continue from another trial's checkpoint and iteration, with a new config."""
         if self.rows:
-            self.former.append((self.rows[-1][0], self.config))
+            self.former.append((iteration_of(self.rows[-1]), self.config))
         self.checkpoint, self.config, self.start = donor.checkpoint, config, donor.reached
 
     @property
@@ -207,11 +211,14 @@ class Trial:
         """The (iteration, elapsed seconds) of the trial's checkpoint, or (0, 0.0) if it has none."""
         if self.start is not None:
             return self.start
-        return (self.rows[self.kept[-1]][0], elapsed_of(self.rows[self.kept[-1]])) if self.kept else (0, 0.0)
+        if not self.kept:
+            return 0, 0.0
+        row = self.rows[self.kept[-1]]
+        return iteration_of(row), elapsed_of(row)
 
     def undo_copy(self) -> None:
         """Revert `copy_from` if the trial has not reported since."""
-        while self.former and self.rows and self.former[-1][0] >= self.rows[-1][0]:
+        while self.former and self.rows and self.former[-1][0] >= iteration_of(self.rows[-1]):
             _, self.config = self.former.pop()
             self.checkpoint = checkpoint_of(self.rows[self.kept[-1]]) if self.kept else None
             self.start = None

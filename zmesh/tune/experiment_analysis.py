@@ -19,7 +19,25 @@ from zmesh.tune.tuner import ResumeConfig, TuneConfig, Tuner, split_settings
 if TYPE_CHECKING:
     import pandas
 
-    from zmesh.tune._types import ExperimentOptions, ResourceRequest, SearchOptions, TrainableLike
+    from zmesh.tune._types import CommonOptions, SearchOptions
+    from zmesh.tune.trainables import ResourceRequest, TrainableLike
+
+    class ExperimentOptions(CommonOptions, total=False):
+        """The keyword arguments of `tune.run`, except `name`."""
+
+        config: Mapping[str, Any] | None
+        resources_per_trial: ResourceRequest | None
+        max_failures: int
+        fail_fast: bool | Literal["raise"]
+        keep_checkpoints_num: int | None
+        checkpoint_score_attr: str | None
+        checkpoint_freq: int
+        checkpoint_at_end: bool
+        local_dir: str | os.PathLike[str] | None
+        resume: bool | str
+        resume_config: ResumeConfig | None
+        raise_on_failed_trial: bool
+
 
 _log = logging.getLogger("zmesh.tune")
 
@@ -46,8 +64,8 @@ class ExperimentAnalysis:
         default_mode: Mode | None = None,
     ) -> None:
         if not isinstance(experiment_path, ResultGrid):
-            with open_experiment(experiment_path) as place:
-                experiment_path = load_results(*place)
+            with open_experiment(experiment_path) as location:
+                experiment_path = load_results(*location)
         self._grid = experiment_path
         self.default_metric, self.default_mode = default_metric, default_mode
         self.trials, self.experiment_path = self._grid.trials, self._grid.experiment_path
@@ -189,14 +207,14 @@ def run(
         checkpoint_freq,
         checkpoint_at_end,
     )
-    given = {"failure_config": FailureConfig(max_failures, fail_fast), "checkpoint_config": checkpoints}
+    defaults = {"failure_config": FailureConfig(max_failures, fail_fast), "checkpoint_config": checkpoints}
     if "checkpoint_config" in settings and checkpoints != CheckpointConfig(checkpoint_at_end=False):
         _log.warning("the other checkpoint options have no effect, because checkpoint_config is given")
     if "failure_config" in settings and (max_failures or fail_fast):
         _log.warning("max_failures and fail_fast have no effect, because failure_config is given")
     if local_dir is not None:
-        given["storage_path"] = local_dir
-    tune_config, run_config = split_settings({**given, **settings})
+        defaults["storage_path"] = local_dir
+    tune_config, run_config = split_settings({**defaults, **settings})
     trainable = to_trainable_spec(run_or_experiment)
     if resources_per_trial is not None:
         trainable = with_resources(trainable, resources_per_trial)
@@ -246,8 +264,8 @@ def run_experiments(
         3
     """
     if isinstance(experiments, dict):
-        experiments = [Experiment(name, **facts) for name, facts in experiments.items()]
+        experiments = [Experiment(name, **spec) for name, spec in experiments.items()]
     trials: list[Trial] = []
-    for one in [experiments] if isinstance(experiments, Experiment) else experiments:
-        trials += run(one.run, name=one.name, **(settings | one.settings)).trials
+    for experiment in [experiments] if isinstance(experiments, Experiment) else experiments:
+        trials += run(experiment.run, name=experiment.name, **(settings | experiment.settings)).trials
     return trials

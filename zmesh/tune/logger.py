@@ -74,7 +74,7 @@ class CSVLoggerCallback(LoggerCallback):
     """
 
     def __init__(self) -> None:
-        self._columns: dict[str, list[str]] = {}  # {trial: names}
+        self._columns: dict[str, list[str]] = {}  # {trial ID: column names}
 
     def log_trial_result(self, iteration: int, trial: "Trial", result: dict[str, Any]) -> None:
         """Write a row."""
@@ -148,7 +148,7 @@ class TBXLoggerCallback(LoggerCallback):
         except ImportError:
             raise missing_package("TBXLoggerCallback", "tensorboardX", install="tensorboardX") from None
         self._make = tensorboardX.SummaryWriter
-        self._writers: dict[str, Any] = {}  # {trial: writer}
+        self._writers: dict[str, Any] = {}  # {trial ID: writer}
 
     def log_trial_result(self, iteration: int, trial: "Trial", result: dict[str, Any]) -> None:
         """Write the numeric metrics as scalars."""

@@ -23,7 +23,7 @@ MAX_DASHBOARD_EXPERIMENTS = 100  # experiments shown per process, which is limit
 
 _trials = Gauge("zmesh_search_trials", "The number of trials in an experiment, by state.", tag_keys=("search", "state"))
 _best = Gauge("zmesh_search_best", "The best last result of an experiment.", tag_keys=("search", "metric", "mode"))
-_seen: dict[str, None] = {}  # {search: None}
+_published: dict[str, None] = {}  # the names of the experiments that have been published to the dashboard
 
 
 class Progress:
@@ -39,38 +39,38 @@ class Progress:
     def __init__(self, name: str, verbose: int, total: int | None, reporter: ProgressReporter | None = None) -> None:
         self._name = name
         self._total, self._reporter = total, reporter
-        self._begun = self._last = self._seen_at = time.monotonic()
+        self._started_at = self._shown_at = self._published_at = time.monotonic()
         self._status = StatusLine()
-        self._every = (LIVE_S if self._status.is_live else LOG_INTERVAL_S) if verbose else inf
-        self._shown = False
+        self._interval_s = (LIVE_S if self._status.is_live else LOG_INTERVAL_S) if verbose else inf
+        self._has_shown = False
         self._has_printed_error = False
 
     def show(self, study: Study, *, last: bool = False) -> None:
         """Update the status line if an update is due. If `last`, finish the line if one has been shown."""
         self._update_dashboard(study, last=last)
-        if self._reporter is not None and self._every < inf:
+        if self._reporter is not None and self._interval_s < inf:
             if self._reporter.should_report(study.trials, done=last):
                 self._reporter.report(study.trials, last)
             return
         now = time.monotonic()
-        if now - self._last < self._every and not (last and self._shown):
+        if now - self._shown_at < self._interval_s and not (last and self._has_shown):
             self._status.restore()
             return
-        self._last = now
+        self._shown_at = now
         if not (last or self._has_printed_error):
             self._print_first_error(study)
-        line = self._line(study, now - self._begun)
-        self._shown = True
+        line = self._status_text(study, now - self._started_at)
+        self._has_shown = True
         (self._status.finish if last else self._status.show)(line)
 
     def _print_first_error(self, study: Study) -> None:
         """Print the first trial error now, because the experiment may continue for hours."""
-        trial = next((one for one in study.trials if one.status == ERROR), None)
+        trial = next((candidate for candidate in study.trials if candidate.status == ERROR), None)
         if trial is not None:
             self._has_printed_error = True
             self.hide()
-            said = getattr(trial.error, "traceback_text", "") or repr(trial.error)
-            _write(f"{trial} failed; the experiment continues:\n{said.strip()}\n")
+            details = getattr(trial.error, "traceback_text", "") or repr(trial.error)
+            _write(f"{trial} failed; the experiment continues:\n{details.strip()}\n")
 
     def hide(self) -> None:
         """Hide the status line until the next `show`, because this thread may print."""
@@ -82,12 +82,12 @@ class Progress:
 
     def _update_dashboard(self, study: Study, *, last: bool) -> None:
         now = time.monotonic()
-        if now - self._seen_at < DASHBOARD_INTERVAL_S and not (last and self._name in _seen):
+        if now - self._published_at < DASHBOARD_INTERVAL_S and not (last and self._name in _published):
             return
-        self._seen_at = now
-        if self._name not in _seen and len(_seen) >= MAX_DASHBOARD_EXPERIMENTS:
+        self._published_at = now
+        if self._name not in _published and len(_published) >= MAX_DASHBOARD_EXPERIMENTS:
             return
-        _seen[self._name] = None
+        _published[self._name] = None
         failed = sum(trial.status == ERROR for trial in study.trials)
         counts = {"ended": study.ended_count - failed, "failed": failed, "running": len(study.running)}
         if self._total is not None:
@@ -96,9 +96,10 @@ class Progress:
             _trials.set(count, {"search": self._name, "state": state})
         best = study.best()
         if best is not None:
-            _best.set(best[1], {"search": self._name, "metric": str(study.metric), "mode": str(study.rules.mode)})
+            _, best_value = best
+            _best.set(best_value, {"search": self._name, "metric": str(study.metric), "mode": str(study.rules.mode)})
 
-    def _line(self, study: Study, seconds: float) -> str:
+    def _status_text(self, study: Study, seconds: float) -> str:
         total = "" if self._total is None else f" of {self._total}"
         parts = [f"{study.ended_count}{total} trials", f"{len(study.running)} running"]
         failed = sum(trial.status == ERROR for trial in study.trials)
@@ -108,12 +109,13 @@ class Progress:
         best = study.best()
         if best is None:
             return line
-        called = "" if study.metric == DEFAULT_METRIC else f" {study.metric}"
-        found = ", ".join(
-            f"{name} {value:.3g}" if isinstance(value, float) else f"{name} {_short(value)}"
-            for name, value in _varying(best[0], study.trials[:COMPARED_TRIALS])
+        best_trial, best_value = best
+        label = "" if study.metric == DEFAULT_METRIC else f" {study.metric}"
+        parameters = ", ".join(
+            f"{name} {value:.3g}" if isinstance(value, float) else f"{name} {_format_cell(value)}"
+            for name, value in _varying_parameters(best_trial, study.trials[:COMPARED_TRIALS])
         )
-        return f"{line}; best{called} {best[1]:.4g}{' with ' if found else ''}{found}"
+        return f"{line}; best{label} {best_value:.4g}{' with ' if parameters else ''}{parameters}"
 
 
 def _write(text: str) -> None:
@@ -121,7 +123,7 @@ def _write(text: str) -> None:
     sys.stderr.flush()
 
 
-def _varying(trial: Trial, others: list[Trial]) -> list[tuple[str, Any]]:
+def _varying_parameters(trial: Trial, others: list[Trial]) -> list[tuple[str, Any]]:
     """Return the trial's parameters whose values differ in any of the other trials."""
     configs = [flat(other.config) for other in others]
     return [
@@ -154,7 +156,7 @@ class CLIReporter:
         mode: Mode | None = None,
         sort_by_metric: bool = False,
     ) -> None:
-        self._metrics, self._parameters = _heads(metric_columns), _heads(parameter_columns)
+        self._metrics, self._parameters = _column_headers(metric_columns), _column_headers(parameter_columns)
         self._rows_max, self._every = max_progress_rows, max_report_frequency
         self._metric, self._mode = metric, mode or "max"
         self._last = time.monotonic()
@@ -187,24 +189,24 @@ class CLIReporter:
         shown = sorted(trials, key=order)[: self._rows_max]
         configs = [flat(trial.config) for trial in shown]
         results = [trial.last_result for trial in shown]
-        found = [
+        reported = [
             name for trial in shown if trial.rows for name in metrics_of(trial.rows[-1]) if name not in AUTO_RESULT_KEYS
         ]
-        metrics = self._metrics or {name: name for name in ("training_iteration", *found)}
+        metrics = self._metrics or {name: name for name in ("training_iteration", *reported)}
         parameters = self._parameters or {name: name for config in configs for name in config}
         lines = [["trial", "status", *parameters.values(), *metrics.values()]]
         for trial, config, result in zip(shown, configs, results, strict=True):
             values = [*(config.get(name) for name in parameters), *(lookup(result, name, None) for name in metrics)]
-            lines.append([trial.trial_id, trial.status, *map(_short, values)])
+            lines.append([trial.trial_id, trial.status, *map(_format_cell, values)])
         widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
         texts = ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in lines]
-        more = [f"... {len(trials) - len(shown)} more"] if len(trials) > len(shown) else []
-        return "\n".join(line.rstrip() for line in (*texts, *more))
+        omitted = [f"... {len(trials) - len(shown)} more"] if len(trials) > len(shown) else []
+        return "\n".join(line.rstrip() for line in (*texts, *omitted))
 
 
-def _heads(columns: list[str] | dict[str, str] | None) -> dict[str, str] | None:
+def _column_headers(columns: list[str] | dict[str, str] | None) -> dict[str, str] | None:
     return columns if columns is None or isinstance(columns, dict) else {name: name for name in columns}
 
 
-def _short(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     return "" if value is None else f"{value:.6g}" if isinstance(value, float) else str(value)[:20]

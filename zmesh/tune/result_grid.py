@@ -41,18 +41,19 @@ class Result(results.Result):
         Raises:
             ConfigError: The path does not belong to a trial.
         """
-        is_far = storage_filesystem is not None or is_url(path)
+        is_remote = storage_filesystem is not None or is_url(path)
         base, query = split_query(os.fspath(path))
-        folder, name = os.path.split(base.rstrip("/") if is_far else plain_path(path))
-        with open_experiment(folder + query, storage_filesystem) as place:
-            grid = load_results(*place)
+        folder, name = os.path.split(base.rstrip("/") if is_remote else plain_path(path))
+        with open_experiment(folder + query, storage_filesystem) as location:
+            grid = load_results(*location)
         for trial, result in zip(grid.trials, grid, strict=True):
             if trial.folder == name:
                 return result
         raise ConfigError(f"the experiment in {redact(folder)} has no trial with the directory {name}")
 
 
-SCOPES = {"last": 1, "last-5-avg": 5, "last-10-avg": 10, "avg": 0, "all": 0}  # {scope: how many reports; 0: all}
+# {scope: how many of a trial's latest reports it uses, or 0 for all}
+SCOPES = {"last": 1, "last-5-avg": 5, "last-10-avg": 10, "avg": 0, "all": 0}
 
 
 @has_ray_attributes("_experiment_analysis")
@@ -78,8 +79,8 @@ class ResultGrid:
         self._checkpoints = checkpoints or CheckpointConfig()
         self.trials = [trial for trial in trials if trial.rows or trial.status not in (PENDING, RUNNING)]
         self.goals, self._folder = goals, folder
-        self._metric, best = goals[0] if len(goals) == 1 else (metric, mode)
-        self._mode = cast("Mode | None", best)
+        self._metric, direction = goals[0] if len(goals) == 1 else (metric, mode)
+        self._mode = cast("Mode | None", direction)
         self.experiment_path = experiment_path
 
     def __len__(self) -> int:
@@ -151,38 +152,40 @@ class ResultGrid:
         """Return the trial with the best result. See `get_best_result`."""
         if len(self.trials) == 1:
             return self.trials[0]
-        known, failed = self._reported()
+        metric_names, failure_note = self._reported_metrics()
         parse_objectives(metric, mode)
         metric, mode = metric or self._metric, mode or self._mode
         if metric is None or mode is None:
-            several = ". For several objectives, use pareto()" if self.goals else ""
+            hint = ". For several objectives, use pareto()" if self.goals else ""
             raise ConfigError(
-                f'a metric and a mode are required: get_best_result(metric="loss", mode="min"){several}{failed}'
+                f'a metric and a mode are required: get_best_result(metric="loss", mode="min"){hint}{failure_note}'
             )
         if scope not in SCOPES:
             raise ConfigError(f"scope must be one of {', '.join(SCOPES)}; got {scope!r}")
         scored = [(self._score(trial, metric, mode, scope, filter_nan_and_inf), trial) for trial in self.trials]
-        found = [(value, trial) for value, trial in scored if value is not None]
-        if not found:
-            if metric in known:
-                raise TuneError(f"all values of {metric!r} are NaN or infinite{failed}")
-            raise TuneError(f"no trial reported {metric!r}; the reported metrics are {', '.join(known)}{failed}")
-        return max(found, key=lambda pair: pair[0])[1]
+        ranked = [(value, trial) for value, trial in scored if value is not None]
+        if not ranked:
+            if metric in metric_names:
+                raise TuneError(f"all values of {metric!r} are NaN or infinite{failure_note}")
+            raise TuneError(
+                f"no trial reported {metric!r}; the reported metrics are {', '.join(metric_names)}{failure_note}"
+            )
+        return max(ranked, key=lambda pair: pair[0])[1]
 
-    def _reported(self) -> tuple[dict[str, None], str]:
+    def _reported_metrics(self) -> tuple[dict[str, None], str]:
         """Return the names of all reported metrics, and an error message suffix that describes failed trials.
 
         Raises:
             TuneError: There are no results.
         """
-        failed = f"; {self.num_errors} trials failed, the first with {self.errors[0]!r}" if self.errors else ""
-        known = dict.fromkeys(
+        failure_note = f"; {self.num_errors} trials failed, the first with {self.errors[0]!r}" if self.errors else ""
+        metric_names = dict.fromkeys(
             name for trial in self.trials for name in flat(metrics_of(trial.rows[-1]) if trial.rows else {})
         )
-        if not known:
-            what = failed or ". The trainable must return a number or a dict, or call tune.report()"
-            raise TuneError(f"no trial reported a result{what}")
-        return known, failed
+        if not metric_names:
+            hint = failure_note or ". The trainable must return a number or a dict, or call tune.report()"
+            raise TuneError(f"no trial reported a result{hint}")
+        return metric_names, failure_note
 
     def pareto(self, metrics: Sequence[str] | None = None, modes: Sequence[Mode] | None = None) -> list[Result]:
         """Return the Pareto-optimal results: those for which no other is as good in all metrics and better in one.
@@ -208,7 +211,7 @@ class ResultGrid:
             scores = [score(lookup(trial.last_result, metric, None), mode) for metric, mode in goals]
             if -inf not in scores:
                 scored.append((scores, trial))
-        # A result can only be beaten by one that comes before it in this order.
+        # In descending lexicographic order, a result can be dominated only by an earlier one.
         front: list[tuple[list[float], Trial]] = []
         for scores, trial in sorted(scored, key=lambda pair: pair[0], reverse=True):
             if not any(other != scores and all(map(ge, other, scores)) for other, _ in front):
@@ -231,7 +234,7 @@ class ResultGrid:
         Example:
             >>> results.plot().savefig("search.png")  # doctest: +SKIP
         """
-        self._reported()
+        self._reported_metrics()
         if metric is None and len(self.goals) > 1:
             return draw_front(self.trials, {result.metrics["trial_id"] for result in self.pareto()}, self.goals)
         metric, mode = metric or self._metric, mode or self._mode
@@ -253,7 +256,7 @@ class ResultGrid:
 
     def _score(self, trial: Trial, metric: str, mode: str, scope: str, finite: bool) -> float | None:
         first = -SCOPES[scope] if SCOPES[scope] else None
-        values = [lookup(self._seen(trial, index), metric, None) for index in range(len(trial.rows))[first:]]
+        values = [lookup(self._rankable_values(trial, index), metric, None) for index in range(len(trial.rows))[first:]]
         sign = 1 if mode == "max" else -1
         scores = [score(value, mode) if finite else sign * value for value in values if value is not None]
         if finite:
@@ -262,7 +265,8 @@ class ResultGrid:
             return None
         return max(scores) if scope == "all" else sum(scores) / len(scores)
 
-    def _seen(self, trial: Trial, index: int) -> dict[str, Any]:
+    def _rankable_values(self, trial: Trial, index: int) -> dict[str, Any]:
+        """Return the values of a report that can be ranked. This is cheaper than `Trial.result`."""
         iteration, timestamp, seconds, metrics, _ = trial.rows[index]
         return {"training_iteration": iteration, "timestamp": timestamp, "time_total_s": seconds, **metrics}
 
@@ -276,14 +280,17 @@ class ResultGrid:
             raise ConfigError("filter_metric and filter_mode must be specified together")
         rows = []
         for trial in self.trials:
-            places = range(len(trial.rows))
-            if filter_metric is not None and filter_mode is not None and places:
-                values = [score(lookup(self._seen(trial, at), filter_metric, None), filter_mode) for at in places]
+            indices = range(len(trial.rows))
+            if filter_metric is not None and filter_mode is not None and indices:
+                values = [
+                    score(lookup(self._rankable_values(trial, index), filter_metric, None), filter_mode)
+                    for index in indices
+                ]
                 row = trial.result(values.index(max(values)))
             else:
                 row = trial.last_result or {"trial_id": trial.trial_id, "config": trial.config}
-            place = join(self.experiment_path, trial.folder)
-            rows.append(row | {"experiment_tag": trial.experiment_tag, "logdir": place})
+            logdir = join(self.experiment_path, trial.folder)
+            rows.append(row | {"experiment_tag": trial.experiment_tag, "logdir": logdir})
         return table(rows)
 
     def __repr__(self) -> str:
@@ -303,9 +310,9 @@ def load_results(
     Raises:
         ConfigError: The directory does not contain an experiment.
     """
-    place = folder if storage is None else storage.url
+    location = folder if storage is None else storage.url
     if not StudyDB.exists_in(folder):
-        raise ConfigError(f"no experiment found in {redact(place)}. Pass the directory that contains its study.db")
+        raise ConfigError(f"no experiment found in {redact(location)}. Pass the directory that contains its study.db")
     trials, goals = read_trials(folder, storage)
     checkpoints = checkpoints or read_checkpoint_config(folder)
-    return ResultGrid(trials, goals, place, folder, checkpoints=checkpoints)
+    return ResultGrid(trials, goals, location, folder, checkpoints=checkpoints)

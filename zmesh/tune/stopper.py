@@ -82,7 +82,7 @@ class CombinedStopper(Stopper):
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
         """See Stopper."""
-        decisions = [stopper(trial_id, result) for stopper in self._stoppers]  # each sees each result
+        decisions = [stopper(trial_id, result) for stopper in self._stoppers]  # no short circuit: all need the result
         return any(decisions)
 
     def stop_all(self) -> bool:
@@ -117,7 +117,7 @@ class TrialPlateauStopper(Stopper):
         self._metric, self._std, self._grace_period = metric, std, grace_period
         self._threshold, self._sign = metric_threshold, -1 if mode == "min" else 1
         self._count = num_results
-        self._last: dict[str, deque[float]] = {}  # {trial: its last results}
+        self._last: dict[str, deque[float]] = {}  # {trial ID: its latest metric values}
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
         """See Stopper."""
@@ -150,13 +150,13 @@ class ExperimentPlateauStopper(Stopper):
         self._metric, self._std, self._top, self._patience = metric, std, top, patience
         self._sign = 1 if mode == "min" else -1
         self._best: list[float] = []
-        self._calm = 0  # reports since the best results have stopped changing
+        self._calm = 0  # the number of consecutive reports for which the best results have been on a plateau
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
         """See Stopper."""
         self._best = sorted((*self._best, self._sign * lookup(result, self._metric)))[: self._top]
-        is_calm = len(self._best) == self._top and _deviation(self._best) <= self._std
-        self._calm = self._calm + 1 if is_calm else 0
+        is_plateau = len(self._best) == self._top and _deviation(self._best) <= self._std
+        self._calm = self._calm + 1 if is_plateau else 0
         return self.stop_all()
 
     def stop_all(self) -> bool:
@@ -167,4 +167,4 @@ class ExperimentPlateauStopper(Stopper):
 def _deviation(values: Collection[float]) -> float:
     """Return the standard deviation."""
     mean = sum(values) / len(values)
-    return sqrt(sum((one - mean) ** 2 for one in values) / len(values))
+    return sqrt(sum((value - mean) ** 2 for value in values) / len(values))

@@ -15,7 +15,19 @@ from zmesh.tune._execution.resources import PlacementGroupFactory, Resources, no
 from zmesh.tune.reporting import get_context
 
 if TYPE_CHECKING:
-    from zmesh.tune._types import ResourceRequest, TrainableLike
+    from collections.abc import Mapping
+    from typing import Protocol, TypeAlias
+
+    class Trainer(Protocol):
+        """An object such as a `TorchTrainer`."""
+
+        def as_trainable(self) -> "TrainableSpec":
+            """Return the trainable that runs the trainer."""
+            ...
+
+    TrainableLike: TypeAlias = "Callable[[Any], object] | type[Trainable] | Trainer | str"
+    FixedResources = Mapping[str, float | Mapping[str, float]] | PlacementGroupFactory
+    ResourceRequest = FixedResources | Callable[[dict[str, Any]], FixedResources]
 
 DEFAULT_METRIC = "_metric"  # the metric name for a bare number that a function returns
 
@@ -49,7 +61,7 @@ class TrainableSpec:
     @property
     def __name__(self) -> str:
         named = self.function.func if isinstance(self.function, partial) else self.function
-        return str(getattr(named, "__name__", type(named).__name__)).strip("<>")  # of "<lambda>", as folders have it
+        return str(getattr(named, "__name__", type(named).__name__)).strip("<>")  # "<lambda>" is a poor directory name
 
     def __call__(self, config: dict[str, Any]) -> Any:
         """Call the function directly, outside an experiment."""
@@ -86,19 +98,19 @@ def check_call(prepared: TrainableSpec) -> None:
     Raises:
         TypeError: The signature does not match.
     """
-    function, given = prepared.function, prepared.parameters
+    function, parameters = prepared.function, prepared.parameters
     is_class = isinstance(function, type) and issubclass(function, Trainable)
     try:
         signature = inspect.signature(function.setup if is_class else function)  # type: ignore[attr-defined]
     except ValueError:  # some built-in functions have no signature
         return
     try:
-        signature.bind(*([None] if is_class else []), {}, **given)
+        signature.bind(*([None] if is_class else []), {}, **parameters)
     except TypeError as error:
-        known = "".join(f", {name}=" for name in given)
+        keywords = "".join(f", {name}=" for name in parameters)
         raise TypeError(
             f"{prepared.__name__} must take one argument, the trial's config, plus any from with_parameters; it "
-            f"cannot be called with (config{known}): {error}"
+            f"cannot be called with (config{keywords}): {error}"
         ) from None
 
 
@@ -123,9 +135,9 @@ def with_parameters(trainable: "Callable[..., object] | TrainableLike", **parame
         >>> zmesh.tune.minimize(trainable, {"x": 6}).best.metrics["loss"]
         0
     """
-    made = to_trainable_spec(trainable)
+    spec = to_trainable_spec(trainable)
     refs = {name: value if isinstance(value, ObjectRef) else api.put(value) for name, value in parameters.items()}
-    return replace(made, parameters=made.parameters | refs)
+    return replace(spec, parameters=spec.parameters | refs)
 
 
 def with_resources(trainable: "Callable[..., object] | TrainableLike", resources: "ResourceRequest") -> TrainableSpec:

@@ -33,7 +33,7 @@ from zmesh.tune.progress import Progress
 from zmesh.tune.result_grid import ResultGrid, load_results
 from zmesh.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler, create_scheduler
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher, create_searcher
-from zmesh.tune.search._objects import describe_objects, have_changed
+from zmesh.tune.search._objects import Description, describe_objects, have_changed
 from zmesh.tune.search._variants import classes, merged, outline, parts
 from zmesh.tune.search.sample import Domain, Function
 from zmesh.tune.search.searcher import _without_limiter, parse_objectives, restore_state, stateful_searcher
@@ -41,7 +41,8 @@ from zmesh.tune.stopper import FunctionStopper, Stopper
 from zmesh.tune.trainables import check_call, to_trainable_spec
 
 if TYPE_CHECKING:
-    from zmesh.tune._types import SearchOptions, TrainableLike
+    from zmesh.tune._types import SearchOptions
+    from zmesh.tune.trainables import TrainableLike
 
 _log = logging.getLogger("zmesh.tune")
 
@@ -175,40 +176,40 @@ class Tuner:
         _infers_metric: bool = False,
         _resumes: ResumeConfig | None = None,
     ) -> None:
-        prepared = to_trainable_spec(trainable)
-        check_call(prepared)
+        spec = to_trainable_spec(trainable)
+        check_call(spec)
         if not isinstance(param_space, Mapping | None):
             raise ConfigError(f'param_space must be a dict, such as {{"x": tune.uniform(0, 1)}}; got {param_space!r}')
-        unknown = [name for name in param_space or () if prepared.keys and name not in prepared.keys]
+        unknown = [name for name in param_space or () if spec.keys and name not in spec.keys]
         if unknown:
             raise ConfigError(
-                f"param_space for a {prepared.__name__} accepts only {' and '.join(prepared.keys)}; got "
+                f"param_space for a {spec.__name__} accepts only {' and '.join(spec.keys)}; got "
                 f"{unknown[0]!r}. "
-                f'Use {{"{prepared.keys[0]}": {{"{unknown[0]}": ...}}}}'
+                f'Use {{"{spec.keys[0]}": {{"{unknown[0]}": ...}}}}'
             )
-        made_for = getattr(param_space, "algo_class", prepared.function)  # configs of zmesh.rl are for one algorithm
-        if isinstance(prepared.function, type) and prepared.function is not made_for:
+        algorithm = getattr(param_space, "algo_class", spec.function)  # configs of zmesh.rl are for one algorithm
+        if isinstance(spec.function, type) and spec.function is not algorithm:
             raise ConfigError(
-                f"param_space is a {type(param_space).__name__}, so the trainable must be {made_for.__name__!r}; got "
-                f"{prepared.__name__!r}"
+                f"param_space is a {type(param_space).__name__}, so the trainable must be {algorithm.__name__!r}; got "
+                f"{spec.__name__!r}"
             )
-        for name, given, cls in (("tune_config", tune_config, TuneConfig), ("run_config", run_config, RunConfig)):
-            if not isinstance(given, cls | None):
-                raise ConfigError(f"{name} must be a {cls.__name__}; got {given!r}")
+        for name, setting, cls in (("tune_config", tune_config, TuneConfig), ("run_config", run_config, RunConfig)):
+            if not isinstance(setting, cls | None):
+                raise ConfigError(f"{name} must be a {cls.__name__}; got {setting!r}")
         self._space = dict(param_space or {})
         self._config = tune_config or TuneConfig()
-        self._run = run_config or prepared.run_config or RunConfig()
-        if isinstance(prepared.function, type):
+        self._run = run_config or spec.run_config or RunConfig()
+        if isinstance(spec.function, type):
             pauses = isinstance(self._config.scheduler, TrialScheduler) and self._config.scheduler.pauses
-            made = wrap_trainable_class(prepared.function, self._run.checkpoint_config, pauses)
-            prepared = replace(prepared, function=made)
+            wrapped = wrap_trainable_class(spec.function, self._run.checkpoint_config, pauses)
+            spec = replace(spec, function=wrapped)
         else:
             self._run.checkpoint_config.check_for_function()
-        self._trainable = replace(prepared, classes=tuple(dict.fromkeys(classes(self._space))))
+        self._trainable = replace(spec, classes=tuple(dict.fromkeys(classes(self._space))))
         for callback in self._run.callbacks:
             if not hasattr(callback, "on_trial_result"):
                 raise ConfigError(f"callbacks must be instances of tune.Callback; got {callback!r}")
-        self._called = repr(trainable) if isinstance(trainable, str) else prepared.__name__
+        self._called = repr(trainable) if isinstance(trainable, str) else spec.__name__
         if _resumes is None:  # a restored experiment may only be read, and `fit` checks its directory
             self._run.check_storage()
         self._infers = _infers_metric  # use the only reported number as the metric
@@ -232,8 +233,8 @@ class Tuner:
                 f"TuneConfig and the searcher have different objectives: {config.goals} and {searcher.goals}. Specify "
                 "them only in TuneConfig"
             )
-        metric = None if goals else _agreed("metric", config.metric, scheduler, searcher)
-        mode = None if goals else _agreed("mode", config.mode, scheduler, searcher)
+        metric = None if goals else _common_setting("metric", config.metric, scheduler, searcher)
+        mode = None if goals else _common_setting("mode", config.mode, scheduler, searcher)
         parse_objectives(metric, mode)  # validates a mode that came from the scheduler or the searcher
         scheduler.set_search_properties(metric, mode)
         if scheduler.needs_metric and not ((scheduler.metric or self._infers) and scheduler.mode):
@@ -243,10 +244,14 @@ class Tuner:
                 if goals
                 else f'{name} needs a metric and a mode: TuneConfig(metric="loss", mode="min")'
             )
-        facts: dict[str, Any] = {"num_samples": config.num_samples, "goals": goals, "infers_metric": self._infers}
-        facts["time_budget_s"] = None if config.time_budget_s is None else config.budget_s
-        took = searcher.set_search_properties(metric, mode, self._space, **facts)
-        if not took:
+        search_properties: dict[str, Any] = {
+            "num_samples": config.num_samples,
+            "goals": goals,
+            "infers_metric": self._infers,
+        }
+        search_properties["time_budget_s"] = None if config.time_budget_s is None else config.budget_s
+        uses_space = searcher.set_search_properties(metric, mode, self._space, **search_properties)
+        if not uses_space:
             unknown = ["/".join(map(str, path)) for path, part in parts(self._space) if not isinstance(part, Function)]
             if unknown:
                 raise ConfigError(
@@ -255,7 +260,7 @@ class Tuner:
                 )
         samples, total = config.num_samples, None if config.num_samples == -1 else config.num_samples
         inner = _without_limiter(searcher)
-        if isinstance(inner, BasicVariantGenerator):  # it counts by itself, as grids have more points
+        if isinstance(inner, BasicVariantGenerator):  # it applies `num_samples` itself, once per grid point
             samples, total = -1, inner.total
         return StudyConfig(
             searcher=searcher,
@@ -268,7 +273,7 @@ class Tuner:
             infer=self._infers,
             samples=samples,
             total=total,
-            concurrent=_concurrent(config.max_concurrent_trials, searcher),
+            concurrent=_concurrency_limit(config.max_concurrent_trials, searcher),
             max_failures=run.failure_config.max_failures,
             max_losses=run.failure_config.max_preemption_failures,
             fail_fast=bool(run.failure_config.fail_fast),
@@ -328,7 +333,7 @@ class Tuner:
         is_new = self._resumes is None and archive_finished_run(folder, storage)
         db = StudyDB(folder, storage, is_shared=True, is_new=is_new)
         try:
-            study = self._study(db, name)
+            study = self._open_study(db, name)
             db.save_checkpoint_config(asdict(run.checkpoint_config))
             callbacks: list[Any] = list(run.callbacks)
             samples, total = self._config.num_samples, rules.total
@@ -350,12 +355,12 @@ class Tuner:
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt):
                 location = redact(db.location) if redact(db.location) != db.location else folder
-                how = (
+                instructions = (
                     f"run the program again with name={run.name!r}"
                     if run.name
                     else f"call Tuner.restore({location!r}, {self._called}).fit()"
                 )
-                _log.warning("the experiment was interrupted. To resume it, %s", how)
+                _log.warning("the experiment was interrupted. To resume it, %s", instructions)
             db.close(failure=error)
             raise
         db.close()
@@ -365,97 +370,119 @@ class Tuner:
         if errors and run.verbose:
             count = len(study.trials)
             _log.warning("%d of %d trials failed, the first with %r; see results.errors", len(errors), count, errors[0])
-        place = db.location, db.folder
-        return ResultGrid(study.trials, study.goals, *place, rules.metric, rules.mode, run.checkpoint_config)
+        return ResultGrid(
+            study.trials, study.goals, db.location, db.folder, rules.metric, rules.mode, run.checkpoint_config
+        )
 
-    def _study(self, db: StudyDB, name: str) -> Study:
+    def _open_study(self, db: StudyDB, name: str) -> Study:
         """Create the study, restoring its state from the database if the experiment has run before."""
-        facts = db.metadata()
-        drawn = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
-        values = {key: outline(value) for key, value in flat(self._space).items()}
-        objects = describe_objects(self._space)
-        prefix = facts.get("prefix") or uuid.uuid4().hex[:8]
+        metadata = db.metadata()
+        prefix = metadata.get("prefix") or uuid.uuid4().hex[:8]
         study = Study(self._rules, prefix, name)
+        if "prefix" in metadata:
+            self._check_same_experiment(db, name, metadata)
+            self._resume_study(db, study, metadata)
+        else:
+            self._save_new_experiment(db, name, prefix)
+        return study
+
+    def _describe_space(self) -> tuple[dict[str, Any], dict[str, Any], dict[str, list[Description]]]:
+        """Return the search space's domains, flattened values and objects, in forms that compare across programs."""
+        domains = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
+        values = {key: outline(value) for key, value in flat(self._space).items()}
+        return domains, values, describe_objects(self._space)
+
+    def _check_same_experiment(self, db: StudyDB, name: str, metadata: dict[str, Any]) -> None:
+        """Raise ConfigError if the stored experiment has another trainable or other domains. Warn of other changes."""
+        domains, values, objects = self._describe_space()
+        if metadata["trainable"] != name:
+            raise ConfigError(
+                f"the experiment in {db.folder} was run with the trainable {metadata['trainable']}, not {name}. "
+                "Pass the same trainable or choose a different name"
+            )
+        earlier_domains = metadata.get("drawn", domains)
+        earlier_objects = metadata.get("objects", objects)  # earlier releases did not store them
+        verdicts = {key: have_changed(earlier_objects.get(key, []), objects[key]) for key in objects}
+        changed = ", ".join(
+            sorted(
+                key
+                for key in earlier_domains | domains
+                if earlier_domains.get(key) != domains.get(key) or verdicts.get(key)
+            )
+        )
+        if changed:
+            raise ConfigError(
+                f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
+                "space or choose a different name"
+            )
+        if uncertain := [key for key in objects if verdicts[key] is None or "objects" not in metadata]:
+            _log.warning(
+                "the objects in %s may differ from those of the experiment in %s. Unless they are the same, in the "
+                "same order, the search will skip some; in that case, choose a different name",
+                ", ".join(uncertain),
+                db.folder,
+            )
+        earlier_values = metadata.get("values", values)
+        if changed := ", ".join(sorted(key for key in earlier_values if earlier_values[key] != values.get(key))):
+            _log.warning(
+                "param_space differs in %s from the experiment in %s. Its existing trials keep the earlier values, "
+                "so the results will be a mix of both. To start afresh, choose a different name",
+                changed,
+                db.folder,
+            )
+
+    def _resume_study(self, db: StudyDB, study: Study, metadata: dict[str, Any]) -> None:
+        """Load the stored trials into the study, and restore the searcher's state."""
         searcher = self._rules.searcher
-        if "prefix" in facts:
-            if facts["trainable"] != name:
-                raise ConfigError(
-                    f"the experiment in {db.folder} was run with the trainable {facts['trainable']}, not {name}. "
-                    "Pass the same trainable or choose a different name"
-                )
-            before = facts.get("drawn", drawn)
-            earlier_objects = facts.get("objects", objects)  # earlier releases did not store them
-            verdicts = {key: have_changed(earlier_objects.get(key, []), objects[key]) for key in objects}
-            changed = ", ".join(
-                sorted(key for key in before | drawn if before.get(key) != drawn.get(key) or verdicts.get(key))
-            )
-            if changed:
-                raise ConfigError(
-                    f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
-                    "space or choose a different name"
-                )
-            if uncertain := [key for key in objects if verdicts[key] is None or "objects" not in facts]:
-                _log.warning(
-                    "the objects in %s may differ from those of the experiment in %s. Unless they are the same, in the "
-                    "same order, the search will skip some; in that case, choose a different name",
-                    ", ".join(uncertain),
-                    db.folder,
-                )
-            earlier = facts.get("values", values)
-            if changed := ", ".join(sorted(key for key in earlier if earlier[key] != values.get(key))):
-                _log.warning(
-                    "param_space differs in %s from the experiment in %s. Its existing trials keep the earlier values, "
-                    "so the results will be a mix of both. To start afresh, choose a different name",
-                    changed,
-                    db.folder,
-                )
-            trials = db.load()
-            for trial in trials:
-                trial.config = merged(self._space, trial.config)  # refs and actor handles are not stored
-                trial.former = [(until, merged(self._space, config)) for until, config in trial.former]
-            db.restore_searcher_space(searcher)
-            searcher.resume(facts["seed"], len(trials))
-            own = stateful_searcher(searcher)
-            if own is not None and "searcher" in facts:
-                restore_state(own, facts["searcher"])
-            unfinished = [trial for trial in trials if not trial.is_finished()]
-            how = self._resumes or ResumeConfig()
-            study.resume(
-                trials,
-                finished=how.finished,
-                unfinished=how.unfinished,
-                errored=how.errored,
-                has_ended=bool(facts.get("ended")),
-            )
-            for trial in unfinished:
-                if trial.is_finished():  # it is being skipped
-                    db.persist_checkpoints(trial, last=True)
-            _log.warning("resuming the experiment in %s; %d trials have finished", db.folder, study.ended_count)
-            return study
+        trials = db.load()
+        for trial in trials:
+            trial.config = merged(self._space, trial.config)  # refs and actor handles are not stored
+            trial.former = [(until, merged(self._space, config)) for until, config in trial.former]
+        db.restore_searcher_space(searcher)
+        searcher.resume(metadata["seed"], len(trials))
+        stateful = stateful_searcher(searcher)
+        if stateful is not None and "searcher" in metadata:
+            restore_state(stateful, metadata["searcher"])
+        unfinished = [trial for trial in trials if not trial.is_finished()]
+        resume_config = self._resumes or ResumeConfig()
+        study.resume(
+            trials,
+            finished=resume_config.finished,
+            unfinished=resume_config.unfinished,
+            errored=resume_config.errored,
+            has_ended=bool(metadata.get("ended")),
+        )
+        for trial in unfinished:
+            if trial.is_finished():  # `resume` has skipped or terminated it
+                db.persist_checkpoints(trial, last=True)
+        _log.warning("resuming the experiment in %s; %d trials have finished", db.folder, study.ended_count)
+
+    def _save_new_experiment(self, db: StudyDB, name: str, prefix: str) -> None:
+        """Store what a later program needs to recognize this experiment and to restore it."""
+        domains, values, objects = self._describe_space()
         db.set_metadata(
             prefix=prefix,
-            drawn=drawn,
+            drawn=domains,
             objects=objects,
             values=values,
             trainable=name,
-            seed=getattr(_without_limiter(searcher), "seed", None),
+            seed=getattr(_without_limiter(self._rules.searcher), "seed", None),
         )
         db.save_search_space(self._space)
-        for space in (self._space, None):  # `restore` can be given a space that holds refs or actors
+        for space in (self._space, None):  # if the space holds refs or actors, omit it; `restore` accepts it again
             try:
                 db.set_metadata(settings=(space, self._config, storable_config(self._run, db.folder)))
-                return study
-            except Exception as error:  # whatever the objects of the program raise when they are pickled
+                return
+            except Exception as error:  # pickling a user's object can raise anything
                 cause = error
         _log.warning(
             "Tuner.restore() will not work for this experiment because its settings cannot be pickled: %s", cause
         )
-        return study
 
     @classmethod
     def can_restore(cls, path: str | os.PathLike[str], storage_filesystem: "FileSystem | None" = None) -> bool:
         """Return whether an experiment exists at a path, URL or name, including as a backup on another host."""
-        return _find(path, storage_filesystem) is not None
+        return _find_experiment(path, storage_filesystem) is not None
 
     @classmethod
     def restore(
@@ -485,12 +512,12 @@ class Tuner:
         Raises:
             ConfigError: There is no experiment at `path`.
         """
-        found = _find(path, storage_filesystem)
-        if found is None:
+        location = _find_experiment(path, storage_filesystem)
+        if location is None:
             raise ConfigError(
                 f"no experiment found in {redact(os.fspath(path))}. Pass the directory that contains its study.db"
             )
-        folder, storage = found
+        folder, storage = location
         settings = _stored_settings(folder, storage)
         if settings is None:
             raise ConfigError(
@@ -506,7 +533,7 @@ class Tuner:
             raise ConfigError(
                 f"param_space is required because the search space of the experiment in {folder} could not be pickled"
             )
-        made = cls(
+        tuner = cls(
             trainable,
             param_space=space if param_space is None else param_space,
             tune_config=tune_config,
@@ -517,8 +544,8 @@ class Tuner:
                 errored="restart" if restart_errored else "resume" if resume_errored else "skip",
             ),
         )
-        made._folder, made._storage = made._ran_in = folder, storage
-        return made
+        tuner._folder, tuner._storage = tuner._ran_in = folder, storage
+        return tuner
 
     def get_results(self) -> ResultGrid:
         """Return the results so far, for example after Ctrl-C or `restore`.
@@ -534,7 +561,7 @@ class Tuner:
 
 
 def _stored_settings(folder: str, storage: Storage | None) -> Any:
-    def read_only() -> Any:  # it cannot resume, but its results can be read
+    def read_only() -> Any:  # the experiment cannot be resumed, but its results can be read
         with closing(connect_to_read(folder)) as connection:
             return load_settings(connection)
 
@@ -543,7 +570,7 @@ def _stored_settings(folder: str, storage: Storage | None) -> Any:
     try:
         db = StudyDB(folder, storage, is_shared=not StudyDB.exists_in(folder))
     except ConfigError as error:
-        if storage is None and isinstance(error.__cause__, sqlite3.OperationalError):  # as on a full disk
+        if storage is None and isinstance(error.__cause__, sqlite3.OperationalError):  # for example, the disk is full
             with suppress(sqlite3.Error):
                 return read_only()
         raise
@@ -553,7 +580,7 @@ def _stored_settings(folder: str, storage: Storage | None) -> Any:
         db.close(forget=False)
 
 
-def _find(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage | None] | None:
+def _find_experiment(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage | None] | None:
     """Return an experiment's local directory, which may not exist yet, and its remote storage. None if not found."""
     if filesystem is not None or is_url(path):
         storage = Storage(os.fspath(path), filesystem)
@@ -565,24 +592,29 @@ def _find(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage |
     return next(((folder, None) for folder in folders if StudyDB.exists_in(folder) or has_backups(folder)), None)
 
 
-def _agreed(what: str, given: Any, scheduler: TrialScheduler, searcher: Searcher) -> str | None:
+def _common_setting(setting: str, given: Any, scheduler: TrialScheduler, searcher: Searcher) -> str | None:
     """Return the metric or mode from whichever component specifies it. Raise ConfigError if they disagree."""
-    named = {"TuneConfig": given, "the scheduler": getattr(scheduler, what), "the searcher": getattr(searcher, what)}
-    values = {place: value for place, value in named.items() if value is not None}
+    sources = {
+        "TuneConfig": given,
+        "the scheduler": getattr(scheduler, setting),
+        "the searcher": getattr(searcher, setting),
+    }
+    values = {source: value for source, value in sources.items() if value is not None}
     if len(set(values.values())) > 1:
-        says = ", ".join(f"{place} has {value!r}" for place, value in values.items())
-        raise ConfigError(f"conflicting values for {what}: {says}. Specify it only in TuneConfig")
+        conflict = ", ".join(f"{source} has {value!r}" for source, value in values.items())
+        raise ConfigError(f"conflicting values for {setting}: {conflict}. Specify it only in TuneConfig")
     return next(iter(values.values()), None)
 
 
-def _concurrent(given: int | None, searcher: Searcher) -> int:
+def _concurrency_limit(limit: int | None, searcher: Searcher) -> int:
     """Return the maximum number of concurrent trials, or 0 for as many as fit."""
-    own = searcher.max_concurrent if isinstance(searcher, BasicVariantGenerator | ConcurrencyLimiter) else 0
-    if given and own and given != own:
+    searcher_limit = searcher.max_concurrent if isinstance(searcher, BasicVariantGenerator | ConcurrencyLimiter) else 0
+    if limit and searcher_limit and limit != searcher_limit:
         raise ConfigError(
-            f"max_concurrent_trials={given} conflicts with the searcher's max_concurrent={own}. Specify only one"
+            f"max_concurrent_trials={limit} conflicts with the searcher's max_concurrent={searcher_limit}. "
+            "Specify only one"
         )
-    return given or own
+    return limit or searcher_limit
 
 
 def minimize(trainable: "TrainableLike", space: Mapping[str, Any], **settings: "Unpack[SearchOptions]") -> ResultGrid:
@@ -618,20 +650,20 @@ def maximize(trainable: "TrainableLike", space: Mapping[str, Any], **settings: "
 def _search(mode: str, trainable: Any, space: Mapping[str, Any], settings: Mapping[str, Any]) -> ResultGrid:
     if not isinstance(space, Mapping):
         raise ConfigError(f'space must be a dict, such as {{"x": tune.uniform(0, 1)}}; got {space!r}')
-    is_drawn = any(isinstance(part, Domain) and not isinstance(part, Function) for _, part in parts(space))
+    is_random = any(isinstance(part, Domain) and not isinstance(part, Function) for _, part in parts(space))
     if isinstance(settings.get("mode"), str):
         raise ConfigError(f"{mode}imize() already sets the mode. Pass mode= only as a list, with a list of metrics")
-    several = not isinstance(settings.get("metric"), str | None)
-    scheduler = None if several else ASHAScheduler(max_t=2**32)  # good trials run to their own end
-    defaults = {"mode": mode, "num_samples": 100 if is_drawn else 1, "scheduler": scheduler}
+    has_several_metrics = not isinstance(settings.get("metric"), str | None)
+    scheduler = None if has_several_metrics else ASHAScheduler(max_t=2**32)  # in effect, no limit for good trials
+    defaults = {"mode": mode, "num_samples": 100 if is_random else 1, "scheduler": scheduler}
     tune_config, run_config = split_settings({**defaults, **settings})
-    prepared = to_trainable_spec(trainable)
+    spec = to_trainable_spec(trainable)
     return Tuner(
         trainable,
         param_space=space,
         tune_config=TuneConfig(**tune_config),
-        run_config=replace(prepared.run_config or RunConfig(), **run_config),  # a trainer brings its own
-        _infers_metric=not several,
+        run_config=replace(spec.run_config or RunConfig(), **run_config),  # a trainer has its own RunConfig
+        _infers_metric=not has_several_metrics,
     ).fit()
 
 
@@ -641,9 +673,11 @@ def split_settings(settings: dict[str, Any]) -> tuple[dict[str, Any], dict[str, 
     Raises:
         TypeError: An argument belongs to neither.
     """
-    known = [{one.name for one in fields(cls)} for cls in (TuneConfig, RunConfig)]
-    unknown = [name for name in settings if name not in known[0] | known[1]]
+    tune_names, run_names = ({field.name for field in fields(cls)} for cls in (TuneConfig, RunConfig))
+    known = tune_names | run_names
+    unknown = [name for name in settings if name not in known]
     if unknown:
-        raise TypeError(f"unknown setting {unknown[0]!r}; valid settings are {', '.join(sorted(known[0] | known[1]))}")
-    first, second = ({name: value for name, value in settings.items() if name in names} for names in known)
-    return first, second
+        raise TypeError(f"unknown setting {unknown[0]!r}; valid settings are {', '.join(sorted(known))}")
+    tune_settings = {name: value for name, value in settings.items() if name in tune_names}
+    run_settings = {name: value for name, value in settings.items() if name in run_names}
+    return tune_settings, run_settings
