@@ -1,4 +1,4 @@
-"""Reads the copies of a run that other hosts keep."""
+"""Reads the backups of a run on other hosts."""
 
 import contextlib
 import pathlib
@@ -9,10 +9,11 @@ import zmesh
 
 
 def kept_by_others(run: pathlib.Path) -> list[Mapping[int, Any]]:
-    """Return what each of the two other hosts keeps of a run: {trial: its checkpoints by step}, {} at first."""
-    found: list[Mapping[int, Any]] = [{}, {}]
+    """Return {trial: {iteration: checkpoint}} from each of a run's two backups, or {} for one that is not ready."""
+    backups: list[Mapping[int, Any]] = [{}, {}]
     for number in range(2):
-        with contextlib.suppress(zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError):  # it is replaced
+        # The backup may not exist yet, or may be being replaced.
+        with contextlib.suppress(zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError):
             content, checkpoints = zmesh.get(zmesh.get_actor(f"tune:{run}:{number}").read.remote())
-            found[number] = checkpoints if content else {}
-    return found
+            backups[number] = checkpoints if content else {}
+    return backups

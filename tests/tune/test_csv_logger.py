@@ -1,4 +1,4 @@
-"""`progress.csv` is safe to open in a spreadsheet."""
+"""`progress.csv` is safe to open in a spreadsheet, and stays consistent when a trial resumes."""
 
 import csv
 import pathlib
@@ -9,7 +9,7 @@ import numpy as np
 from zmesh.tune.logger import CSVLoggerCallback
 
 
-def test_text_cannot_become_a_formula_and_numbers_stay_numbers(tmp_path):
+def test_formulas_are_escaped_but_negative_numbers_are_not(tmp_path):
     trial = types.SimpleNamespace(trial_id="0", local_path=str(tmp_path))
     result = {"=a": "=1+1", "b": -1.5e-9, "c": np.float32(-2), "d": None, "config": {"e": pathlib.Path("-1+Größe")}}
     CSVLoggerCallback().log_trial_result(0, trial, result)

@@ -1,4 +1,4 @@
-"""A search resumes only if the objects in its grids are those of the earlier run, as far as that can be known."""
+"""A search resumes only if the objects in its grids match those of the earlier run, as far as can be determined."""
 
 import functools
 import pickle
@@ -46,17 +46,17 @@ def model(**parameters):
     ],
 )
 @pytest.mark.parametrize("domain", [tune.grid_search, tune.choice])
-def test_objects_are_compared(before, now, expected, domain):
+def test_have_changed_detects_reordered_and_replaced_objects(before, now, expected, domain):
     assert have_changed(*(describe_objects({"x": domain(values)})["x"] for values in (before, now))) is expected
 
 
-def test_a_strided_array_is_not_changed_by_pickling():
+def test_pickling_a_strided_array_does_not_count_as_a_change():
     array = np.arange(20.0).reshape(5, 4)
     space = {"x": tune.grid_search([array, array[:, :2]])}
     assert not have_changed(describe_objects(space)["x"], describe_objects(pickle.loads(pickle.dumps(space, 5)))["x"])
 
 
-def test_a_reordered_grid_does_not_resume(tmp_path, caplog):
+def test_resuming_with_a_reordered_grid_is_rejected(tmp_path, caplog):
     class Interrupt(tune.Callback):
         def on_trial_complete(self, *args, **kwargs):
             raise KeyboardInterrupt

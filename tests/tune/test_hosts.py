@@ -1,4 +1,4 @@
-"""A search on three hosts without a common disk, of which one is killed: real processes, nodes on one machine."""
+"""Host failures and backups during a search. Three real nodes on one machine stand in for the hosts."""
 
 import contextlib
 import os
@@ -67,26 +67,26 @@ def mesh(nodes: Nodes, tmp_path: pathlib.Path) -> Nodes:  # noqa: F811
 
 
 def program(folder: pathlib.Path, node: str) -> "subprocess.Popen[str]":
-    """Start a search of which three trials have ended when three others wait, one on each host, with four steps."""
+    """Start a search. Three trials finish, and the next three, one per host, block after four steps until `log.go`."""
     command = [sys.executable, str(folder / "program.py"), node, str(folder / "log"), str(folder / "results")]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-def begun(folder: pathlib.Path) -> list[list[str]]:
-    """Return [trial, first step] of each trial that began."""
+def trial_starts(folder: pathlib.Path) -> list[list[str]]:
+    """Return [x, first step] for each start of a trial."""
     return [line.split() for line in (folder / "log").read_text().splitlines()]
 
 
-def is_kept(folder: pathlib.Path) -> bool:
-    """Return whether the other hosts have the last checkpoints of the trials that wait."""
-    found = kept_by_others(folder / "results" / "study")
-    return all(max(one.get(trial, [0])) == 4 for one in found for trial in (3, 4, 5))
+def is_backed_up(folder: pathlib.Path) -> bool:
+    """Return whether both backups have the latest checkpoints of the blocked trials."""
+    contents = kept_by_others(folder / "results" / "study")
+    return all(max(checkpoints.get(trial, [0])) == 4 for checkpoints in contents for trial in (3, 4, 5))
 
 
-def test_trials_begin_anew_if_both_hosts_with_their_checkpoints_die(mesh: Nodes, tmp_path: pathlib.Path) -> None:
+def test_trials_restart_if_both_hosts_with_their_checkpoints_die(mesh: Nodes, tmp_path: pathlib.Path) -> None:
     search = program(tmp_path, mesh.all[0].name)
     with zmesh.init(mesh.all[0].name):
-        until(lambda: is_kept(tmp_path))
+        until(lambda: is_backed_up(tmp_path))
     for node in mesh.all[1:]:
         os.kill(node.pid, signal.SIGKILL)
     mesh.await_members(mesh.all[0], 1)
@@ -94,117 +94,115 @@ def test_trials_begin_anew_if_both_hosts_with_their_checkpoints_die(mesh: Nodes,
     assert search.communicate()[0].splitlines()[1] == f"12 12 1 {[6] * 12}"
 
 
-@pytest.mark.parametrize("hears", [False, True])
-def test_the_host_of_the_program_dies_with_its_disk_and_another_goes_on(
-    mesh: Nodes, tmp_path: pathlib.Path, hears: bool
+@pytest.mark.parametrize("driver_notices", [False, True])
+def test_another_host_resumes_the_search_after_the_driver_host_and_its_disk_are_lost(
+    mesh: Nodes, tmp_path: pathlib.Path, driver_notices: bool
 ) -> None:
-    """The program may hear of the death of its node, and end by that error."""
+    """The driver is either killed with its node, or notices the node's death and exits with an error."""
     first = program(tmp_path, mesh.all[0].name)
     with zmesh.init(mesh.all[1].name):
-        until(lambda: is_kept(tmp_path))
+        until(lambda: is_backed_up(tmp_path))
     os.kill(mesh.all[0].pid, signal.SIGKILL)
-    if not hears:
+    if not driver_notices:
         first.kill()
     first.communicate()
     mesh.await_members(mesh.all[1], 2)
     shutil.rmtree(tmp_path / "results")
-    before = begun(tmp_path)
+    before = trial_starts(tmp_path)
     (tmp_path / "log.go").touch()
     output, _ = program(tmp_path, mesh.all[1].name).communicate()
     assert output.splitlines()[1] == f"12 12 1 {[6] * 12}"
-    repeated = [one for one in begun(tmp_path)[len(before) :] if one[0] in {trial for trial, _ in before}]
-    assert sorted(repeated) == [["4", "4"], ["5", "4"], ["6", "4"]], "they go on from their checkpoints"
+    repeated = [start for start in trial_starts(tmp_path)[len(before) :] if start[0] in {trial for trial, _ in before}]
+    assert sorted(repeated) == [["4", "4"], ["5", "4"], ["6", "4"]], "they resume from their checkpoints"
     last = sorted((tmp_path / "results" / "study").glob("*/checkpoint_000006/step"))
-    assert [file.read_text() for file in last] == ["5"] * 12, "also those that had ended have their last checkpoint"
+    assert [file.read_text() for file in last] == ["5"] * 12, "the checkpoints of finished trials are recovered too"
 
 
-def test_a_host_of_trials_dies_and_they_go_on_elsewhere(mesh: Nodes, tmp_path: pathlib.Path) -> None:
+def test_the_trials_of_a_dead_host_resume_on_another(mesh: Nodes, tmp_path: pathlib.Path) -> None:
     running = program(tmp_path, mesh.all[0].name)
     with zmesh.init(mesh.all[1].name):
-        until(lambda: is_kept(tmp_path))
+        until(lambda: is_backed_up(tmp_path))
         with pytest.raises(ConfigError, match="already running on host 127"):
-            # As a second program does, which does not see the first one's lock.
+            # This is what a driver on another host does, since it cannot see the lock file.
             BackupManager(str(tmp_path / "results" / "study"))
     os.kill(mesh.all[2].pid, signal.SIGKILL)
     (tmp_path / "log.go").touch()
     output, _ = running.communicate()
     assert output.splitlines()[1] == f"12 12 1 {[6] * 12}"
-    assert len(begun(tmp_path)) == 13, "one trial ran there"
-    assert [step for _, step in begun(tmp_path) if step != "0"] == ["4"], "it went on from its checkpoint"
+    assert len(trial_starts(tmp_path)) == 13, "only the trial on the dead host restarts"
+    assert [step for _, step in trial_starts(tmp_path) if step != "0"] == ["4"], "it resumes from its checkpoint"
 
 
-def test_backups_get_the_rows_without_waiting_for_the_next_look_for_hosts(
+def test_a_backup_is_initialized_without_waiting_for_the_next_host_discovery(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with zmesh.init(mesh.all[0].name), contextlib.closing(StudyDB(str(tmp_path), is_shared=True)) as record:
+    with zmesh.init(mesh.all[0].name), contextlib.closing(StudyDB(str(tmp_path), is_shared=True)) as db:
         monkeypatch.setattr(backups, "DISCOVERY_INTERVAL_S", 0.0)
-        record.maintain()
+        db.maintain()
         monkeypatch.setattr(backups, "DISCOVERY_INTERVAL_S", 3600.0)
 
-        def has_rows() -> bool:
-            record.maintain()
-            with contextlib.suppress(
-                zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError
-            ):  # it is replaced
+        def is_initialized() -> bool:
+            db.maintain()
+            with contextlib.suppress(zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError):
                 return bool(zmesh.get(zmesh.get_actor(f"tune:{tmp_path}:0").read.remote())[0])
             return False
 
-        until(has_rows)
+        until(is_initialized)
 
 
-@pytest.mark.parametrize(("is_new", "found"), [(False, 1), (True, None)])
-def test_a_new_search_ignores_a_copy_of_one_that_has_ended(
-    mesh: Nodes, tmp_path: pathlib.Path, is_new: bool, found: int | None
+@pytest.mark.parametrize(("is_new", "expected"), [(False, 1), (True, None)])
+def test_a_new_search_ignores_the_backup_of_a_finished_one(
+    mesh: Nodes, tmp_path: pathlib.Path, is_new: bool, expected: int | None
 ) -> None:
     folder = tmp_path / "study"
     with zmesh.init(mesh.all[0].name):
-        with contextlib.closing(StudyDB(str(folder))) as record:
-            record.set_metadata(mark=1)
-            content = backups.snapshot(record._connection)
+        with contextlib.closing(StudyDB(str(folder))) as db:
+            db.set_metadata(mark=1)
+            content = backups.snapshot(db._connection)
         shutil.rmtree(folder)
         stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{folder}:0", num_cpus=0).remote()
         zmesh.get(stale.initialize.remote(content, {}))
-        with contextlib.closing(StudyDB(str(folder), is_shared=True, is_new=is_new)) as record:
-            assert record.metadata().get("mark") == found
+        with contextlib.closing(StudyDB(str(folder), is_shared=True, is_new=is_new)) as db:
+            assert db.metadata().get("mark") == expected
 
 
 @pytest.mark.parametrize(
-    ("change", "found"),
+    ("change", "expected"),
     [("nothing", None), ("node restarted", None), ("another machine", 1), ("node lost", 1), ("directory kept", 1)],
 )
-def test_a_deleted_directory_is_restored_only_if_its_host_was_lost(mesh, tmp_path, change, found):
+def test_a_deleted_directory_is_restored_only_if_its_host_was_lost(mesh, tmp_path, change, expected):
     folder = tmp_path / "study"
     with zmesh.init(mesh.all[0].name):
-        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as record:
-            record.increment_version()
-            files, node, name = record.metadata()["driver"]
+        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as db:
+            db.increment_version()
+            files, node, name = db.metadata()["driver"]
             changes = {
                 "node restarted": (files, "gone", name),
                 "another machine": ("other", node, name),
                 "node lost": (files, "gone", "other"),
             }
-            record.set_metadata(mark=1, driver=changes.get(change, (files, node, name)))
-            content = backups.snapshot(record._connection)
+            db.set_metadata(mark=1, driver=changes.get(change, (files, node, name)))
+            content = backups.snapshot(db._connection)
         if change != "directory kept":
             shutil.rmtree(folder)
         stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{folder}:0", num_cpus=0).remote()
         zmesh.get(stale.initialize.remote(content, {}))
-        assert zmesh.tune.Tuner.can_restore(folder) == bool(found)
-        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as record:
-            assert record.metadata().get("mark") == found
+        assert zmesh.tune.Tuner.can_restore(folder) == bool(expected)
+        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as db:
+            assert db.metadata().get("mark") == expected
 
 
-def test_a_restarted_container_is_another_host(mesh, monkeypatch):
+def test_a_restarted_container_counts_as_a_different_host(mesh, monkeypatch):
     with zmesh.init(mesh.all[0].name):
         before = backups.describe_driver()
         monkeypatch.setattr(backups._system, "start_ticks", lambda pid: -1)
         assert backups.describe_driver() != before
 
 
-def test_a_copy_of_an_earlier_search_does_not_replace_the_one_that_is_there(
+def test_the_backup_of_an_older_search_does_not_replace_the_local_database(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also if the earlier one went on more often. Its backup was cut off when it ended."""
+    """The stale backup, left on a host that was disconnected, has been started more often than the local database."""
     folder = tmp_path / "study"
     with zmesh.init(mesh.all[0].name):
         with monkeypatch.context() as patch:
@@ -216,42 +214,42 @@ def test_a_copy_of_an_earlier_search_does_not_replace_the_one_that_is_there(
             earlier.increment_version()
             content = backups.snapshot(earlier._connection)
         shutil.rmtree(folder)
-        with contextlib.closing(StudyDB(str(folder))) as record:
-            record.set_metadata(mark="later")
+        with contextlib.closing(StudyDB(str(folder))) as db:
+            db.set_metadata(mark="later")
         stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{folder}:0", num_cpus=0).remote()
         zmesh.get(stale.initialize.remote(content, {}))
-        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as record:
-            assert record.metadata()["mark"] == "later"
+        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as db:
+            assert db.metadata()["mark"] == "later"
 
 
-@pytest.mark.parametrize("goes_on", [False, True])
-def test_a_backup_that_comes_back_during_a_search_is_replaced_or_ended(
-    mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, goes_on: bool
+@pytest.mark.parametrize("keeps_running", [False, True])
+def test_a_stale_backup_that_reconnects_is_replaced_or_killed(
+    mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, keeps_running: bool
 ) -> None:
     with zmesh.init(mesh.all[0].name):
-        with contextlib.closing(StudyDB(str(tmp_path), is_shared=True)) as record:
+        with contextlib.closing(StudyDB(str(tmp_path), is_shared=True)) as db:
             stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{tmp_path}:0", num_cpus=0).remote()
             zmesh.get(stale.read.remote())
             monkeypatch.setattr(backups, "DISCOVERY_INTERVAL_S", 0.2)
 
-            def has_rows() -> bool:
-                record.maintain()
+            def is_initialized() -> bool:
+                db.maintain()
                 with contextlib.suppress(zmesh.exceptions.MeshError):
                     return bool(zmesh.get(zmesh.get_actor(f"tune:{tmp_path}:0").read.remote())[0])
                 return False
 
-            until(lambda: not goes_on or has_rows())
+            until(lambda: not keeps_running or is_initialized())
         until(lambda: not backups.has_backups(str(tmp_path)))
 
 
-def test_the_name_of_a_search_is_asked_for_again_if_the_host_that_had_it_does_not_answer(
+def test_acquiring_the_lease_is_retried_after_a_timeout(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def silent(*arguments: Any, **options: Any) -> None:
+    def time_out_once(*arguments: Any, **options: Any) -> None:
         monkeypatch.setattr(backups, "placement_group", placement_group)
         raise zmesh.exceptions.GetTimeoutError("no answer")
 
-    monkeypatch.setattr(backups, "placement_group", silent)
+    monkeypatch.setattr(backups, "placement_group", time_out_once)
     with (
         zmesh.init(mesh.all[0].name),
         contextlib.closing(StudyDB(str(tmp_path), is_shared=True)),

@@ -1,4 +1,4 @@
-"""Callbacks that report for LightGBM, XGBoost and Lightning, in trials of a search."""
+"""The LightGBM, XGBoost and Lightning callbacks, running inside trials."""
 
 import os
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ Y = (X[:, 0] > 0.5).astype(float)
 ROUNDS = 5
 
 
-def boost_by_lightgbm(config: dict[str, Any]) -> None:
+def train_lightgbm(config: dict[str, Any]) -> None:
     import lightgbm
 
     from zmesh.tune.integration.lightgbm import TuneReportCheckpointCallback
@@ -37,7 +37,7 @@ def boost_by_lightgbm(config: dict[str, Any]) -> None:
     lightgbm.train(settings, data, ROUNDS, valid_sets=[data], valid_names=["eval"], callbacks=[callback])
 
 
-def boost_by_xgboost(config: dict[str, Any]) -> None:
+def train_xgboost(config: dict[str, Any]) -> None:
     import xgboost
 
     from zmesh.tune.integration.xgboost import TuneReportCheckpointCallback
@@ -50,9 +50,9 @@ def boost_by_xgboost(config: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(
     ("boost", "metric", "filename"),
-    [(boost_by_lightgbm, "eval-binary_logloss", "model.txt"), (boost_by_xgboost, "eval-logloss", "model.ubj")],
+    [(train_lightgbm, "eval-binary_logloss", "model.txt"), (train_xgboost, "eval-logloss", "model.ubj")],
 )
-def test_each_round_of_boosting_is_a_report_and_the_model_a_checkpoint(boost: Any, metric: str, filename: str) -> None:
+def test_boosting_callbacks_report_each_round_and_checkpoint_the_model(boost: Any, metric: str, filename: str) -> None:
     def doubled(metrics: dict[str, Any]) -> dict[str, Any]:
         return metrics | {"double": 2 * metrics["loss"]}
 
@@ -60,28 +60,28 @@ def test_each_round_of_boosting_is_a_report_and_the_model_a_checkpoint(boost: An
     callbacks = [{}, renamed | {"filename": "trees.json", "frequency": 2, "checkpoint_at_end": False}]
     results = tune.Tuner(boost, param_space={"callback": tune.grid_search(callbacks)}).fit()
     assert not results.errors
-    plain, chosen = results
-    assert plain.metrics["training_iteration"] == chosen.metrics["training_iteration"] == ROUNDS
-    assert plain.metrics[metric] == chosen.metrics["loss"] == chosen.metrics["double"] / 2 < 0.6
-    assert metric not in chosen.metrics
-    assert [metrics["training_iteration"] for _, metrics in plain.best_checkpoints] == [ROUNDS]
-    assert [metrics["training_iteration"] for _, metrics in chosen.best_checkpoints] == [2, 4]
-    assert plain.checkpoint is not None
-    assert os.listdir(plain.checkpoint.path) == [filename]
-    assert chosen.checkpoint is not None
-    assert os.listdir(chosen.checkpoint.path) == ["trees.json"]
-    if boost is boost_by_lightgbm:
+    default, customized = results
+    assert default.metrics["training_iteration"] == customized.metrics["training_iteration"] == ROUNDS
+    assert default.metrics[metric] == customized.metrics["loss"] == customized.metrics["double"] / 2 < 0.6
+    assert metric not in customized.metrics
+    assert [metrics["training_iteration"] for _, metrics in default.best_checkpoints] == [ROUNDS]
+    assert [metrics["training_iteration"] for _, metrics in customized.best_checkpoints] == [2, 4]
+    assert default.checkpoint is not None
+    assert os.listdir(default.checkpoint.path) == [filename]
+    assert customized.checkpoint is not None
+    assert os.listdir(customized.checkpoint.path) == ["trees.json"]
+    if boost is train_lightgbm:
         from zmesh.tune.integration.lightgbm import TuneReportCheckpointCallback as Callback
 
-        assert Callback.get_model(plain.checkpoint).num_trees() == ROUNDS
+        assert Callback.get_model(default.checkpoint).num_trees() == ROUNDS
     else:
         from zmesh.tune.integration.xgboost import TuneReportCheckpointCallback as Callback
 
-        assert Callback.get_model(plain.checkpoint).num_boosted_rounds() == ROUNDS
-    assert Callback.get_model(chosen.checkpoint, "trees.json") is not None
+        assert Callback.get_model(default.checkpoint).num_boosted_rounds() == ROUNDS
+    assert Callback.get_model(customized.checkpoint, "trees.json") is not None
 
 
-def test_cross_validation_of_xgboost_reports_means_and_spreads_and_has_no_model() -> None:
+def test_xgboost_cv_reports_means_and_deviations_without_a_checkpoint() -> None:
     def validate(config: dict[str, Any]) -> dict[str, Any]:
         import xgboost
 
@@ -99,7 +99,7 @@ def test_cross_validation_of_xgboost_reports_means_and_spreads_and_has_no_model(
     assert last["test-logloss-std"] == pytest.approx(last["std"])
 
 
-def test_each_validation_of_lightning_is_a_report_with_a_checkpoint() -> None:
+def test_the_lightning_callback_reports_a_checkpoint_after_each_validation() -> None:
     pl = pytest.importorskip("pytorch_lightning")
     import torch
 
@@ -125,7 +125,7 @@ def test_each_validation_of_lightning_is_a_report_with_a_checkpoint() -> None:
         callback = TuneReportCheckpointCallback({"loss": "off"}, filename="line")
         trainer = pl.Trainer(max_epochs=2, accelerator="cpu", callbacks=[callback], enable_checkpointing=False, **quiet)
         loader = torch.utils.data.DataLoader(torch.linspace(-1, 1, 64).reshape(-1, 1), batch_size=8)
-        torch.manual_seed(0)  # with some first weights the slow trial is ahead after the first epoch
+        torch.manual_seed(0)  # with some initial weights, the lower learning rate leads after the first epoch
         trainer.fit(Line(config["rate"]), loader, loader)
 
     results = tune.minimize(train, {"rate": tune.grid_search([0.001, 0.3])}, metric="loss")

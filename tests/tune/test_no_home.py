@@ -19,7 +19,7 @@ def no_home(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("path", [None, "~/runs", "file://~/runs", "~no-such-user/runs", "s3://bucket/runs"])
-def test_the_error_says_what_to_set(path):
+def test_a_storage_path_that_needs_a_home_directory_raises_a_helpful_error(path):
     with pytest.raises(ConfigError, match="Set HOME"):
         RunConfig(storage_path=path).check_storage()
     assert os.listdir() == []
@@ -30,5 +30,5 @@ def test_an_absolute_path_needs_no_home(tmp_path):
     assert os.listdir() == ["runs"]
 
 
-def test_the_cache_of_environments_is_not_in_the_working_directory(tmp_path):
+def test_the_runtime_env_cache_is_not_in_the_working_directory(tmp_path):
     assert not cache_root().startswith(str(tmp_path))

@@ -1,4 +1,4 @@
-"""In a notebook, the line that tells of a search is renewed in its place, and a picture is shown as one."""
+"""In a notebook, the status line is updated in place, and a plot is displayed as an image."""
 
 import pytest
 
@@ -18,7 +18,7 @@ results = tune.minimize(lambda config: config["x"], {"x": tune.uniform(0, 1)}, n
 """
 
 
-def test_a_notebook_shows_one_line_and_the_picture() -> None:
+def test_a_notebook_shows_a_single_status_line_and_the_plot() -> None:
     pytest.importorskip("matplotlib", reason="in the extra `tune`")
     cells = [nbformat.v4.new_code_cell(source) for source in (SEARCH, "results.plot()")]
     nbclient.NotebookClient(nbformat.v4.new_notebook(cells=cells), timeout=60, kernel_name="python3").execute()

@@ -1,4 +1,4 @@
-"""OptunaSearch: spaces as Optuna's distributions, and what it learns."""
+"""OptunaSearch, and reading an experiment's database as an Optuna study."""
 
 import json
 import pathlib
@@ -15,7 +15,7 @@ from zmesh.tune import RunConfig, TuneConfig, Tuner
 from zmesh.tune.search import optuna as module
 from zmesh.tune.search.optuna import OptunaSearch
 
-pytestmark = pytest.mark.slow  # Optuna is in the extra `libraries`, too, which CI installs for slow tests
+pytestmark = pytest.mark.slow  # CI installs Optuna only for slow tests
 optuna = pytest.importorskip("optuna", reason="in the extra `tune`")
 
 
@@ -39,19 +39,19 @@ SPACE = {
 }
 
 
-def tuner_of(samples: int, **settings: Any) -> Tuner:
-    """Return a search that draws each trial when it knows all before: how many run at once depends on their times."""
+def make_tuner(samples: int, **settings: Any) -> Tuner:
+    """Return a Tuner that runs one trial at a time, so that its suggestions do not depend on timing."""
     search = OptunaSearch(seed=1, **settings)
     config = TuneConfig(metric="height", mode="min", num_samples=samples, search_alg=search, max_concurrent_trials=1)
     return Tuner(height, param_space=SPACE, tune_config=config, run_config=RunConfig(name="search"))
 
 
-def test_it_learns_where_the_good_ones_are() -> None:
-    results = tuner_of(60).fit()
+def test_later_suggestions_are_closer_to_the_optimum() -> None:
+    results = make_tuner(60).fit()
     assert len(results) == 60
     assert results.num_errors == 0
-    places = [abs(result.config["place"]["x"] - 3) for result in results]
-    assert sum(places[40:]) < sum(places[:20]) / 2
+    distances = [abs(result.config["place"]["x"] - 3) for result in results]
+    assert sum(distances[40:]) < sum(distances[:20]) / 2
     for result in results:
         config = result.config
         assert config["double"] == 2 * config["place"]["x"]
@@ -60,17 +60,17 @@ def test_it_learns_where_the_good_ones_are() -> None:
         assert config["steps"][2] in (0, 4, 8)
 
 
-def test_points_come_first_and_a_restored_search_knows_the_trials_that_ended() -> None:
-    first = tuner_of(5, points_to_evaluate=[{"place/x": 4.0}]).fit()
+def test_points_to_evaluate_come_first_and_restore_replays_finished_trials() -> None:
+    first = make_tuner(5, points_to_evaluate=[{"place/x": 4.0}]).fit()
     assert first[0].config["place"]["x"] == 4
-    again = Tuner.restore(first.experiment_path, height)
-    assert len(again.fit()) == 5
-    searcher = again._rules.searcher
+    restored = Tuner.restore(first.experiment_path, height)
+    assert len(restored.fit()) == 5
+    searcher = restored._rules.searcher
     assert isinstance(searcher, OptunaSearch)
     assert searcher.study.best_value == first.best.metrics["height"]
 
 
-def test_points_may_be_nested_and_hold_any_choice() -> None:
+def test_points_to_evaluate_may_be_nested_and_contain_list_choices() -> None:
     space = {"net": {"lr": tune.uniform(0, 1), "layers": tune.choice([[8], [8, 8]])}}
     points: list[dict[str, Any]] = [{"net": {"lr": 0.5, "layers": [8, 8]}}, {"net/lr": 0.25}]
     searcher = OptunaSearch(metric="loss", mode="min", points_to_evaluate=points)
@@ -79,7 +79,7 @@ def test_points_may_be_nested_and_hold_any_choice() -> None:
     assert searcher.suggest("second")["net"]["lr"] == 0.25
 
 
-def test_domains_in_a_choice_are_proposed_and_learned_from_too() -> None:
+def test_domains_nested_in_a_choice_are_sampled_and_recorded() -> None:
     models = [{"kind": "tree", "depth": tune.randint(1, 9)}, {"kind": "line", "slope": tune.uniform(0, 1)}, "none"]
     space = {"model": tune.choice([*models, {"kind": "tree", "depth": tune.randint(20, 30)}])}
     points: list[dict[str, Any]] = [{"model": {"kind": "line", "slope": 0.5}}, {"model": "none"}]
@@ -89,39 +89,39 @@ def test_domains_in_a_choice_are_proposed_and_learned_from_too() -> None:
     searcher.on_trial_restored("before", {"model": {"kind": "tree", "depth": 25}}, {"loss": 7.0}, False)
     assert searcher.study.best_params == {"model": 3, "model/3/depth": 25}
     results = tune.minimize(lambda config: 1, {"model": space["model"]}, num_samples=20)
-    for found, result in zip(results.to_optuna().trials, results, strict=True):
+    for trial, result in zip(results.to_optuna().trials, results, strict=True):
         model = result.config["model"]
-        inside = {"model": model} if model == "none" else {f"model/{key}": value for key, value in model.items()}
-        assert found.params == inside
+        expected = {"model": model} if model == "none" else {f"model/{key}": value for key, value in model.items()}
+        assert trial.params == expected
     with pytest.raises(ConfigError, match="not one of its choices"):
         OptunaSearch(points_to_evaluate=[{"model": "all"}]).set_search_properties("loss", "min", space)
 
 
-def test_a_search_that_goes_on_proposes_other_configs_and_learns_from_trials_that_ran() -> None:
-    def searcher_of(done: int) -> OptunaSearch:
+def test_a_resumed_searcher_proposes_new_configs_and_records_earlier_trials() -> None:
+    def make_searcher(done: int) -> OptunaSearch:
         searcher = OptunaSearch(seed=1, points_to_evaluate=[{"x": 0.5}])
         searcher.set_search_properties("loss", "min", {"x": tune.uniform(0, 1)})
         if done:
             searcher.resume(None, done)
         return searcher
 
-    first, again = (
-        [searcher.suggest(str(number))["x"] for number in range(3)] for searcher in map(searcher_of, (0, 2))
+    first, resumed = (
+        [searcher.suggest(str(number))["x"] for number in range(3)] for searcher in map(make_searcher, (0, 2))
     )
     assert first[0] == 0.5
-    assert not set(first) & set(again)
-    limited = tune.search.ConcurrencyLimiter(searcher_of(2), 1)
+    assert not set(first) & set(resumed)
+    limited = tune.search.ConcurrencyLimiter(make_searcher(2), 1)
     limited.on_trial_complete("before", {"config": {"x": 0.25}, "loss": 7.0})
     assert limited.searcher.study.best_params == {"x": 0.25}  # type: ignore[attr-defined]
 
 
-def test_of_many_trials_the_sampler_sees_the_best_and_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_sampler_sees_only_the_best_and_latest_of_many_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "BEST_MAX", 2)
     monkeypatch.setattr(module, "LAST_MAX", 10)
     seen: list[list[int]] = []
 
     def space(trial: Any) -> None:
-        seen.append([one.number for one in trial.study.get_trials(deepcopy=False)])
+        seen.append([visible.number for visible in trial.study.get_trials(deepcopy=False)])
         trial.suggest_float("x", 0, 1)
 
     points = [{"x": number / 20} for number in range(15)]
@@ -129,13 +129,13 @@ def test_of_many_trials_the_sampler_sees_the_best_and_the_last(monkeypatch: pyte
     searcher.set_search_properties(None, None, {})
     for number in range(40):
         config = searcher.suggest(str(number))
-        assert number >= 15 or config == points[number], "what waits is seen"
+        assert number >= 15 or config == points[number], "enqueued points must stay visible to the sampler"
         searcher.on_trial_complete(str(number), {"loss": -abs(number - 7.2)})
     assert seen[39] == [7, 8, *range(30, 40)]
     assert len(searcher.study.trials) == len(searcher.study.get_trials(deepcopy=False)) == 40
 
 
-def test_a_function_of_the_trial_may_be_the_space() -> None:
+def test_the_space_may_be_a_define_by_run_function() -> None:
     def space(trial: Any) -> dict[str, Any]:
         x = trial.suggest_float("x", 0, 1)
         if x > 0.5:
@@ -152,7 +152,7 @@ def test_a_function_of_the_trial_may_be_the_space() -> None:
     assert search.study.best_value == results.best.metrics["loss"]
 
 
-def test_what_optuna_cannot_draw_is_refused_before_the_first_trial() -> None:
+def test_unsupported_domains_are_rejected_before_the_first_trial() -> None:
     def make(space: dict[str, Any], **settings: Any) -> None:
         Tuner(height, param_space=space, tune_config=TuneConfig(search_alg=OptunaSearch(), **settings))
 
@@ -164,7 +164,7 @@ def test_what_optuna_cannot_draw_is_refused_before_the_first_trial() -> None:
         make({"x": tune.randn()}, metric="a", mode="min")
 
 
-def test_optuna_reads_the_record_while_and_after_the_search_runs() -> None:
+def test_optuna_loads_study_db_as_a_study() -> None:
     def train(config: dict[str, Any]) -> None:
         if config["kind"]["cost"] == 5:
             raise ValueError
@@ -191,10 +191,10 @@ def test_optuna_reads_the_record_while_and_after_the_search_runs() -> None:
         assert result.error or (trial.state.name == "COMPLETE") == (len(result.reports) == 8)
     copy = results.to_optuna()
     assert copy.best_value == results.best.metrics["height"]
-    assert copy.ask({"x": optuna.distributions.FloatDistribution(0, 1)}).number == 30, "it may go on"
+    assert copy.ask({"x": optuna.distributions.FloatDistribution(0, 1)}).number == 30, "the study accepts new trials"
 
 
-def test_several_goals_are_searched_and_seen_by_optuna() -> None:
+def test_optuna_and_the_results_agree_on_the_pareto_front() -> None:
     def train(config: dict[str, Any]) -> dict[str, float]:
         return {"cost": config["x"], "error": (config["x"] - 2) ** 2}
 
@@ -206,7 +206,7 @@ def test_several_goals_are_searched_and_seen_by_optuna() -> None:
     assert front == {trial.params["x"] for trial in results.to_optuna().best_trials}
 
 
-def test_a_sampler_that_has_tried_all_ends_the_search() -> None:
+def test_an_exhausted_grid_sampler_ends_the_search() -> None:
     searcher = OptunaSearch(sampler=optuna.samplers.GridSampler({"x": [1, 2, 3]}))
     space = {"x": tune.choice([1, 2, 3])}
     results = tune.minimize(lambda config: config["x"], space, search_alg=searcher, max_concurrent_trials=1)
@@ -214,7 +214,7 @@ def test_a_sampler_that_has_tried_all_ends_the_search() -> None:
     assert [trial.state.name for trial in searcher.study.trials] == ["COMPLETE"] * 3
 
 
-def test_optuna_draws_multiples_of_q_and_takes_points_in_lists() -> None:
+def test_quantized_domains_and_domains_in_lists_are_supported() -> None:
     searcher = OptunaSearch(points_to_evaluate=[{"list": [0.5]}])
     space = {"x": tune.qrandint(1, 10, 3), "list": [tune.uniform(0, 1)]}
     results = tune.minimize(lambda config: config["x"], space, search_alg=searcher, num_samples=8)
@@ -223,18 +223,18 @@ def test_optuna_draws_multiples_of_q_and_takes_points_in_lists() -> None:
 
 
 @pytest.mark.parametrize("value", [10**400, "text"], ids=["huge", "text"])
-def test_a_metric_that_is_no_float_fails_its_trial_and_not_the_search(value: Any) -> None:
+def test_a_metric_that_is_not_a_valid_float_fails_only_its_trial(value: Any) -> None:
     space = {"x": tune.uniform(0, 1)}
     results = tune.minimize(lambda config: {"y": value}, space, metric="y", num_samples=2, search_alg=OptunaSearch())
     assert results.num_errors == 2
 
 
-def test_optuna_reads_a_search_with_a_number_too_large_for_a_float() -> None:
+def test_to_optuna_tolerates_an_integer_too_large_for_a_float() -> None:
     results = tune.minimize(lambda config: {"y": 1, "count": 10**400}, {}, metric="y")
     assert results.to_optuna().trials[0].user_attrs == {"y": 1, "count": None}
 
 
-def test_a_storage_of_the_user_has_the_curves_of_the_trials() -> None:
+def test_a_user_supplied_storage_receives_intermediate_values() -> None:
     def train(config: dict[str, Any]) -> None:
         for loss in (3, 2, 1):
             tune.report({"loss": loss})
@@ -253,7 +253,7 @@ def test_a_storage_of_the_user_has_the_curves_of_the_trials() -> None:
         (["minimize"] * 2, ["min", "max"]),
     ],
 )
-def test_an_existing_study_with_other_directions_is_refused(directions, mode):
+def test_an_existing_study_with_different_directions_is_rejected(directions, mode):
     storage = optuna.storages.InMemoryStorage()
     study = optuna.create_study(storage=storage, study_name="s", directions=directions)
     searcher = OptunaSearch(storage=storage, study_name="s", metric="a" if len(mode) == 3 else ["a", "b"], mode=mode)
@@ -280,16 +280,16 @@ DISTRIBUTIONS = {
 @pytest.mark.parametrize("space", [conditional, DISTRIBUTIONS])
 def test_the_exported_study_has_the_parameters_of_the_searchers_own_space(space, is_limited):
     searcher = OptunaSearch(space, seed=0)
-    used = tune.search.ConcurrencyLimiter(searcher, 1) if is_limited else searcher
-    settings = TuneConfig(num_samples=6, metric="m", mode="max", search_alg=used)
+    search_alg = tune.search.ConcurrencyLimiter(searcher, 1) if is_limited else searcher
+    settings = TuneConfig(num_samples=6, metric="m", mode="max", search_alg=search_alg)
     results = Tuner(lambda config: {"m": config["x"]}, tune_config=settings).fit()
     study = results.to_optuna()
     assert study.best_params == results.get_best_result().config
-    assert [one.distributions for one in study.trials] == [one.distributions for one in searcher.study.trials]
+    assert [trial.distributions for trial in study.trials] == [trial.distributions for trial in searcher.study.trials]
 
 
 @pytest.mark.parametrize("restored", range(4))
-def test_a_grid_does_not_repeat_the_points_of_unfinished_trials(restored):
+def test_the_grid_sampler_does_not_repeat_the_points_of_unfinished_trials(restored):
     searcher = OptunaSearch(sampler=optuna.samplers.GridSampler({"x": [1, 2, 3]}))
     searcher.set_search_properties("loss", "min", {"x": tune.choice([1, 2, 3])})
     searcher.resume(None, restored)

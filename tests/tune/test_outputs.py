@@ -1,4 +1,4 @@
-"""What a search leaves behind and shows: results of several goals, files of loggers, tables, a folder behind a URL."""
+"""The outputs of a search: results, logger files, progress tables, plots, checkpoints and remote storage."""
 
 import contextlib
 import csv
@@ -12,7 +12,6 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Any
 
-import numpy
 import numpy as np
 import pytest
 
@@ -49,8 +48,8 @@ def search(space: dict[str, Any], **run: Any) -> tune.ResultGrid:
 GRID = {"x": tune.grid_search([3, 1, 2])}
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_several_goals_have_a_front_and_no_best() -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_multiple_objectives_have_a_pareto_front_but_no_single_best() -> None:
     def train(config: dict[str, Any]) -> dict[str, float]:
         x = config["x"]
         return {"cost": x, "gain": min(x, 3), "rest": float("nan") if x == 0 else 1}
@@ -73,7 +72,7 @@ def test_several_goals_have_a_front_and_no_best() -> None:
         TuneConfig(metric=["a", "b"], mode=["min"])
 
 
-def test_loggers_write_files_for_other_programs_and_one_that_fails_is_switched_off(
+def test_loggers_write_their_files_and_a_failing_logger_is_disabled(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Broken(LoggerCallback):
@@ -92,17 +91,17 @@ def test_loggers_write_files_for_other_programs_and_one_that_fails_is_switched_o
     assert [record.message for record in caplog.records] == ["Broken failed and has been disabled: OSError('no route')"]
 
 
-def test_a_logger_of_ones_own_writes_into_the_folder_of_each_trial() -> None:
-    class Notes(LoggerCallback):
+def test_a_custom_logger_can_write_to_the_trial_directory() -> None:
+    class NotesLogger(LoggerCallback):
         def log_trial_start(self, trial: Any) -> None:
             pathlib.Path(trial.local_path, "notes").write_text(f"{trial.trainable_name} {trial.config['x']}")
 
-    for result in search(GRID, callbacks=[Notes()]):
+    for result in search(GRID, callbacks=[NotesLogger()]):
         assert pathlib.Path(result.path, "notes").read_text() == f"curve {result.config['x']}"
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_results_are_read_by_their_folder_also_if_it_has_moved(tmp_path: pathlib.Path) -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_results_load_from_an_experiment_directory_that_has_moved(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("pandas", reason="tables need pandas")
 
     def train(config: dict[str, Any]) -> None:
@@ -127,16 +126,16 @@ def test_results_are_read_by_their_folder_also_if_it_has_moved(tmp_path: pathlib
         tune.Result.from_path(path / "nothing")
 
 
-def test_a_full_disk_costs_the_record_and_not_the_results(
+def test_a_full_disk_logs_one_warning_and_fit_still_returns_all_results(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def full(path: str) -> Any:
-        base = connect(path)
-        base.execute("pragma max_page_count=40")  # SQLite then says what it says of a full disk
-        return base
+    def connect_with_size_limit(path: str) -> Any:
+        connection = connect(path)
+        connection.execute("pragma max_page_count=40")  # makes SQLite raise the same error as on a full disk
+        return connection
 
     connect = study_db.connect
-    monkeypatch.setattr(study_db, "connect", full)
+    monkeypatch.setattr(study_db, "connect", connect_with_size_limit)
     results = tune.minimize(
         lambda config: {"loss": config["x"], "text": "x" * 9000}, {"x": tune.uniform(0, 1)}, metric="loss"
     )
@@ -147,22 +146,22 @@ def test_a_full_disk_costs_the_record_and_not_the_results(
     assert "full" in record.message
 
 
-def test_what_a_searcher_a_scheduler_or_a_callback_raises_ends_the_search_and_it_can_go_on() -> None:
+def test_a_callback_error_aborts_the_search_which_can_then_resume() -> None:
     broken = [True]
 
-    class Picky(tune.Callback):
+    class FailingCallback(tune.Callback):
         def on_trial_complete(self, trial: Any, **info: Any) -> None:
             if broken[0] and trial.config["x"] == 1:
                 raise ValueError("not one")
 
-    settings: dict[str, Any] = {"callbacks": [Picky()], "name": "picky"}
+    settings: dict[str, Any] = {"callbacks": [FailingCallback()], "name": "picky"}
     with pytest.raises(ValueError, match="not one"):
         search(GRID, **settings)
     broken[0] = False
     assert [result.metrics["loss"] for result in search(GRID, **settings)] == [3 + 1 / 3, 1 + 1 / 3, 2 + 1 / 3]
 
 
-def test_a_reporter_prints_the_best_trials(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_reporter_prints_the_best_trials(capsys: pytest.CaptureFixture[str]) -> None:
     reporter = tune.CLIReporter(metric_columns={"loss": "height"}, max_progress_rows=2, metric="loss", mode="min")
     search(GRID, progress_reporter=reporter)
     assert [line.split() for line in capsys.readouterr().out.splitlines()[:2]] == [
@@ -173,14 +172,14 @@ def test_a_reporter_prints_the_best_trials(capsys: pytest.CaptureFixture[str]) -
     assert [line.split()[2:] for line in text.splitlines()[1:]] == [["1", "1.33333"], ["2", "2.33333"], ["more"]]
 
 
-def test_nan_is_mentioned_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_non_finite_metrics_cause_a_single_warning(caplog: pytest.LogCaptureFixture) -> None:
     results = tune.minimize(lambda config: config["x"], {"x": tune.grid_search([float("nan"), 1.0, float("inf")])})
     assert results.best.config == {"x": 1.0}
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
     assert "_metric=nan" in caplog.text
 
 
-def test_a_search_goes_on_with_more_samples(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_interrupted_search_can_resume_with_more_samples(caplog: pytest.LogCaptureFixture) -> None:
     ran = []
 
     def train(config: dict[str, Any]) -> float:
@@ -196,33 +195,33 @@ def test_a_search_goes_on_with_more_samples(caplog: pytest.LogCaptureFixture) ->
     assert len(ran) == 7
 
 
-def test_an_interrupted_trial_goes_on_from_its_last_checkpoint() -> None:
-    began = []
+def test_an_interrupted_trial_resumes_from_its_latest_checkpoint() -> None:
+    start_steps = []
 
     def train(config: dict[str, Any]) -> None:
         checkpoint = tune.get_checkpoint()
-        began.append(0 if checkpoint is None else checkpoint.to_dict()["step"])
-        for step in range(began[-1] + 1, 5):
+        start_steps.append(0 if checkpoint is None else checkpoint.to_dict()["step"])
+        for step in range(start_steps[-1] + 1, 5):
             tune.report({"loss": step}, checkpoint=tune.Checkpoint.from_dict({"step": step}))
-            if began == [0] and step == 3:
+            if start_steps == [0] and step == 3:
                 raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         tune.minimize(train, {}, num_samples=1, metric="loss", name="steps")
     (result,) = tune.minimize(train, {}, num_samples=1, metric="loss", name="steps")
-    assert began == [0, 3]
+    assert start_steps == [0, 3]
     assert [report["training_iteration"] for report in result.reports] == [1, 2, 3, 4]
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_a_folder_behind_a_url_has_all_and_a_program_elsewhere_goes_on_from_it(tmp_path: pathlib.Path) -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_a_search_resumes_from_remote_storage_without_a_local_copy(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("fsspec", reason="in the extra `tune`")
     broken = [True]
 
     def train(config: dict[str, Any]) -> None:
         with tune.Checkpoint.from_dict({"x": config["x"]}).as_directory() as path:
             tune.report({"loss": config["x"]}, checkpoint=tune.Checkpoint.from_directory(path))
-        if broken[0] and config["x"] == 1:  # the best until then: ASHA does not end it
+        if broken[0] and config["x"] == 1:  # this is the best trial so far, so ASHA has not stopped it
             raise ValueError("not today")
 
     results = tune.minimize(train, GRID, metric="loss", storage_path="memory://bucket", name="far")
@@ -230,23 +229,23 @@ def test_a_folder_behind_a_url_has_all_and_a_program_elsewhere_goes_on_from_it(t
     assert results.num_errors == 1
     shutil.rmtree(tmp_path / "results")
     broken[0] = False
-    again = Tuner.restore("memory://bucket/far", train, resume_errored=True).fit()
-    assert [result.metrics["loss"] for result in again] == [3, 1, 2]
-    assert again.best.checkpoint is not None
-    assert again.best.checkpoint.to_dict() == {"x": 1}
+    resumed = Tuner.restore("memory://bucket/far", train, resume_errored=True).fit()
+    assert [result.metrics["loss"] for result in resumed] == [3, 1, 2]
+    assert resumed.best.checkpoint is not None
+    assert resumed.best.checkpoint.to_dict() == {"x": 1}
     with pytest.raises(ConfigError, match="no experiment found"):
         Tuner.restore("memory://bucket/near", train)
     with pytest.raises(ConfigError, match=r"not known: nowhere$"):
         RunConfig(storage_path="nowhere://bucket").check_storage()
 
 
-def test_results_that_cannot_be_written_are_an_error_before_the_first_trial(tmp_path: pathlib.Path) -> None:
+def test_an_unwritable_storage_path_is_rejected_before_the_first_trial(tmp_path: pathlib.Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot write results"):
         Tuner(curve, run_config=RunConfig(storage_path=tmp_path / "file" / "results"))
 
 
-def test_a_checkpoint_without_files_is_an_error_of_its_trial(tmp_path: pathlib.Path) -> None:
+def test_an_empty_or_missing_checkpoint_directory_fails_its_trial(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"loss": 1}, checkpoint=tune.Checkpoint.from_directory(config["folder"]))
 
@@ -256,7 +255,7 @@ def test_a_checkpoint_without_files_is_an_error_of_its_trial(tmp_path: pathlib.P
     assert [isinstance(error, FileNotFoundError) for error in results.errors] == [True, True]
 
 
-def test_a_checkpoint_that_was_lent_goes_with_its_owner(tmp_path: pathlib.Path) -> None:
+def test_a_lent_checkpoint_is_deleted_when_its_owner_is_garbage_collected(tmp_path: pathlib.Path) -> None:
     (tmp_path / "state").write_text("1")
     lent = tune.Checkpoint.from_directory(tmp_path).lent(str(tmp_path / "lent"))
     lent.own()
@@ -269,32 +268,32 @@ def test_a_checkpoint_that_was_lent_goes_with_its_owner(tmp_path: pathlib.Path) 
     assert (tmp_path / "kept" / "state").read_text() == "1"
 
 
-def test_a_state_is_what_it_was_when_it_was_reported_however_it_travels(tmp_path: pathlib.Path) -> None:
-    weights = numpy.zeros((300, 300), order="F")
+def test_every_copy_of_a_checkpoint_is_independent_of_the_original_arrays(tmp_path: pathlib.Path) -> None:
+    weights = np.zeros((300, 300), order="F")
     checkpoint = tune.Checkpoint.from_dict({"step": 1, "weights": weights, "bias": weights[0]})
     checkpoint.set_metadata({"by": "me"})
-    ways = [pickle.loads(pickle.dumps(checkpoint)), checkpoint.lent(str(tmp_path)), checkpoint.shared()]
-    ways.append(pickle.loads(pickle.dumps(ways[1])))
-    ways.append(tune.Checkpoint.merged([tune.Checkpoint.from_dict({"step": 2}).shared(), checkpoint.shared()]))
+    copies = [pickle.loads(pickle.dumps(checkpoint)), checkpoint.lent(str(tmp_path)), checkpoint.shared()]
+    copies.append(pickle.loads(pickle.dumps(copies[1])))
+    copies.append(tune.Checkpoint.merged([tune.Checkpoint.from_dict({"step": 2}).shared(), checkpoint.shared()]))
     checkpoint.keep(str(tmp_path / "kept"))
     weights += 1
-    for way in (*ways, checkpoint, tune.Checkpoint(tmp_path / "kept")):
-        state = way.to_dict()
+    for copy in (*copies, checkpoint, tune.Checkpoint(tmp_path / "kept")):
+        state = copy.to_dict()
         assert (state["step"], state["weights"].sum(), state["bias"].sum()) == (1, 0, 0)
-        state["weights"] += 1  # it is a copy
-        assert way.to_dict()["weights"].sum() == 0
-        assert way.get_metadata() == {"by": "me"}
+        state["weights"] += 1  # must not affect the checkpoint
+        assert copy.to_dict()["weights"].sum() == 0
+        assert copy.get_metadata() == {"by": "me"}
 
 
 def lend(checkpoint: tune.Checkpoint, folder: pathlib.Path) -> tune.Checkpoint:
-    made = checkpoint.lent(str(folder))
-    made.own()
-    return made
+    lent = checkpoint.lent(str(folder))
+    lent.own()
+    return lent
 
 
-def test_files_of_a_checkpoint_are_never_overwritten(tmp_path: pathlib.Path) -> None:
+def test_checkpoint_files_are_never_overwritten(tmp_path: pathlib.Path) -> None:
     def state(step: int) -> tune.Checkpoint:
-        return lend(tune.Checkpoint.from_dict({"step": step, "weights": numpy.full(10_000, step)}), tmp_path)
+        return lend(tune.Checkpoint.from_dict({"step": step, "weights": np.full(10_000, step)}), tmp_path)
 
     first = state(1)
     reader = pickle.loads(pickle.dumps(first))
@@ -302,37 +301,38 @@ def test_files_of_a_checkpoint_are_never_overwritten(tmp_path: pathlib.Path) -> 
     with open(f"{first.location}/values.0", "rb") as file:
         del first
         second = state(2)
-        assert numpy.fromfile(file, int).max() == 1
+        assert np.fromfile(file, int).max() == 1
     with pytest.raises(FileNotFoundError):
         reader.to_dict()
     second.keep(str(tmp_path / "kept"))
     del second
     third = state(3)
     assert tune.Checkpoint(tmp_path / "kept").to_dict()["weights"].max() == 2
-    mapped = numpy.memmap(f"{pickle.loads(pickle.dumps(third)).path}/values.0", int, "r")
+    mapped = np.memmap(f"{pickle.loads(pickle.dumps(third)).path}/values.0", int, "r")
     del third
     state(4)
     assert mapped.max() == 3
 
 
-def test_a_checkpoint_that_is_not_kept_any_longer_stays_for_a_trial_that_goes_on_from_it(
+def test_a_checkpoint_dropped_by_retention_stays_readable_while_referenced(
     tmp_path: pathlib.Path,
 ) -> None:
     donor = Trial(0, "donor", "donor", {})
-    with contextlib.closing(study_db.StudyDB(str(tmp_path))) as record:
-        wanted = []
+    with contextlib.closing(study_db.StudyDB(str(tmp_path))) as db:
+        checkpoints = []
         for step in (1, 2):
             donor.add((step, 0.0, 0.0, {}, lend(tune.Checkpoint.from_dict({"step": step}), tmp_path / "lent")))
             donor.keep_best(tune.CheckpointConfig(num_to_keep=1))
-            record.persist_checkpoints(donor, last=True)
-            wanted.append(donor.rows[-1][4])
+            db.persist_checkpoints(donor, last=True)
+            checkpoints.append(donor.rows[-1][4])
         assert os.listdir(tmp_path / "donor") == ["checkpoint_000002"]
-        assert [one.shared().to_dict() for one in wanted if one is not None] == [{"step": 1}, {"step": 2}]
+        assert [checkpoint.shared().to_dict() for checkpoint in checkpoints if checkpoint is not None] == [
+            {"step": 1},
+            {"step": 2},
+        ]
 
 
-def test_folders_of_checkpoints_go_though_their_process_was_killed(
-    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_orphaned_checkpoint_directories_are_removed(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     checkpoint = tune.Checkpoint.from_dict({"epoch": 1})
     orphan, young = (tmp_path / f"{scratch.host_prefix()}{name}" for name in ("orphan", "young"))
@@ -348,14 +348,16 @@ def test_folders_of_checkpoints_go_though_their_process_was_killed(
     assert not pathlib.Path(path).exists()
 
 
-def test_older_ways_to_begin_a_search() -> None:
+def test_run_experiments_and_run_accept_registered_trainables() -> None:
     tune.register_trainable("curve", curve)
     trials = tune.run_experiments({"old": {"run": "curve", "config": GRID, "stop": {"training_iteration": 2}}})
     assert [trial.last_result["training_iteration"] for trial in trials] == [2, 2, 2]
-    more: dict[str, Any] = {"metric": "loss", "mode": "min", "scheduler": "fifo", "search_alg": "random"}
-    again = tune.run("curve", config=GRID, name="old", resume_config=tune.ResumeConfig(finished="restart"), **more)
-    assert [trial.last_result["training_iteration"] for trial in again.trials] == [3, 3, 3]
-    assert again.trials[0].trial_id == trials[0].trial_id
+    settings: dict[str, Any] = {"metric": "loss", "mode": "min", "scheduler": "fifo", "search_alg": "random"}
+    restarted = tune.run(
+        "curve", config=GRID, name="old", resume_config=tune.ResumeConfig(finished="restart"), **settings
+    )
+    assert [trial.last_result["training_iteration"] for trial in restarted.trials] == [3, 3, 3]
+    assert restarted.trials[0].trial_id == trials[0].trial_id
     with pytest.raises(ConfigError, match='"restart" or "skip"'):
         tune.ResumeConfig(errored="again")
     with pytest.raises(ConfigError, match="register_trainable"):
@@ -364,7 +366,7 @@ def test_older_ways_to_begin_a_search() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "says"),
+    ("make", "message"),
     [
         (lambda: tune.minimize(curve, [1]), "must be a dict"),  # type: ignore[arg-type]
         (lambda: tune.choice("relu"), "requires a non-empty list"),
@@ -382,19 +384,19 @@ def test_older_ways_to_begin_a_search() -> None:
         ),
     ],
 )
-def test_mistakes_are_told_where_they_are_made(make: Any, says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_arguments_raise_config_error_immediately(make: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         make()
 
 
-def test_calls_that_trials_could_not_make_are_refused() -> None:
+def test_a_trainable_with_an_incompatible_signature_is_rejected() -> None:
     with pytest.raises(TypeError, match=r"with \(config\): missing a required argument: 'b'"):
         Tuner(lambda a, b: 1)
     with pytest.raises(TypeError, match="unexpected keyword argument 'data'"):
         Tuner(tune.with_parameters(curve, data=3))
 
 
-def test_a_search_without_results_says_why() -> None:
+def test_the_error_for_missing_results_names_the_cause() -> None:
     with pytest.raises(TuneError, match=r"3 trials failed, the first with TaskError\(ZeroDivisionError\)"):
         tune.minimize(lambda config: 1 / 0, GRID).best  # noqa: B018
     with pytest.raises(TuneError, match="must return or yield a number"):
@@ -407,81 +409,81 @@ def test_a_search_without_results_says_why() -> None:
         tune.minimize(lambda config: config["x"], GRID).get_best_result("loss", "min")
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_the_picture_shows_none_as_a_value_of_a_parameter() -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_the_plot_shows_none_as_a_parameter_value() -> None:
     pytest.importorskip("matplotlib")
     results = tune.minimize(lambda config: config["depth"] or 0, {"depth": tune.grid_search([None, 5])})
     assert {label.get_text() for label in results.plot().axes[1].get_xticklabels()} == {"None", "5"}
 
 
-@pytest.mark.slow  # as above
-def test_the_picture_tells_closures_of_one_name_apart() -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_the_plot_distinguishes_closures_with_the_same_name() -> None:
     pytest.importorskip("matplotlib")
 
-    def made(factor: int) -> Any:
+    def multiplier(factor: int) -> Any:
         def times(value: int) -> int:
             return factor * value
 
         return times
 
-    results = tune.minimize(lambda config: config["f"](1), {"f": tune.grid_search([made(2), made(3), abs])})
+    results = tune.minimize(lambda config: config["f"](1), {"f": tune.grid_search([multiplier(2), multiplier(3), abs])})
     assert {label.get_text() for label in results.plot().axes[1].get_xticklabels()} == {"times(2)", "times(3)", "abs"}
 
 
-def test_a_result_from_a_path_has_the_best_checkpoints_that_fit_gave() -> None:
+def test_result_from_path_has_the_same_best_checkpoints_as_fit() -> None:
     def train(config: dict[str, Any]) -> None:
         for loss in (2, 1, 3, 4):
             tune.report({"loss": loss}, checkpoint=tune.Checkpoint.from_dict({}))
 
-    kept = tune.CheckpointConfig(2, "loss", "min")
-    (result,) = Tuner(train, run_config=RunConfig(checkpoint_config=kept)).fit()
-    for one in (result, tune.Result.from_path(result.path)):
-        assert [metrics["loss"] for _, metrics in one.best_checkpoints] == [2, 1]
+    retention = tune.CheckpointConfig(2, "loss", "min")
+    (result,) = Tuner(train, run_config=RunConfig(checkpoint_config=retention)).fit()
+    for loaded in (result, tune.Result.from_path(result.path)):
+        assert [metrics["loss"] for _, metrics in loaded.best_checkpoints] == [2, 1]
 
 
 @pytest.mark.parametrize("setting", ["checkpoint_frequency", "checkpoint_at_end"])
-def test_a_function_cannot_be_told_when_to_make_checkpoints(setting: str) -> None:
-    given: dict[str, Any] = {setting: 1}
+def test_class_only_checkpoint_options_are_rejected_for_a_function(setting: str) -> None:
+    options: dict[str, Any] = {setting: 1}
     with pytest.raises(ConfigError, match=rf"{setting}= applies only to .* report\(.*checkpoint="):
-        Tuner(curve, run_config=RunConfig(checkpoint_config=tune.CheckpointConfig(**given)))
+        Tuner(curve, run_config=RunConfig(checkpoint_config=tune.CheckpointConfig(**options)))
 
 
 def test_a_metric_too_large_for_a_float_fails_its_trial() -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"loss": config["x"] or -(10**400)}, checkpoint=tune.Checkpoint.from_dict({}))
 
-    kept = tune.CheckpointConfig(1, "loss")
-    results = tune.minimize(train, {"x": tune.grid_search([0, 1.5])}, checkpoint_config=kept)
+    retention = tune.CheckpointConfig(1, "loss")
+    results = tune.minimize(train, {"x": tune.grid_search([0, 1.5])}, checkpoint_config=retention)
     assert "too large for a float" in str(results[0].error)
     assert results.best.config == {"x": 1.5}
     assert tune.Result.from_path(results[0].path).error is not None
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_searches_of_one_name_at_two_urls_are_not_mixed() -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_reusing_a_name_with_a_different_storage_url_is_rejected() -> None:
     pytest.importorskip("fsspec", reason="in the extra `libraries`")
     tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://one")
     with pytest.raises(ConfigError, match="already contains the local copy of memory://one/same"):
         tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://other")
 
 
-def test_the_best_checkpoints_of_a_running_trial_are_written_too(
+def test_the_best_checkpoints_are_persisted_while_the_trial_runs(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen: list[str] = []
+    on_disk: list[str] = []
 
     def train(config: dict[str, Any]) -> None:
         for step in range(1, 7):
             monkeypatch.setattr(study_db, "CHECKPOINT_INTERVAL_S", 0.0 if step == 6 else 1e9)
             tune.report({"loss": abs(step - 2)}, checkpoint=tune.Checkpoint.from_dict({"step": step}))
-        seen.extend(sorted(one.name for one in tmp_path.rglob("checkpoint_*")))
+        on_disk.extend(sorted(path.name for path in tmp_path.rglob("checkpoint_*")))
 
-    kept = tune.CheckpointConfig(1, "loss", "min")
-    Tuner(train, run_config=RunConfig(stop=lambda trial_id, result: False, checkpoint_config=kept)).fit()
-    assert seen == ["checkpoint_000002", "checkpoint_000006"]
+    retention = tune.CheckpointConfig(1, "loss", "min")
+    Tuner(train, run_config=RunConfig(stop=lambda trial_id, result: False, checkpoint_config=retention)).fit()
+    assert on_disk == ["checkpoint_000002", "checkpoint_000006"]
 
 
-def test_a_searcher_of_the_program_goes_on_from_what_it_has_saved() -> None:
+def test_a_custom_searcher_resumes_from_its_saved_state() -> None:
     class Counting(tune.search.Searcher):
         count = 0
 
@@ -489,20 +491,20 @@ def test_a_searcher_of_the_program_goes_on_from_what_it_has_saved() -> None:
             self.count += 1
             return {"x": self.count}
 
-    def give(config: dict[str, Any]) -> int:
+    def identity(config: dict[str, Any]) -> int:
         return int(config["x"])
 
-    first = tune.minimize(give, {}, search_alg=Counting(), num_samples=3)
-    again = Tuner.restore(first.experiment_path, give, num_samples=5).fit()
-    assert [result.config["x"] for result in again] == [1, 2, 3, 4, 5]
+    first = tune.minimize(identity, {}, search_alg=Counting(), num_samples=3)
+    resumed = Tuner.restore(first.experiment_path, identity, num_samples=5).fit()
+    assert [result.config["x"] for result in resumed] == [1, 2, 3, 4, 5]
 
 
-def test_minimize_lets_a_good_trial_run_to_its_end() -> None:
+def test_minimize_lets_a_good_trial_run_to_completion() -> None:
     results = tune.minimize(lambda config: ({"loss": 1 / step} for step in range(1, 301)), {})
     assert results.best.metrics["training_iteration"] == 300
 
 
-def test_a_class_that_can_save_its_state_does_so_at_its_end() -> None:
+def test_a_trainable_class_saves_a_final_checkpoint_by_default() -> None:
     class Once(tune.Trainable):
         def step(self) -> dict[str, Any]:
             return {"done": True}
@@ -518,7 +520,7 @@ def test_a_class_that_can_save_its_state_does_so_at_its_end() -> None:
 
 
 @pytest.mark.parametrize("at_end", [None, True])
-def test_a_class_goes_on_with_the_state_that_it_has_copied(at_end: bool | None) -> None:
+def test_a_trainable_class_resumes_from_the_state_that_pbt_copied(at_end: bool | None) -> None:
     class Member(tune.Trainable):
         def setup(self, config: dict[str, Any], **parameters: Any) -> None:
             self.first = config["x"]
@@ -544,8 +546,8 @@ def test_a_class_goes_on_with_the_state_that_it_has_copied(at_end: bool | None) 
     assert [result.metrics["first"] for result in results] == [2, 2]
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_results_are_read_from_their_url_whatever_this_host_has(tmp_path: pathlib.Path) -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_results_at_a_url_are_not_confused_with_a_local_run_of_the_same_name(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("fsspec", reason="in the extra `libraries`")
 
     def train(config: dict[str, Any]) -> None:
@@ -554,15 +556,15 @@ def test_results_are_read_from_their_url_whatever_this_host_has(tmp_path: pathli
     results = tune.minimize(train, {"x": 1}, name="both", storage_path="memory://read")
     shutil.rmtree(tmp_path / "results")
     tune.minimize(train, {"x": 2}, name="both")
-    found = tune.Result.from_path(results[0].path).checkpoint
-    assert found is not None
-    assert found.to_dict() == tune.ExperimentAnalysis(results.experiment_path).best_config == {"x": 1}
+    checkpoint = tune.Result.from_path(results[0].path).checkpoint
+    assert checkpoint is not None
+    assert checkpoint.to_dict() == tune.ExperimentAnalysis(results.experiment_path).best_config == {"x": 1}
     with pytest.raises(ConfigError, match="is needed for the local copy of memory://read/both"):
         Tuner.restore(results.experiment_path, train)
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_a_search_in_a_filesystem_is_restored_from_it(tmp_path: pathlib.Path) -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_restore_accepts_a_storage_filesystem(tmp_path: pathlib.Path) -> None:
     files = pytest.importorskip("fsspec", reason="in the extra `libraries`").filesystem("memory")
     tune.minimize(abs_of_x, GRID, name="given", storage_path="/in", storage_filesystem=files)
     shutil.rmtree(tmp_path / "results")
@@ -574,9 +576,9 @@ def abs_of_x(config: dict[str, Any]) -> float:
     return float(abs(config["x"]))
 
 
-def test_a_large_constant_is_mentioned_and_not_written_as_text(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_large_constant_causes_a_warning_and_is_abbreviated_in_json(caplog: pytest.LogCaptureFixture) -> None:
     results = tune.minimize(lambda config: 1, {"rows": np.random.default_rng(0).random(200_000)}, num_samples=2)
     assert caplog.text.count("use tune.with_parameters") == 1
-    with contextlib.closing(sqlite3.connect(f"{results.experiment_path}/study.db")) as base:
-        assert base.execute("select max(length(config)) from trial").fetchone()[0] < 1000
+    with contextlib.closing(sqlite3.connect(f"{results.experiment_path}/study.db")) as connection:
+        assert connection.execute("select max(length(config)) from trial").fetchone()[0] < 1000
     assert len(tune.Result.from_path(results[0].path).config["rows"]) == 200_000

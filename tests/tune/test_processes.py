@@ -1,4 +1,4 @@
-"""What only real workers can show: deaths, time limits, CPUs. Few tests, as each takes a second."""
+"""Behaviour that needs real worker processes: crashes, time budgets, resources and isolation between trials."""
 
 import gc
 import io
@@ -34,8 +34,8 @@ def mesh() -> Iterator[None]:
         yield
 
 
-def test_a_trial_whose_process_was_killed_is_tried_as_often_as_the_config_says(tmp_path: pathlib.Path) -> None:
-    """Also if it was given to the process in a bunch, with others that then run again."""
+def test_a_killed_trial_is_retried_up_to_max_failures(tmp_path: pathlib.Path) -> None:
+    """In a batch, only the trial that was running is charged with the failure."""
 
     def train(config: dict[str, Any]) -> dict[str, int]:
         if config["x"] in (300, 301):
@@ -53,38 +53,38 @@ def test_a_trial_whose_process_was_killed_is_tried_as_often_as_the_config_says(t
     assert isinstance(results.errors[0], ActorDiedError)
     assert results.errors[0].signal_name == "SIGKILL"
     (tmp_path / "log").unlink()
-    again = RunConfig(failure_config=FailureConfig(max_failures=1))
-    results = Tuner(train, param_space=space, run_config=again).fit()
+    retry_once = RunConfig(failure_config=FailureConfig(max_failures=1))
+    results = Tuner(train, param_space=space, run_config=retry_once).fit()
     assert sorted((tmp_path / "log").read_text().split()) == ["300", "300", "301", "301"]
     assert [result.config["x"] for result in results if result.error is not None] == [300]
 
 
-def test_trials_clean_up_when_the_search_is_broken_off(tmp_path: pathlib.Path) -> None:
-    """By Ctrl-C, or by an error as here; also a trial that waits for a decision, and one that never reports."""
+def test_trials_run_their_finally_blocks_when_the_search_is_aborted(tmp_path: pathlib.Path) -> None:
+    """One trial waits for a decision and the other never reports. Ctrl-C takes the same path as this error."""
 
-    class Breaks(tune.Callback):
+    class FailingCallback(tune.Callback):
         def on_trial_result(self, **info: Any) -> None:
             if len(list(tmp_path.iterdir())) == 2:
                 raise ValueError("enough")
 
     def train(config: dict[str, Any]) -> None:
-        mark = tmp_path / str(config["x"])
-        mark.touch()
+        marker = tmp_path / str(config["x"])
+        marker.touch()
         try:
             while True:
                 if config["x"] == 1:
                     tune.report({"loss": 1})
                 time.sleep(0.01)
         finally:
-            mark.unlink()
+            marker.unlink()
 
-    run = RunConfig(callbacks=[Breaks()], stop=lambda trial_id, result: False)
+    run = RunConfig(callbacks=[FailingCallback()], stop=lambda trial_id, result: False)
     with pytest.raises(ValueError, match="enough"):
         Tuner(train, param_space={"x": tune.grid_search([1, 2])}, run_config=run).fit()
     assert not list(tmp_path.iterdir())
 
 
-def test_a_trial_may_submit_tasks_though_trials_have_all_cpus(tmp_path: pathlib.Path) -> None:
+def test_a_trial_can_run_tasks_while_trials_reserve_all_cpus(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> int:
         pathlib.Path("notes").write_text(str(config["x"]))
         return sum(zmesh.get([zmesh.remote(abs).remote(-config["x"]) for _ in range(3)]))
@@ -92,37 +92,39 @@ def test_a_trial_may_submit_tasks_though_trials_have_all_cpus(tmp_path: pathlib.
     results = tune.minimize(train, {"x": tune.grid_search([1, 2, 3, 4])}, storage_path=tmp_path)
     assert [result.metrics["_metric"] for result in results] == [3, 6, 9, 12]
     for result in results:
-        assert pathlib.Path(result.path, "notes").read_text() == str(result.config["x"]), "a folder of its own"
+        assert pathlib.Path(result.path, "notes").read_text() == str(result.config["x"]), (
+            "each trial has its own directory"
+        )
     assert not list(tmp_path.glob("*/.work*"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("how", "step"), [("reports", 2), ("waits", 1), ("sleeps", 1)])
-def test_what_has_run_when_the_time_is_over_is_a_result(
-    how: str, step: int, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("behavior", "step"), [("reports", 2), ("waits", 1), ("sleeps", 1)])
+def test_a_trial_keeps_its_reports_when_the_time_budget_expires(
+    behavior: str, step: int, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A trial that does not report is interrupted, and killed if that does not help."""
-    if how == "sleeps":
+    if behavior == "sleeps":
         monkeypatch.setattr(controller, "GRACE_S", 0.1)
 
     def train(config: dict[str, Any]) -> None:
         tune.report({"step": 1})
         try:
             while True:
-                time.sleep(600 if how == "sleeps" else 0.01)
-                if how == "reports":
+                time.sleep(600 if behavior == "sleeps" else 0.01)
+                if behavior == "reports":
                     tune.report({"step": 2})
         finally:
             (tmp_path / "end").touch()
 
     (result,) = Tuner(train, tune_config=TuneConfig(time_budget_s=1.0)).fit()
     assert (result.metrics["step"], result.error) == (step, None)
-    assert (tmp_path / "end").exists() == (how != "sleeps")
+    assert (tmp_path / "end").exists() == (behavior != "sleeps")
 
 
-def test_no_trial_is_forgotten_when_reports_and_decisions_cross() -> None:
+def test_every_trial_finishes_when_reports_race_with_decisions() -> None:
     def train(config: dict[str, Any]) -> None:
-        slots.DELIVER_S = 0.0005  # in the worker: deliveries fall between reports that need a decision
+        slots.DELIVER_S = 0.0005  # makes the slot deliver reports while the trial runs between decisions
         for step in range(1, 17):
             time.sleep(config["x"] * 0.0005)
             tune.report({"loss": config["x"] + 1 / step})
@@ -134,13 +136,13 @@ def test_no_trial_is_forgotten_when_reports_and_decisions_cross() -> None:
     assert {result.metrics["training_iteration"] for result in results} <= {1, 4, 16}
 
 
-def test_members_of_a_population_stop_where_they_are_told_to_and_not_before() -> None:
-    """A report may cross with the decision to pause."""
+def test_pbt_trials_run_exactly_to_the_stop_condition() -> None:
+    """A trial may report again before the decision to pause it arrives."""
 
     def train(config: dict[str, Any]) -> None:
         slots.DELIVER_S = 0.0
-        begun = tune.get_checkpoint()
-        for step in range(1 if begun is None else begun.to_dict()["step"] + 1, 50):
+        checkpoint = tune.get_checkpoint()
+        for step in range(1 if checkpoint is None else checkpoint.to_dict()["step"] + 1, 50):
             tune.report({"loss": config["x"], "step": step}, checkpoint=tune.Checkpoint.from_dict({"step": step}))
 
     population = PopulationBasedTraining(
@@ -154,11 +156,11 @@ def test_members_of_a_population_stop_where_they_are_told_to_and_not_before() ->
     ).fit()
     assert results.num_errors == 0
     reports = [report for result in results for report in result.reports]
-    assert all(report["step"] == report["training_iteration"] for report in reports), "also with the state of another"
+    assert all(report["step"] == report["training_iteration"] for report in reports), "even after copying a donor"
     assert [result.metrics["step"] for result in results] == [40] * 6
 
 
-def test_resources_may_be_of_several_bundles_or_depend_on_the_config() -> None:
+def test_resources_can_be_a_placement_group_or_a_function_of_the_config() -> None:
     def train(config: dict[str, Any]) -> dict[str, float]:
         reserved = tune.get_context().get_trial_resources()
         assert reserved is not None
@@ -175,7 +177,7 @@ def test_resources_may_be_of_several_bundles_or_depend_on_the_config() -> None:
 
 
 @pytest.mark.parametrize("needs", [{"cpu": 1, "gpu": 3}, tune.PlacementGroupFactory([{"CPU": 1}, {"GPU": 3}])])
-def test_resources_that_no_host_has_are_an_error(needs: Any) -> None:
+def test_infeasible_resources_raise_an_error(needs: Any) -> None:
     trainable = tune.with_resources(lambda config: 1, needs)
     with pytest.raises(TaskUnschedulableError, match="GPU"):
         tune.minimize(trainable, {})
@@ -199,7 +201,7 @@ print(len(results), results.num_terminated)
 
 
 @pytest.mark.slow
-def test_no_ended_trial_runs_again_after_the_program_was_killed(tmp_path: pathlib.Path) -> None:
+def test_saved_trials_are_not_repeated_after_the_driver_is_killed(tmp_path: pathlib.Path) -> None:
     log = tmp_path / "log"
     log.touch()
     (tmp_path / "program.py").write_text(PROGRAM)
@@ -208,19 +210,19 @@ def test_no_ended_trial_runs_again_after_the_program_was_killed(tmp_path: pathli
     until(lambda: len(log.read_text().splitlines()) >= 10)
     program.kill()
     program.wait()
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.stdout == "40 40\n", done.stderr
+    completed = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert completed.stdout == "40 40\n", completed.stderr
     ran = log.read_text().splitlines()
     assert set(ran) == {str(x) for x in range(40)}
-    assert len(ran) <= 40 + 4, "at most those that ran, or had just ended, in the two workers"
+    assert len(ran) <= 40 + 4, "each of the two workers repeats at most its running trial and the previous one"
 
 
-def test_what_a_trial_prints_is_in_its_folder(tmp_path: pathlib.Path) -> None:
+def test_log_to_file_writes_output_to_the_trial_directory(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> int:
         print("x is", config["x"])
         sys.stderr.writelines(["careful", "\n"])
         logger = logging.getLogger("of-the-test")
-        if not logger.handlers:  # the next trial may find the handler of the one before
+        if not logger.handlers:  # a reused process still has the previous trial's handler
             logger.addHandler(logging.StreamHandler())
         logger.warning("x was %s", config["x"])
         return int(config["x"])
@@ -238,7 +240,7 @@ def test_what_a_trial_prints_is_in_its_folder(tmp_path: pathlib.Path) -> None:
     assert read(results[1], "log/all.txt") == "x is 2\ncareful\nx was 2\n"
 
 
-def test_paths_in_the_working_directory_of_a_trial_stay_valid() -> None:
+def test_a_trial_runs_in_its_own_directory_which_is_kept_unless_empty() -> None:
     def train(config: dict[str, Any]) -> dict[str, str]:
         here = os.getcwd()
         if config["x"] % 2:
@@ -254,11 +256,11 @@ def test_paths_in_the_working_directory_of_a_trial_stay_valid() -> None:
             assert not os.path.exists(result.path)
 
 
-def test_a_process_that_dies_just_after_a_report_does_not_lose_its_checkpoint() -> None:
+def test_a_checkpoint_survives_a_crash_right_after_its_report() -> None:
     def train(config: dict[str, Any]) -> dict[str, int]:
         checkpoint = tune.get_checkpoint()
         if checkpoint is None:
-            time.sleep(0.15)  # work that is worth keeping
+            time.sleep(0.15)  # simulates training
             tune.report({"epoch": 1}, checkpoint=tune.Checkpoint.from_dict({"epoch": 1}))
             os._exit(1)
         return {"from": checkpoint.to_dict()["epoch"]}
@@ -269,29 +271,29 @@ def test_a_process_that_dies_just_after_a_report_does_not_lose_its_checkpoint() 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("limit", "together"), [(None, 2), (3, 3)])
-def test_trials_that_need_nothing_run_side_by_side(tmp_path: pathlib.Path, limit: int | None, together: int) -> None:
-    """As many as there are CPUs, unless `max_concurrent_trials` names a number."""
-    begun = tmp_path / "begun"
-    begun.mkdir()
+@pytest.mark.parametrize(("limit", "concurrency"), [(None, 2), (3, 3)])
+def test_trials_without_resources_run_concurrently(tmp_path: pathlib.Path, limit: int | None, concurrency: int) -> None:
+    """One trial runs per CPU, unless `max_concurrent_trials` is set."""
+    started = tmp_path / "begun"
+    started.mkdir()
 
     def train(config: dict[str, Any]) -> None:
-        (begun / str(os.getpid())).touch()
-        until(lambda: len(os.listdir(begun)) == together)
+        (started / str(os.getpid())).touch()
+        until(lambda: len(os.listdir(started)) == concurrency)
 
-    config = TuneConfig(num_samples=together, max_concurrent_trials=limit)
+    config = TuneConfig(num_samples=concurrency, max_concurrent_trials=limit)
     assert Tuner(tune.with_resources(train, {"cpu": 0}), tune_config=config).fit().errors == []
 
 
 @pytest.mark.slow
-def test_a_trial_that_needs_nothing_may_ask_for_its_resources() -> None:
+def test_get_trial_resources_returns_none_without_resources() -> None:
     train = tune.with_resources(lambda config: {"has": tune.get_context().get_trial_resources()}, {"cpu": 0})
     assert Tuner(train).fit()[0].metrics["has"] is None
 
 
 @pytest.mark.parametrize(("reuse", "counts"), [(None, [1, 1, 1]), (True, [1, 2, 3])])
-def test_a_trial_does_not_see_what_the_one_before_has_changed(reuse: bool | None, counts: list[int]) -> None:
-    """But for the variables of its function, if the config asks for processes to be used again."""
+def test_a_trial_does_not_see_changes_made_by_the_previous_trial(reuse: bool | None, counts: list[int]) -> None:
+    """With `reuse_actors=True`, the function's captured variables persist, but its parameters still do not."""
     calls = []
 
     def train(config: dict[str, Any], model: dict[str, int], weights: Any) -> dict[str, float]:
@@ -303,13 +305,13 @@ def test_a_trial_does_not_see_what_the_one_before_has_changed(reuse: bool | None
     trainable = tune.with_parameters(train, model={"bias": 0}, weights=np.zeros(100_000))
     config = TuneConfig(num_samples=3, max_concurrent_trials=1, reuse_actors=reuse)
     results = Tuner(trainable, tune_config=config).fit()
-    assert [(one.metrics["calls"], one.metrics["sum"]) for one in results] == [(count, 2) for count in counts]
+    assert [(result.metrics["calls"], result.metrics["sum"]) for result in results] == [(count, 2) for count in counts]
 
 
-def test_a_trial_for_whose_config_no_host_has_room_fails_alone() -> None:
+def test_an_unschedulable_config_fails_only_its_trial() -> None:
     trainable = tune.with_resources(lambda config: 1, lambda config: {"cpu": config["x"]})
     results = Tuner(trainable, param_space={"x": tune.grid_search([1, 64, 2])}).fit()
-    assert [type(one.error) for one in results] == [type(None), TaskUnschedulableError, type(None)]
+    assert [type(result.error) for result in results] == [type(None), TaskUnschedulableError, type(None)]
 
 
 @pytest.mark.parametrize("kind", ["loop", "timer", "pool"])
@@ -339,40 +341,42 @@ def test_a_thread_that_outlives_its_trial_does_not_report_for_the_next(kind: str
     assert first.metrics["pid"] != second.metrics["pid"]
 
 
-def test_threads_that_libraries_leave_cost_no_process() -> None:
+def test_idle_library_threads_do_not_prevent_process_reuse() -> None:
     def train(config: dict[str, Any]) -> dict[str, int]:
         import tqdm
 
-        list(tqdm.trange(2, file=io.StringIO()))  # its monitor stays
+        list(tqdm.trange(2, file=io.StringIO()))  # leaves tqdm's monitor thread running
         pool = vars(tqdm).setdefault("pool_of_the_test", ThreadPoolExecutor(1))
         pool.submit(tune.report, {"pid": os.getpid()}).result()
-        return {"threads": sum(one.name.startswith(("tqdm", "ThreadPool")) for one in threading.enumerate())}
+        return {"threads": sum(thread.name.startswith(("tqdm", "ThreadPool")) for thread in threading.enumerate())}
 
     results = Tuner(train, tune_config=TuneConfig(num_samples=3, max_concurrent_trials=1)).fit()
-    assert {(one.metrics["pid"], one.metrics["threads"]) for one in results} == {(results[0].metrics["pid"], 2)}
+    assert {(result.metrics["pid"], result.metrics["threads"]) for result in results} == {
+        (results[0].metrics["pid"], 2)
+    }
 
 
-def test_trials_that_fail_fast_has_cut_off_go_on_after_restore(tmp_path: pathlib.Path) -> None:
+def test_trials_stopped_by_fail_fast_resume_after_restore(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         if config["x"] == 1:
-            until((tmp_path / "heard").exists)
+            until((tmp_path / "reported").exists)
             raise ValueError("first")
         if tune.get_checkpoint() is None:
             tune.report({"step": 1}, tune.Checkpoint.from_dict({}))
-            until((tmp_path / "mended").exists)
+            until((tmp_path / "fixed").exists)
         tune.report({"step": 2})
 
-    class Hears(tune.Callback):
+    class ReportMarker(tune.Callback):
         def on_trial_result(self, **info: Any) -> None:
-            (tmp_path / "heard").touch()
+            (tmp_path / "reported").touch()
 
-    run = RunConfig(storage_path=tmp_path, failure_config=FailureConfig(fail_fast=True), callbacks=[Hears()])
+    run = RunConfig(storage_path=tmp_path, failure_config=FailureConfig(fail_fast=True), callbacks=[ReportMarker()])
     results = Tuner(train, param_space={"x": tune.grid_search([1, 2, 3])}, run_config=run).fit()
     assert (len(results), results.num_errors, results.num_terminated) == (2, 1, 0)
-    (tmp_path / "mended").touch()
-    again = Tuner.restore(results.experiment_path, train).fit()
-    assert [[report["step"] for report in one.reports] for one in again] == [[], [1, 2], [1, 2]]
-    assert (again.num_errors, again.num_terminated) == (1, 2)
+    (tmp_path / "fixed").touch()
+    resumed = Tuner.restore(results.experiment_path, train).fit()
+    assert [[report["step"] for report in result.reports] for result in resumed] == [[], [1, 2], [1, 2]]
+    assert (resumed.num_errors, resumed.num_terminated) == (1, 2)
 
 
 KEEPS_TWO = """
@@ -395,21 +399,23 @@ def stop(trial_id, result):
 
 program = os.getpid()
 zmesh.init("local", num_cpus=1)
-keeps = tune.CheckpointConfig(num_to_keep=2)
-run = tune.RunConfig(name="study", storage_path=sys.argv[1], stop=stop, checkpoint_config=keeps)
+retention = tune.CheckpointConfig(num_to_keep=2)
+run = tune.RunConfig(name="study", storage_path=sys.argv[1], stop=stop, checkpoint_config=retention)
 tune.Tuner(train, run_config=run).fit()
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("written_s", [0, 600])
+@pytest.mark.parametrize("interval_s", [0, 600])
 @pytest.mark.parametrize("resumes", [True, False])
-def test_num_to_keep_holds_after_the_program_was_killed(resumes: bool, written_s: int, tmp_path: pathlib.Path) -> None:
+def test_num_to_keep_is_enforced_after_the_driver_is_killed(
+    resumes: bool, interval_s: int, tmp_path: pathlib.Path
+) -> None:
     def train(config: dict[str, Any]) -> None:
-        """It has nothing left to report."""
+        """Report nothing, so that the results come only from the killed program."""
 
-    done = subprocess.run([sys.executable, "-c", KEEPS_TWO, str(tmp_path), str(written_s)], check=False)
-    assert done.returncode == -signal.SIGKILL
+    completed = subprocess.run([sys.executable, "-c", KEEPS_TWO, str(tmp_path), str(interval_s)], check=False)
+    assert completed.returncode == -signal.SIGKILL
     assert len(list(tmp_path.glob("study/*/checkpoint_*"))) <= 2
     (result,) = Tuner.restore(tmp_path / "study", train, resume_unfinished=resumes).fit()
     kept = sorted(tmp_path.glob("study/*/checkpoint_*"))
@@ -418,17 +424,17 @@ def test_num_to_keep_holds_after_the_program_was_killed(resumes: bool, written_s
     assert steps == [result.metrics["step"] - 1, result.metrics["step"]]
 
 
-def test_a_trial_whose_process_was_killed_for_good_keeps_its_checkpoint() -> None:
+def test_a_killed_trial_without_retries_keeps_its_checkpoint() -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"loss": 1}, checkpoint=tune.Checkpoint.from_dict({"step": 1}))
         os.kill(os.getpid(), signal.SIGKILL)
 
-    asks_each_time = RunConfig(stop=lambda trial_id, result: False)
-    results = Tuner(train, run_config=asks_each_time).fit()
+    decide_at_every_report = RunConfig(stop=lambda trial_id, result: False)
+    results = Tuner(train, run_config=decide_at_every_report).fit()
     assert results.num_errors == 1
-    for found in (results, Tuner.restore(results.experiment_path, train).get_results()):
-        assert found[0].checkpoint is not None
-        assert found[0].checkpoint.to_dict() == {"step": 1}
+    for grid in (results, Tuner.restore(results.experiment_path, train).get_results()):
+        assert grid[0].checkpoint is not None
+        assert grid[0].checkpoint.to_dict() == {"step": 1}
 
 
 DIES_AFTER_A_COMPARISON = """
@@ -442,9 +448,9 @@ def train(config):
     for step in range(saved.to_dict()["step"] + 1 if saved else 1, 4):
         tune.report({"step": step}, tune.Checkpoint.from_dict({"step": step}))
 
-def save(record, trials, goals, real=StudyDB.save):
+def save(db, trials, goals, original_save=StudyDB.save):
     trials = list(trials)
-    real(record, trials, goals)
+    original_save(db, trials, goals)
     if any(trial.pruned for trial in trials):
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -457,19 +463,19 @@ tune.Tuner(train, tune_config=config, run_config=tune.RunConfig(name="study", st
 
 
 @pytest.mark.slow
-def test_trials_that_were_ended_in_a_pause_have_their_checkpoints_after_a_kill(tmp_path: pathlib.Path) -> None:
+def test_trials_pruned_while_paused_keep_their_checkpoints_after_the_driver_is_killed(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
-        """It has nothing left to report."""
+        """Report nothing, so that the results come only from the killed program."""
 
-    done = subprocess.run([sys.executable, "-c", DIES_AFTER_A_COMPARISON, str(tmp_path)], check=False)
-    assert done.returncode == -signal.SIGKILL
+    completed = subprocess.run([sys.executable, "-c", DIES_AFTER_A_COMPARISON, str(tmp_path)], check=False)
+    assert completed.returncode == -signal.SIGKILL
     results = Tuner.restore(tmp_path / "study", train).fit()
-    saved = [one.checkpoint and one.checkpoint.to_dict() for one in results]
-    assert saved == [{"step": one.metrics["step"]} for one in results]
+    saved = [result.checkpoint and result.checkpoint.to_dict() for result in results]
+    assert saved == [{"step": result.metrics["step"]} for result in results]
     assert len(saved) == 5
 
 
-def test_trials_know_the_directory_of_the_program_and_may_stay_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tune_orig_working_dir_and_ray_chdir_to_trial_dir_are_supported(monkeypatch: pytest.MonkeyPatch) -> None:
     def train(config: dict[str, Any]) -> dict[str, str]:
         return {"here": os.getcwd(), "before": os.environ["TUNE_ORIG_WORKING_DIR"]}
 
@@ -479,7 +485,7 @@ def test_trials_know_the_directory_of_the_program_and_may_stay_there(monkeypatch
     assert Tuner(train).fit()[0].metrics["here"] == os.getcwd()
 
 
-def test_a_callback_sees_a_trial_as_it_was_at_the_report() -> None:
+def test_a_callback_sees_the_trial_state_as_of_each_report() -> None:
     seen = []
 
     class Watcher(tune.Callback):
@@ -498,7 +504,7 @@ def test_a_callback_sees_a_trial_as_it_was_at_the_report() -> None:
 
 
 @pytest.mark.slow
-def test_actors_in_the_garbage_of_a_trial_leave_their_cpus_to_the_next() -> None:
+def test_actors_in_reference_cycles_release_their_cpus_for_the_next_trial() -> None:
     @zmesh.remote(num_cpus=1)
     class Helper:
         def answer(self) -> int:
@@ -514,7 +520,7 @@ def test_actors_in_the_garbage_of_a_trial_leave_their_cpus_to_the_next() -> None
 
 
 @pytest.mark.parametrize("kind", ["catches", "wraps", "group"])
-def test_a_trial_ends_well_whatever_it_does_with_the_stop(kind: str) -> None:
+def test_a_trial_that_catches_or_wraps_trial_stopped_still_terminates(kind: str) -> None:
     def train(config: dict[str, Any]) -> None:
         while True:
             try:
@@ -527,24 +533,24 @@ def test_a_trial_ends_well_whatever_it_does_with_the_stop(kind: str) -> None:
     assert [len(trial.rows) for trial in results.trials] == [2, 2, 2]
 
 
-def test_a_trial_has_neither_the_seeds_nor_the_start_method_of_the_one_before() -> None:
-    def draws(config: dict[str, Any]) -> dict[str, float]:
+def test_random_seeds_and_the_start_method_are_reset_between_trials() -> None:
+    def draw_and_seed(config: dict[str, Any]) -> dict[str, float]:
         drawn = {"python": random.random(), "numpy": np.random.random()}
         random.seed(0)
         np.random.seed(0)
         return drawn
 
-    def starts(config: dict[str, Any]) -> None:
+    def set_start_method(config: dict[str, Any]) -> None:
         multiprocessing.set_start_method("spawn")
 
-    one_by_one = TuneConfig(num_samples=3, max_concurrent_trials=1)
-    results = Tuner(draws, tune_config=one_by_one).fit()
-    assert len({one.metrics[name] for one in results for name in ("python", "numpy")}) == 6
-    assert Tuner(starts, tune_config=one_by_one).fit().num_terminated == 3
+    sequential = TuneConfig(num_samples=3, max_concurrent_trials=1)
+    results = Tuner(draw_and_seed, tune_config=sequential).fit()
+    assert len({result.metrics[name] for result in results for name in ("python", "numpy")}) == 6
+    assert Tuner(set_start_method, tune_config=sequential).fit().num_terminated == 3
 
 
-def test_ctrl_c_waits_for_the_end_of_a_step_unless_it_comes_again() -> None:
-    class Presses(tune.Callback):
+def test_the_first_ctrl_c_is_deferred_and_the_second_is_immediate() -> None:
+    class PressCtrlC(tune.Callback):
         def __init__(self, times: int) -> None:
             self.times, self.done = times, 0
 
@@ -553,23 +559,25 @@ def test_ctrl_c_waits_for_the_end_of_a_step_unless_it_comes_again() -> None:
                 signal.raise_signal(signal.SIGINT)
                 self.done += 1
 
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        for presses in (Presses(1), Presses(2)):
+        for callback in (PressCtrlC(1), PressCtrlC(2)):
             with pytest.raises(KeyboardInterrupt):
-                tune.run(lambda config: 1, callbacks=[presses])
-            assert presses.done == 1
+                tune.run(lambda config: 1, callbacks=[callback])
+            assert callback.done == 1
             assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous)
 
 
 @pytest.mark.slow
-def test_the_ranks_of_a_trial_that_is_killed_leave_their_cpus() -> None:
-    class Kills(zmesh.train.UserCallback):
+def test_the_train_workers_of_a_killed_trial_release_their_cpus() -> None:
+    class KillProcess(zmesh.train.UserCallback):
         def after_report(self, run_context: Any, metrics: Any, checkpoint: Any) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    trainer = zmesh.train.DataParallelTrainer(lambda: zmesh.train.report({}), run_config=RunConfig(callbacks=[Kills()]))
+    trainer = zmesh.train.DataParallelTrainer(
+        lambda: zmesh.train.report({}), run_config=RunConfig(callbacks=[KillProcess()])
+    )
     assert Tuner(trainer).fit().num_errors == 1
     until(lambda: zmesh.available_resources().get("CPU") == 2)

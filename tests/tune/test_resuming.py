@@ -1,6 +1,6 @@
-"""A search that is interrupted at random points ends as an uninterrupted one does, or in a state that one could reach.
+"""A search that is interrupted at random points must end in a state that an uninterrupted search could reach.
 
-The model of a trial is the list of the configs that it was trained with, so any mix of two trials shows.
+A trial's model is the list of configs that it was trained with, which reveals any mix-up between two trials.
 """
 
 import contextlib
@@ -104,13 +104,16 @@ class Interrupt(tune.Callback):
 
 
 def search(folder, scheduler_name, searcher_name, seed, interruptions):
-    """Run a generated search to its end, and return its results and its last searcher."""
-    storage, points = optuna.storages.InMemoryStorage(), random.Random(f"{seed} {scheduler_name} {searcher_name}")
+    """Run a generated search to completion, and return its last searcher and its results."""
+    storage, interrupt_rng = (
+        optuna.storages.InMemoryStorage(),
+        random.Random(f"{seed} {scheduler_name} {searcher_name}"),
+    )
     scheduler = None
     for attempt in itertools.count():
         rng = random.Random(f"{scheduler_name} {searcher_name} {seed}")
         fresh = SCHEDULERS[scheduler_name](rng)
-        scheduler = points.choice([fresh, scheduler or fresh])  # a notebook uses the same object again
+        scheduler = interrupt_rng.choice([fresh, scheduler or fresh])  # a notebook would reuse the scheduler object
         searcher, space = SEARCHERS[searcher_name](seed, storage)
         periods = [1] if scheduler_name == "hyperband" else [1, 2] if scheduler.pauses else [1, 3, 100]
         stops = [
@@ -121,7 +124,7 @@ def search(folder, scheduler_name, searcher_name, seed, interruptions):
             stopper.TrialPlateauStopper("score", num_results=3),
         ]
         # The state of these searchers is outside the database, or saved less often than the trials.
-        is_killed = points.random() < 0.3 and searcher_name not in ("optuna-storage", "custom")
+        is_killed = interrupt_rng.random() < 0.3 and searcher_name not in ("optuna-storage", "custom")
         snapshot = (folder / "search", folder / "snapshot") if is_killed else None
         with contextlib.suppress(KeyboardInterrupt):
             return searcher, tune.maximize(
@@ -134,7 +137,7 @@ def search(folder, scheduler_name, searcher_name, seed, interruptions):
                 stop=rng.choice(stops),
                 checkpoint_config=tune.CheckpointConfig(num_to_keep=rng.choice([None, 1])),
                 max_concurrent_trials=1,
-                callbacks=[Interrupt(points.randint(1, 20) if attempt < interruptions else -1, snapshot)],
+                callbacks=[Interrupt(interrupt_rng.randint(1, 20) if attempt < interruptions else -1, snapshot)],
                 name="search",
                 storage_path=folder,
                 verbose=0,
@@ -154,9 +157,9 @@ def summary(results):
 
 def check(tmp_path, scheduler, searcher, seed):
     with zmesh.testing.mesh():
-        _, whole = search(tmp_path / "whole", scheduler, searcher, seed, interruptions=0)
+        _, uninterrupted = search(tmp_path / "whole", scheduler, searcher, seed, interruptions=0)
         last_searcher, resumed = search(tmp_path / "resumed", scheduler, searcher, seed, interruptions=10)
-    assert len(resumed) == len(whole)
+    assert len(resumed) == len(uninterrupted)
     for trial in resumed.trials:
         assert trial.is_finished()
         for result in map(trial.result, range(len(trial.rows))):
@@ -169,10 +172,10 @@ def check(tmp_path, scheduler, searcher, seed):
     for values in zip(*(trial.rows[0][3]["model"][0] for trial in resumed.trials), strict=True):
         assert None in values or len(set(values)) == len(values), "a value was drawn twice"
     if searcher.startswith("optuna"):
-        known = [trial.value for trial in last_searcher.study.trials if trial.value is not None]
-        assert sorted(known) == sorted(result.metrics["score"] for result in resumed if not result.error)
-    elif "pbt" not in scheduler and (scheduler, searcher) != ("hyperband", "limited"):  # these depend on the order
-        assert summary(resumed) == summary(whole)
+        values_in_study = [trial.value for trial in last_searcher.study.trials if trial.value is not None]
+        assert sorted(values_in_study) == sorted(result.metrics["score"] for result in resumed if not result.error)
+    elif "pbt" not in scheduler and (scheduler, searcher) != ("hyperband", "limited"):  # their results depend on timing
+        assert summary(resumed) == summary(uninterrupted)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -187,7 +190,7 @@ def test_each_searcher_resumes(tmp_path, searcher, seed):
     check(tmp_path, list(SCHEDULERS)[seed % len(SCHEDULERS)], searcher, seed)
 
 
-def test_a_search_that_its_stopper_ended_can_be_extended(tmp_path):
+def test_a_search_ended_by_its_stopper_can_be_extended(tmp_path):
     with zmesh.testing.mesh():
         plateau = stopper.ExperimentPlateauStopper("x", top=2)
         first = tune.run(

@@ -26,7 +26,7 @@ def local_copies(tmp_path, monkeypatch):
     return tmp_path / "results"
 
 
-def test_a_search_is_restored_from_the_server_alone(server, local_copies, caplog, capsys):
+def test_a_search_is_restored_from_s3_without_a_local_copy(server, local_copies, caplog, capsys):
     def trial(config):
         tune.report({"score": config["x"]}, checkpoint=tune.Checkpoint.from_dict(config))
 
@@ -36,34 +36,36 @@ def test_a_search_is_restored_from_the_server_alone(server, local_copies, caplog
     best = tune.Result.from_path(results.get_best_result("score", "max").path)
     assert best.checkpoint.to_dict() == {"x": 2}
     restored = tune.Tuner.restore(results.experiment_path, trial).fit()
-    assert sorted(one.checkpoint.to_dict()["x"] for one in restored) == [1, 2]
+    assert sorted(result.checkpoint.to_dict()["x"] for result in restored) == [1, 2]
     assert s3.SECRET not in f"{run} {results} {best} {caplog.text} {capsys.readouterr()}"
-    elsewhere = tune.RunConfig(name="night", storage_path=server.url())
+    same_name_at_other_url = tune.RunConfig(name="night", storage_path=server.url())
     for fail in (
         lambda: tune.Tuner.restore(server.url(), trial),
         lambda: tune.Result.from_path(server.url("no/trial")),
         lambda: tune.ExperimentAnalysis(server.url()),
-        tune.Tuner(trial, run_config=elsewhere).fit,
+        tune.Tuner(trial, run_config=same_name_at_other_url).fit,
     ):
         with pytest.raises(ConfigError) as caught:
             fail()
         assert s3.SECRET not in s3.all_said(caught.value)
 
 
-def test_a_search_that_has_ended_makes_room_for_the_next_of_its_name(server, local_copies):
+def test_a_finished_search_is_archived_when_its_name_is_reused(server, local_copies):
     def trial(config):
         tune.report({"score": config["x"]}, checkpoint=tune.Checkpoint.from_dict(config))
 
     run = tune.RunConfig(name="twice", storage_path=server.url())
     for x in (1, 2):
         results = tune.Tuner(trial, param_space={"x": x}, run_config=run).fit()
-    assert [one.config for one in tune.ExperimentAnalysis(results.experiment_path).trials] == [{"x": 2}]
-    (moved,) = local_copies.glob("twice_until_*")
-    (first,) = tune.ExperimentAnalysis(join(run.storage_path, moved.name)).trials
+    assert [stored_trial.config for stored_trial in tune.ExperimentAnalysis(results.experiment_path).trials] == [
+        {"x": 2}
+    ]
+    (archived,) = local_copies.glob("twice_until_*")
+    (first,) = tune.ExperimentAnalysis(join(run.storage_path, archived.name)).trials
     assert first.checkpoint.to_dict() == {"x": 1}
 
 
-def test_a_training_run_is_read_from_the_server_alone(server, local_copies, caplog):
+def test_a_training_result_is_loaded_from_s3_without_a_local_copy(server, local_copies, caplog):
     def loop():
         for epoch in range(2):
             train.report({"epoch": epoch}, checkpoint=train.Checkpoint.from_dict({"epoch": epoch}))

@@ -1,4 +1,4 @@
-"""How a slot and its driver take turns, without a mesh."""
+"""The protocol between a slot and the controller, tested without a mesh."""
 
 import math
 import pathlib
@@ -12,13 +12,13 @@ import zmesh
 from tests.until import until
 from zmesh import tune
 from zmesh.tune._execution import slots
-from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, TrialRequest
+from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, TrialRequest, checkpoint_of, iteration_of
 from zmesh.tune._execution.slots import ENDED, Slot
 
 
 @pytest.fixture(autouse=True)
 def shared_folder(tmp_path):
-    """Without the driver's database, a slot would take itself for one on another host, and connect to a mesh."""
+    """Without a study.db in the directory, a slot would assume that it is on another host and connect to a mesh."""
     (tmp_path / "study.db").touch()
     yield
     assert not zmesh.is_initialized()
@@ -29,8 +29,8 @@ def train(config: dict[str, Any]) -> None:
         tune.report({"step": step})
 
 
-class Late(Slot):
-    """Has the trial wait for a decision just after the slot has decided to tell of its first report."""
+class RacingSlot(Slot):
+    """Forces a race: the trial blocks for a decision after `_wait` has returned, but before its reports are sent."""
 
     function = staticmethod(train)
 
@@ -43,23 +43,23 @@ class Late(Slot):
         return state
 
 
-def test_a_trial_that_waits_is_named_though_its_reports_were_told_before(
+def test_a_waiting_trial_gets_an_event_even_if_its_reports_were_already_delivered(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(slots, "DELIVER_S", 0.0)
-    monkeypatch.setattr(slots, "get_runtime_context", lambda: NoMesh)
-    slot = Late({}, {}, ("elsewhere", 0), str(tmp_path))
+    monkeypatch.setattr(slots, "get_runtime_context", lambda: StubContext)
+    slot = RacingSlot({}, {}, ("elsewhere", 0), str(tmp_path))
     events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=2)], 60.0)
-    if state == REPORTED:  # else the trial was faster than the slot
-        assert [row[0] for row in events[0][1]] == [1, 2]
+    if state == REPORTED:  # otherwise the trial blocked before the slot woke up
+        assert [iteration_of(row) for row in events[0][1]] == [1, 2]
         events, state = slot.advance()
         assert events == [("t", [], None)]
     assert state == PAUSED
     events, state = slot.advance("t", 9.0)
     while state != IDLE:
-        more, state = slot.advance()
-        events += more
+        new_events, state = slot.advance()
+        events += new_events
     assert events[-1][2] == ENDED
 
 
@@ -68,34 +68,34 @@ def train_in_threads(config: dict[str, Any]) -> None:
         list(pool.map(lambda step: tune.report({"step": step}), range(40)))
 
 
-class Threads(Slot):
-    """Its trial reports from several threads."""
+class ThreadedSlot(Slot):
+    """Runs a trial that reports from several threads."""
 
     function = staticmethod(train_in_threads)
 
 
-def test_threads_of_a_trial_wait_for_their_decisions_in_turn(
+def test_concurrent_reports_wait_for_their_decisions_one_at_a_time(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(slots, "get_runtime_context", lambda: NoMesh)
-    slot = Threads({}, {}, ("elsewhere", 0), str(tmp_path))
+    monkeypatch.setattr(slots, "get_runtime_context", lambda: StubContext)
+    slot = ThreadedSlot({}, {}, ("elsewhere", 0), str(tmp_path))
     events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=0)], 60.0)
     while state != IDLE:
-        more, state = slot.advance("t" if state == PAUSED else "", 0)
-        events += more
-    assert [row[0] for _, rows, _ in events for row in rows] == list(range(1, 41))
+        new_events, state = slot.advance("t" if state == PAUSED else "", 0)
+        events += new_events
+    assert [iteration_of(row) for _, rows, _ in events for row in rows] == list(range(1, 41))
 
 
-class NoMesh:
-    """Stands for the context of a task."""
+class StubContext:
+    """A stub of the runtime context."""
 
     @staticmethod
     def work_in_this_thread() -> None:
-        """There is none."""
+        """Do nothing, since there is no task."""
 
 
-class Saves(Slot):
+class CheckpointingSlot(Slot):
     @staticmethod
     def function(config):
         for step in range(5):
@@ -105,12 +105,12 @@ class Saves(Slot):
 
 def test_report_returns_only_after_the_controller_has_the_checkpoint(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(slots, "get_runtime_context", lambda: NoMesh)
+    monkeypatch.setattr(slots, "get_runtime_context", lambda: StubContext)
     monkeypatch.setattr(slots, "run_function", lambda trial, function, parameters: function({"returned": returned}))
-    slot, returned, received = Saves({}, {}, (socket.gethostname(), 0), str(tmp_path)), [], []
+    slot, returned, received = CheckpointingSlot({}, {}, (socket.gethostname(), 0), str(tmp_path)), [], []
     events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"))], 60.0)
     while state != IDLE:
         assert set(returned) <= set(received)
-        received += [row[4].to_dict()["step"] for _, rows, _ in events for row in rows]
+        received += [checkpoint_of(row).to_dict()["step"] for _, rows, _ in events for row in rows]
         events, state = slot.advance("t" if state == PAUSED else "", math.inf)
     assert returned == received == list(range(5))

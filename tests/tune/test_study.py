@@ -1,4 +1,4 @@
-"""The state machine of a search, played without processes."""
+"""The `Study` state machine with its schedulers and stoppers, driven without processes."""
 
 from datetime import timedelta
 from math import inf
@@ -9,7 +9,7 @@ import pytest
 from zmesh import tune
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.tune._execution.session import Row
+from zmesh.tune._execution.session import Row, iteration_of
 from zmesh.tune._study import MAX_HOST_LOSSES, Study, StudyConfig
 from zmesh.tune.experiment import ERROR, TERMINATED, Trial
 from zmesh.tune.schedulers import (
@@ -30,35 +30,42 @@ from zmesh.tune.stopper import (
 )
 
 
-def study_of(samples: int, **rules: Any) -> Study:
+def make_study(samples: int, **rules: Any) -> Study:
     searcher = BasicVariantGenerator(random_state=1)
     searcher.set_search_properties("loss", "min", {"x": tune.uniform(0, 1)}, num_samples=samples)
-    given = {"searcher": searcher, "metric": "loss", "mode": "min", "samples": samples} | rules
-    scheduler = given.get("scheduler", FIFOScheduler())
+    settings = {"searcher": searcher, "metric": "loss", "mode": "min", "samples": samples} | rules
+    scheduler = settings.get("scheduler", FIFOScheduler())
     scheduler.set_search_properties("loss", "min")
-    return Study(StudyConfig(**given), "s")
+    return Study(StudyConfig(**settings), "s")
 
 
-STATE = Checkpoint("/state")
+CHECKPOINT = Checkpoint("/state")
 
 
 def row(iteration: int, loss: Any, checkpoint: Checkpoint | None = None) -> Row:
     return iteration, 1000.0 + iteration, float(iteration), {"loss": loss}, checkpoint
 
 
-def play(study: Study, length: int, slots: int = 8, fails: tuple[int, ...] = (), most: float = inf) -> int:
-    """Run trials, in turns, on curves that fall to their x, until about `most` reports; return how many there were."""
+def simulate(study: Study, length: int, slots: int = 8, fails: tuple[int, ...] = (), max_reports: float = inf) -> int:
+    """Run trials round-robin, with losses that converge to their x. Return the number of reports.
+
+    Args:
+        length: The number of iterations of a complete trial.
+        slots: The number of concurrent trials.
+        fails: The numbers of the trials that fail.
+        max_reports: Return early after about this many reports.
+    """
     reports = 0
     running: list[tuple[Trial, int]] = []
-    while not study.is_finished and reports < most:
-        while len(running) < slots and (taken := study.next_trial()) is not None:
-            running.append((taken, len(taken.rows)))
+    while not study.is_finished and reports < max_reports:
+        while len(running) < slots and (started := study.next_trial()) is not None:
+            running.append((started, len(started.rows)))
         trial, done = running.pop(0)
         if trial.number in fails:
             study.on_failed(trial, ValueError())
             continue
         due = min(study.next_decision_at(trial), length)
-        rows = [row(step, trial.config["x"] + 1 / step, STATE) for step in range(done + 1, int(due) + 1)]
+        rows = [row(step, trial.config["x"] + 1 / step, CHECKPOINT) for step in range(done + 1, int(due) + 1)]
         reports += len(rows)
         decision = study.on_reports(trial, rows)
         if decision == TrialScheduler.CONTINUE and due < length:
@@ -71,9 +78,9 @@ def play(study: Study, length: int, slots: int = 8, fails: tuple[int, ...] = (),
     return reports
 
 
-def test_asha_spends_few_reports_on_many_trials_and_keeps_a_good_one() -> None:
-    study = study_of(2_000, scheduler=ASHAScheduler(max_t=64, grace_period=1, reduction_factor=4))
-    reports = play(study, length=64)
+def test_asha_prunes_most_trials_and_completes_a_good_one() -> None:
+    study = make_study(2_000, scheduler=ASHAScheduler(max_t=64, grace_period=1, reduction_factor=4))
+    reports = simulate(study, length=64)
     assert len(study.trials) == study.ended_count == 2_000
     assert reports < 2_000 * 64 / 10
     longest = [trial for trial in study.trials if len(trial.rows) == 64]
@@ -83,14 +90,14 @@ def test_asha_spends_few_reports_on_many_trials_and_keeps_a_good_one() -> None:
 
 @pytest.mark.slow
 def test_a_study_of_100_000_trials_finishes() -> None:
-    study = study_of(100_000, scheduler=ASHAScheduler(max_t=64, grace_period=1, reduction_factor=4))
-    play(study, length=64, slots=100)
+    study = make_study(100_000, scheduler=ASHAScheduler(max_t=64, grace_period=1, reduction_factor=4))
+    simulate(study, length=64, slots=100)
     assert study.ended_count == 100_000
 
 
-def test_hyperband_fills_brackets_and_compares_each_when_all_its_trials_are_there() -> None:
-    study = study_of(60, scheduler=HyperBandScheduler(max_t=27, reduction_factor=3))
-    reports = play(study, length=27, fails=(3, 40))
+def test_hyperband_fills_brackets_and_halves_each_once_all_its_trials_have_paused() -> None:
+    study = make_study(60, scheduler=HyperBandScheduler(max_t=27, reduction_factor=3))
+    reports = simulate(study, length=27, fails=(3, 40))
     lengths = [len(trial.rows) for trial in study.trials if trial.status == TERMINATED]
     assert len(lengths) == 58
     assert set(lengths) == {1, 3, 9, 27}
@@ -104,44 +111,44 @@ def test_hyperband_fills_brackets_and_compares_each_when_all_its_trials_are_ther
 
 
 @pytest.mark.parametrize("reports", [1, 3, 7, 20])
-def test_hyperband_ends_the_same_trials_however_often_the_search_goes_on(reports: int) -> None:
-    whole = study_of(14, scheduler=HyperBandScheduler(max_t=18))
-    play(whole, length=18)
+def test_hyperband_prunes_the_same_trials_however_often_the_study_is_resumed(reports: int) -> None:
+    uninterrupted = make_study(14, scheduler=HyperBandScheduler(max_t=18))
+    simulate(uninterrupted, length=18)
     trials: list[Trial] = []
     while not trials or any(trial.status != TERMINATED for trial in trials):
-        study = study_of(14, scheduler=HyperBandScheduler(max_t=18))
+        study = make_study(14, scheduler=HyperBandScheduler(max_t=18))
         study.rules.searcher.resume(1, len(trials))
         study.resume(trials)
-        play(study, length=18, most=reports)
+        simulate(study, length=18, max_reports=reports)
         trials = study.trials
-    assert [len(trial.rows) for trial in trials] == [len(trial.rows) for trial in whole.trials]
+    assert [len(trial.rows) for trial in trials] == [len(trial.rows) for trial in uninterrupted.trials]
 
 
 @pytest.mark.parametrize("slots", [1, 50])
 def test_hyperband_does_not_wait_for_a_bracket_that_no_trial_will_fill(slots: int) -> None:
-    study = study_of(7, scheduler=HyperBandScheduler(max_t=9))
-    play(study, length=9, slots=slots)
+    study = make_study(7, scheduler=HyperBandScheduler(max_t=9))
+    simulate(study, length=9, slots=slots)
     assert sorted(len(trial.rows) for trial in study.trials) == [3, 3, 9, 9, 9, 9, 9]
 
 
-def test_asha_compares_with_those_that_were_at_the_rung_before() -> None:
-    study = study_of(9, scheduler=ASHAScheduler(max_t=16, grace_period=4, reduction_factor=2))
+def test_asha_compares_a_trial_with_those_that_reached_the_rung_earlier() -> None:
+    study = make_study(9, scheduler=ASHAScheduler(max_t=16, grace_period=4, reduction_factor=2))
     trials = [study.next_trial() for _ in range(4)]
     decisions = []
     for trial, loss in zip(trials, [0.5, 0.7, 0.4, 0.6], strict=True):
         assert trial is not None
         assert study.next_decision_at(trial) == 4
         decisions.append(study.on_reports(trial, [row(step, loss) for step in range(1, 5)]))
-    # The first goes on; later ones if they are at least as good as the median of those before.
+    # The first trial continues. A later one continues if it is at least as good as the median of the earlier ones.
     assert decisions == ["CONTINUE", "STOP", "CONTINUE", "STOP"]
     assert trials[0] is not None
     assert study.next_decision_at(trials[0]) == 8
     assert study.on_reports(trials[0], [row(step, 0.1) for step in range(5, 17)]) == "STOP", "max_t"
 
 
-def test_the_median_rule_ends_a_trial_that_is_worse_than_most() -> None:
+def test_the_median_rule_stops_a_trial_that_is_worse_than_the_median() -> None:
     rule = MedianStoppingRule(time_attr="training_iteration", grace_period=2, min_samples_required=2)
-    study = study_of(3, scheduler=rule)
+    study = make_study(3, scheduler=rule)
     for loss, decision in ((0.1, "CONTINUE"), (0.2, "CONTINUE"), (0.9, "STOP")):
         trial = study.next_trial()
         assert trial is not None
@@ -149,16 +156,16 @@ def test_the_median_rule_ends_a_trial_that_is_worse_than_most() -> None:
         assert study.on_reports(trial, [row(2, loss)]) == decision
 
 
-def test_a_failed_trial_goes_on_from_its_checkpoint_and_then_ends() -> None:
-    study = study_of(1, max_failures=1)
+def test_a_failed_trial_is_retried_from_its_checkpoint_up_to_max_failures() -> None:
+    study = make_study(1, max_failures=1)
     trial = study.next_trial()
     assert trial is not None
     study.on_reports(trial, [row(1, 0.5), row(2, 0.4, Checkpoint("/two")), row(3, 0.3)])
     study.on_failed(trial, ValueError("first"))
     study.check()
-    again = study.next_trial()
-    assert again is trial
-    assert [one[0] for one in trial.rows] == [1, 2], "report 3 comes again"
+    retried = study.next_trial()
+    assert retried is trial
+    assert list(map(iteration_of, trial.rows)) == [1, 2], "iteration 3 will be repeated"
     study.on_failed(trial, ValueError("second"))
     assert study.next_trial() is None
     assert study.is_finished
@@ -166,8 +173,8 @@ def test_a_failed_trial_goes_on_from_its_checkpoint_and_then_ends() -> None:
     assert str(trial.error) == "second"
 
 
-def test_a_host_that_leaves_is_not_a_failure_of_its_trials() -> None:
-    study = study_of(1)
+def test_the_first_host_losses_do_not_count_as_trial_failures() -> None:
+    study = make_study(1)
     for _ in range(MAX_HOST_LOSSES):
         trial = study.next_trial()
         assert trial is not None
@@ -180,7 +187,7 @@ def test_a_host_that_leaves_is_not_a_failure_of_its_trials() -> None:
 
 
 def test_a_report_without_the_metric_fails_its_trial_and_names_the_keys() -> None:
-    study = study_of(2)
+    study = make_study(2)
     first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
@@ -195,29 +202,29 @@ def test_a_report_without_the_metric_fails_its_trial_and_names_the_keys() -> Non
     study.check()
 
 
-def test_a_report_without_the_time_of_the_scheduler_fails_its_trial() -> None:
-    study = study_of(1, scheduler=ASHAScheduler(time_attr="epoch", metric="loss", mode="min"))
+def test_a_report_without_time_attr_fails_its_trial() -> None:
+    study = make_study(1, scheduler=ASHAScheduler(time_attr="epoch", metric="loss", mode="min"))
     trial = study.next_trial()
     assert trial is not None
     assert study.on_reports(trial, [row(1, 0.5)]) == "STOP"
     assert "'epoch'" in str(trial.error)
 
 
-def test_the_only_number_that_is_reported_is_the_metric() -> None:
-    study = study_of(1, metric=None, infer=True)
+def test_the_metric_is_inferred_if_only_one_number_is_reported() -> None:
+    study = make_study(1, metric=None, infer=True)
     trial = study.next_trial()
     assert trial is not None
     study.on_reports(trial, [(1, 0.0, 0.0, {"error": 3.0, "note": "x"}, None)])
     assert study.metric == "error"
-    other = study_of(1, metric=None, infer=True)
+    other = make_study(1, metric=None, infer=True)
     trial = other.next_trial()
     assert trial is not None
     with pytest.raises(ConfigError, match="metric='loss'"):
         other.on_reports(trial, [(1, 0.0, 0.0, {"a": 3.0, "b": 1}, None)])
 
 
-def test_nan_never_is_the_best() -> None:
-    study = study_of(3)
+def test_a_non_finite_metric_is_never_the_best() -> None:
+    study = make_study(3)
     for loss in (float("nan"), 0.5, float("-inf")):
         trial = study.next_trial()
         assert trial is not None
@@ -228,8 +235,8 @@ def test_nan_never_is_the_best() -> None:
     assert best[1] == 0.5
 
 
-def test_a_trial_that_is_paused_needs_a_checkpoint() -> None:
-    study = study_of(2)
+def test_pausing_a_trial_without_a_checkpoint_fails_it() -> None:
+    study = make_study(2)
     first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
@@ -242,11 +249,11 @@ def test_a_trial_that_is_paused_needs_a_checkpoint() -> None:
     assert "checkpoint" in str(second.error)
 
 
-def test_a_population_without_checkpoints_is_an_error_though_all_members_run() -> None:
+def test_pbt_without_checkpoints_fails_even_if_no_trial_is_waiting() -> None:
     population = PopulationBasedTraining(
         "training_iteration", perturbation_interval=2, hyperparam_mutations={"x": [1, 2]}
     )
-    study = study_of(2, scheduler=population)
+    study = make_study(2, scheduler=population)
     first, second, third = study.next_trial(), study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
@@ -257,8 +264,8 @@ def test_a_population_without_checkpoints_is_an_error_though_all_members_run() -
     assert "checkpoint" in str(second.error)
 
 
-def test_stoppers_end_trials_and_the_study() -> None:
-    class Enough(tune.Stopper):
+def test_stoppers_stop_trials_and_the_whole_study() -> None:
+    class StopAfterThreeResults(tune.Stopper):
         seen = 0
 
         def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
@@ -268,7 +275,7 @@ def test_stoppers_end_trials_and_the_study() -> None:
         def stop_all(self) -> bool:
             return self.seen >= 3
 
-    study = study_of(9, stopper=CombinedStopper(MaximumIterationStopper(2), Enough()))
+    study = make_study(9, stopper=CombinedStopper(MaximumIterationStopper(2), StopAfterThreeResults()))
     first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
@@ -282,23 +289,25 @@ def test_stoppers_end_trials_and_the_study() -> None:
     assert study.next_trial() is None
 
 
-def test_a_plateau_ends_a_trial() -> None:
+def test_plateau_stoppers_detect_a_plateau() -> None:
     stopper = TrialPlateauStopper("loss", std=0.01, num_results=3, grace_period=3)
     losses = [1.0, 0.5, 0.3, 0.3, 0.3]
-    ended = [stopper("t", {"loss": loss, "training_iteration": at}) for at, loss in enumerate(losses, 1)]
-    assert ended == [False, False, False, False, True]
+    decisions = [
+        stopper("t", {"loss": loss, "training_iteration": iteration}) for iteration, loss in enumerate(losses, 1)
+    ]
+    assert decisions == [False, False, False, False, True]
     stopper = ExperimentPlateauStopper("loss", std=0.01, top=2, patience=2)
-    ended = [stopper("t", {"loss": loss}) for loss in (1.0, 0.5, 0.5, 0.7, 0.4)]
-    assert ended == [False, False, False, True, False]
+    decisions = [stopper("t", {"loss": loss}) for loss in (1.0, 0.5, 0.5, 0.7, 0.4)]
+    assert decisions == [False, False, False, True, False]
 
 
-def test_a_timeout_ends_the_search() -> None:
+def test_timeout_stopper_stops_the_experiment_once_expired() -> None:
     assert not TimeoutStopper(3600).stop_all()
     assert TimeoutStopper(timedelta(0)).stop_all()
 
 
 class Counting(Searcher):
-    """Proposes 1, 2, 3, ... and notes what came of it."""
+    """Proposes 1, 2, 3, ... and records which trials have finished."""
 
     def __init__(self) -> None:
         super().__init__("loss", "min")
@@ -315,9 +324,9 @@ class Counting(Searcher):
 
 
 @pytest.mark.parametrize("batch", [False, True])
-def test_a_limiter_holds_the_searcher_back(batch: bool) -> None:
+def test_concurrency_limiter_limits_the_running_trials(batch: bool) -> None:
     searcher = Counting()
-    study = study_of(3, searcher=ConcurrencyLimiter(searcher, 2, batch=batch), space={"size": 5})
+    study = make_study(3, searcher=ConcurrencyLimiter(searcher, 2, batch=batch), space={"size": 5})
     first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
@@ -339,52 +348,52 @@ def test_a_limiter_holds_the_searcher_back(batch: bool) -> None:
 
 
 def test_only_the_best_checkpoints_and_the_latest_are_kept() -> None:
-    kept = tune.CheckpointConfig(num_to_keep=1, checkpoint_score_attribute="loss", checkpoint_score_order="min")
-    study = study_of(1, checkpoints=kept)
+    retention = tune.CheckpointConfig(num_to_keep=1, checkpoint_score_attribute="loss", checkpoint_score_order="min")
+    study = make_study(1, checkpoints=retention)
     trial = study.next_trial()
     assert trial is not None
     study.on_reports(trial, [row(step, loss, Checkpoint(f"/{step}")) for step, loss in enumerate([3, 1, 2, 4], 1)])
-    assert [trial.rows[index][0] for _, index in trial.checkpoints()] == [2, 4]
+    assert [iteration_of(trial.rows[index]) for _, index in trial.checkpoints()] == [2, 4]
 
 
-def test_a_study_goes_on_though_a_trial_had_not_reported_the_metric() -> None:
-    study = study_of(1, scheduler=ASHAScheduler())
+def test_a_study_resumes_even_if_a_stored_report_lacks_the_metric() -> None:
+    study = make_study(1, scheduler=ASHAScheduler())
     trial = study.next_trial()
     assert trial is not None
     study.on_reports(trial, [(1, 0.0, 0.0, {"acc": 1}, None)])
     study.on_finished(trial)
-    again = study_of(1, scheduler=ASHAScheduler())
-    again.resume([trial], errored="resume")
-    assert again.next_trial() is trial
+    resumed = make_study(1, scheduler=ASHAScheduler())
+    resumed.resume([trial], errored="resume")
+    assert resumed.next_trial() is trial
     assert not trial.rows
-    again.check()
+    resumed.check()
 
 
-def test_a_study_goes_on_with_the_trials_of_an_earlier_program() -> None:
-    before = study_of(3)
-    ended, running = before.next_trial(), before.next_trial()
-    assert ended is not None
+def test_a_study_resumes_the_trials_of_an_earlier_driver() -> None:
+    earlier = make_study(3)
+    finished, running = earlier.next_trial(), earlier.next_trial()
+    assert finished is not None
     assert running is not None
-    before.on_reports(ended, [row(1, 0.5)])
-    before.on_finished(ended)
-    before.on_reports(running, [row(1, 0.5, Checkpoint("/one")), row(2, 0.4)])
-    study = study_of(3, scheduler=ASHAScheduler())
-    study.resume(before.trials)
+    earlier.on_reports(finished, [row(1, 0.5)])
+    earlier.on_finished(finished)
+    earlier.on_reports(running, [row(1, 0.5, Checkpoint("/one")), row(2, 0.4)])
+    study = make_study(3, scheduler=ASHAScheduler())
+    study.resume(earlier.trials)
     study.check()
-    assert ended.status == TERMINATED
+    assert finished.status == TERMINATED
     assert study.next_trial() is running
-    assert [one[0] for one in running.rows] == [1]
-    smaller = study_of(1, total=1)
-    smaller.resume(before.trials, unfinished="skip")
+    assert list(map(iteration_of, running.rows)) == [1]
+    smaller = make_study(1, total=1)
+    smaller.resume(earlier.trials, unfinished="skip")
     assert smaller.is_finished
 
 
-def test_a_trial_that_falls_behind_goes_on_with_the_state_of_a_better_one() -> None:
+def test_pbt_copies_the_checkpoint_of_a_better_trial_and_mutates_its_config() -> None:
     mutations = {"x": tune.uniform(0, 1), "kind": ["a", "b", "c"]}
     population = PopulationBasedTraining(
         "training_iteration", perturbation_interval=2, hyperparam_mutations=mutations, resample_probability=0
     )
-    study = study_of(4, scheduler=population)
+    study = make_study(4, scheduler=population)
     trials = [study.next_trial() for _ in range(4)]
     assert study.next_trial() is None
     decisions = []
@@ -392,21 +401,21 @@ def test_a_trial_that_falls_behind_goes_on_with_the_state_of_a_better_one() -> N
         assert trial is not None
         assert study.next_decision_at(trial) == 2
         decisions.append(study.on_reports(trial, [row(1, 9), row(2, loss, Checkpoint(f"/{loss}"))]))
-    assert decisions == ["CONTINUE", "PAUSE", "PAUSE", "PAUSE"], "each was the worst of those before"
+    assert decisions == ["CONTINUE", "PAUSE", "PAUSE", "PAUSE"], "each trial after the first was the worst so far"
     best, *_, worst = trials
     assert best is not None
     assert worst is not None
     assert worst.checkpoint is best.checkpoint
     assert worst.config["x"] / best.config["x"] in (pytest.approx(1.2), pytest.approx(0.8))
-    places = {kind: "abc".index(kind) for kind in "abc"}
-    assert abs(places[worst.config["kind"]] - places[best.config["kind"]]) <= 1
+    positions = {kind: "abc".index(kind) for kind in "abc"}
+    assert abs(positions[worst.config["kind"]] - positions[best.config["kind"]]) <= 1
     study.on_paused(worst)
     study.check()
     assert study.next_trial() is worst
 
 
-def test_a_trial_that_gets_an_older_state_counts_on_from_there() -> None:
-    study = study_of(2)
+def test_copying_an_earlier_checkpoint_rewinds_the_iteration_count() -> None:
+    study = make_study(2)
     trials = [trial for _ in range(2) if (trial := study.next_trial()) is not None]
     for trial, steps in zip(trials, (3, 1), strict=True):
         study.on_reports(trial, [row(step, step, Checkpoint(f"/{trial.number}")) for step in range(1, steps + 1)])
@@ -415,33 +424,33 @@ def test_a_trial_that_gets_an_older_state_counts_on_from_there() -> None:
     old, new = ahead.config, {"x": "new"}
     ahead.copy_from(behind, new)
     assert study.next_trial() is ahead
-    assert ahead.last_result["training_iteration"] == 3, "until it has other reports"
+    assert ahead.last_result["training_iteration"] == 3, "its reports remain until it makes new ones"
     study.on_reports(ahead, [row(2, 0)])
-    reports = [ahead.result(at) for at in range(len(ahead.rows))]
-    assert [(one["training_iteration"], one["config"]) for one in reports] == [(1, old), (2, new)]
-    assert [one["iterations_since_restore"] for one in reports] == [1, 1]
+    reports = [ahead.result(index) for index in range(len(ahead.rows))]
+    assert [(report["training_iteration"], report["config"]) for report in reports] == [(1, old), (2, new)]
+    assert [report["iterations_since_restore"] for report in reports] == [1, 1]
 
 
-def test_a_trial_that_ends_before_it_goes_on_with_the_state_of_another_keeps_its_own() -> None:
+def test_a_trial_that_finishes_before_using_a_copied_checkpoint_keeps_its_own() -> None:
     population = PopulationBasedTraining(
         "training_iteration", perturbation_interval=1, hyperparam_mutations={"x": tune.uniform(0, 1)}
     )
-    study = study_of(4, scheduler=population)
+    study = make_study(4, scheduler=population)
     trials = [trial for _ in range(4) if (trial := study.next_trial()) is not None]
     before = [trial.config for trial in trials]
     for trial in trials:
         study.on_reports(trial, [row(1, trial.number, Checkpoint(f"/{trial.number}"))])
     assert trials[3].config != before[3]
     for trial in trials:
-        study.on_finished(trial)  # by `stop=`
+        study.on_finished(trial)  # as if a stop condition had been met
     assert [trial.config for trial in trials] == before
     assert [trial.checkpoint.path for trial in trials if trial.checkpoint] == ["/0", "/1", "/2", "/3"]
 
 
-def test_no_trial_copies_from_one_that_has_ended() -> None:
-    """With that state its function has nothing left to do, and what was to come would be missing."""
+def test_pbt_never_copies_from_a_finished_trial() -> None:
+    """With a finished trial's state, the function would return at once and skip its remaining iterations."""
     population = PopulationBasedTraining("training_iteration", perturbation_interval=1, hyperparam_mutations={"x": [1]})
-    study = study_of(2, scheduler=population)
+    study = make_study(2, scheduler=population)
     best, worst = [trial for _ in range(2) if (trial := study.next_trial()) is not None]
     assert study.next_trial() is None
     study.on_reports(best, [row(1, 0, Checkpoint("/best"))])
@@ -451,11 +460,11 @@ def test_no_trial_copies_from_one_that_has_ended() -> None:
     assert worst.checkpoint.path == "/worst"
 
 
-def test_a_trial_that_always_has_the_first_turn_is_compared_with_all() -> None:
+def test_pbt_compares_the_trial_that_always_runs_first_with_the_whole_population() -> None:
     population = PopulationBasedTraining(
         "training_iteration", perturbation_interval=1, hyperparam_mutations={"x": [1]}, quantile_fraction=0.2
     )
-    study = study_of(6, scheduler=population)
+    study = make_study(6, scheduler=population)
     for _ in range(7):
         trial = study.next_trial()
         assert trial is not None
@@ -467,9 +476,9 @@ def test_a_trial_that_always_has_the_first_turn_is_compared_with_all() -> None:
     assert (before.path, trial.checkpoint.path if trial.checkpoint else "") == ("/0", "/5")
 
 
-def test_a_population_larger_than_the_workers_takes_turns() -> None:
+def test_pbt_runs_trials_round_robin_if_they_outnumber_the_slots() -> None:
     population = PopulationBasedTraining("training_iteration", perturbation_interval=1, hyperparam_mutations={"x": [1]})
-    study = study_of(3, scheduler=population)
+    study = make_study(3, scheduler=population)
     order = []
     for _ in range(6):
         trial = study.next_trial()
@@ -481,29 +490,29 @@ def test_a_population_larger_than_the_workers_takes_turns() -> None:
     assert order == [0, 1, 2, 0, 1, 2]
 
 
-def test_with_synch_a_population_waits_for_all_and_reports_keep_the_config_that_they_had() -> None:
+def test_synchronous_pbt_waits_for_all_trials_and_earlier_reports_keep_their_config() -> None:
     population = PopulationBasedTraining(
         "training_iteration", perturbation_interval=1, hyperparam_mutations={"x": tune.uniform(0, 1)}, synch=True
     )
-    study = study_of(4, scheduler=population)
+    study = make_study(4, scheduler=population)
     trials = [trial for _ in range(4) if (trial := study.next_trial()) is not None]
     before = [trial.config for trial in trials]
     for trial in trials:
-        assert study.next_trial() is None, "those that wait go on together"
+        assert study.next_trial() is None, "no trial resumes until all are paused"
         assert study.on_reports(trial, [row(1, trial.number, Checkpoint(f"/{trial.number}"))]) == "PAUSE"
         study.on_paused(trial)
-    again = [trial for _ in range(4) if (trial := study.next_trial()) is not None]
-    assert again == trials
+    resumed = [trial for _ in range(4) if (trial := study.next_trial()) is not None]
+    assert resumed == trials
     assert study.next_trial() is None
     assert [trial.checkpoint.path for trial in trials if trial.checkpoint] == ["/0", "/1", "/2", "/0"]
     worst = trials[3]
     study.on_reports(worst, [row(2, 0)])
-    assert [worst.result(at)["config"] for at in (0, 1)] == [before[3], worst.config]
+    assert [worst.result(index)["config"] for index in (0, 1)] == [before[3], worst.config]
     assert worst.config != before[3]
 
 
-def test_users_may_name_trials_and_their_folders() -> None:
-    study = study_of(2, name_of=lambda trial: f"t-{trial.number}", folder_of=lambda trial: f"{trial.config['x'] < 2}")
+def test_custom_trial_names_are_applied_and_duplicate_directories_are_rejected() -> None:
+    study = make_study(2, name_of=lambda trial: f"t-{trial.number}", folder_of=lambda trial: f"{trial.config['x'] < 2}")
     trial = study.next_trial()
     assert trial is not None
     assert (str(trial), trial.folder) == ("t-0", "True")
@@ -511,25 +520,25 @@ def test_users_may_name_trials_and_their_folders() -> None:
         study.next_trial()
 
 
-def test_with_synch_trials_that_are_ahead_after_a_restore_wait_for_the_others() -> None:
+def test_synchronous_pbt_holds_back_trials_that_are_ahead_after_a_restore() -> None:
     population = PopulationBasedTraining(
         "training_iteration", perturbation_interval=1, hyperparam_mutations={"x": tune.uniform(0, 1)}, synch=True
     )
-    study = study_of(2, scheduler=population)
+    study = make_study(2, scheduler=population)
     ahead, behind = (Trial(number, f"s_{number}", "t", {"x": 0.5}) for number in range(2))
-    ahead.add(row(1, 0.9, STATE))
-    ahead.add(row(2, 0.5, STATE))
+    ahead.add(row(1, 0.9, CHECKPOINT))
+    ahead.add(row(2, 0.5, CHECKPOINT))
     study.resume([ahead, behind])
     assert study.next_trial() is behind
-    study.on_reports(behind, [row(1, 1.0, STATE)])
+    study.on_reports(behind, [row(1, 1.0, CHECKPOINT)])
     study.on_paused(behind)
     assert [study.next_trial(), study.next_trial()] == [behind, None]
-    assert behind.reached[0] == 1, "it has not copied a trial that had more time"
+    assert behind.reached[0] == 1, "it must not copy a trial that has trained longer"
 
 
-def test_a_trial_that_gets_the_state_of_one_that_is_through_goes_on_with_its_own() -> None:
+def test_a_trial_that_copies_a_final_checkpoint_reverts_to_its_own() -> None:
     population = PopulationBasedTraining("training_iteration", perturbation_interval=1, hyperparam_mutations={"x": [1]})
-    study = study_of(2, scheduler=population)
+    study = make_study(2, scheduler=population)
     best, worst = [trial for _ in range(2) if (trial := study.next_trial()) is not None]
     config, own = worst.config, Checkpoint("/worst")
     study.on_reports(best, [row(step, 0, Checkpoint("/best")) for step in (1, 2, 3)])
@@ -537,15 +546,15 @@ def test_a_trial_that_gets_the_state_of_one_that_is_through_goes_on_with_its_own
     study.on_paused(worst)
     assert study.next_trial() is worst
     assert worst.reached[0] == 3
-    study.on_finished(worst)  # its function has found nothing left to do
+    study.on_finished(worst)  # the function returns without reporting, as the donor's state is final
     assert study.next_trial() is worst
     assert (worst.checkpoint, worst.config, worst.reached[0]) == (own, config, 1)
     study.check()
 
 
 @pytest.mark.parametrize(("limit", "starts"), [(0, 1), (7, 8), (-1, 20)])
-def test_a_separate_limit_on_host_losses(limit, starts):
-    study = study_of(1, max_failures=3, max_losses=limit)
+def test_max_preemption_failures_limits_host_losses(limit, starts):
+    study = make_study(1, max_failures=3, max_losses=limit)
     for _ in range(20):
         if trial := study.next_trial():
             study.on_host_lost(trial, ConnectionError())
@@ -554,12 +563,12 @@ def test_a_separate_limit_on_host_losses(limit, starts):
 
 @pytest.mark.parametrize(("samples", "count"), [(1, 0), (5, 1), (6, 1), (7, 0)])
 def test_hyperband_warns_if_its_strictest_bracket_stays_empty(samples, count, caplog):
-    play(study_of(samples, total=samples, scheduler=HyperBandScheduler(max_t=4, reduction_factor=2)), 1)
+    simulate(make_study(samples, total=samples, scheduler=HyperBandScheduler(max_t=4, reduction_factor=2)), 1)
     assert caplog.text.count("stops few or none") == count
 
 
 @pytest.mark.parametrize(("limit", "count"), [(2, 1), (100, 0)])
-def test_a_stopper_that_ends_a_resumed_study_at_once_gets_a_warning(limit, count, caplog):
+def test_a_stopper_that_ends_a_resumed_study_immediately_causes_a_warning(limit, count, caplog):
     class Budget(tune.Stopper):
         calls = 0
 
@@ -569,7 +578,7 @@ def test_a_stopper_that_ends_a_resumed_study_at_once_gets_a_warning(limit, count
         def stop_all(self):
             return self.calls >= limit
 
-    earlier = study_of(3)
-    play(earlier, 1)
-    study_of(6, stopper=Budget()).resume(earlier.trials)
+    earlier = make_study(3)
+    simulate(earlier, 1)
+    make_study(6, stopper=Budget()).resume(earlier.trials)
     assert caplog.text.count("ends the resumed experiment") == count

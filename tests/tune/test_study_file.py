@@ -26,7 +26,7 @@ def search(folder, space):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["with space", "100%25?#ä"])
-def test_optuna_reads_any_folder_and_infinite_values(tmp_path, name):
+def test_to_optuna_handles_special_characters_in_paths_and_infinite_values(tmp_path, name):
     pytest.importorskip("optuna")
     space = {"x": tune.grid_search([1.0, math.inf]), "clip": -math.inf, "fill": math.nan}
     trials = search(tmp_path / name, space | {"text": tune.choice(['"NaN\\', '"NaN\\'])}).to_optuna().trials
@@ -41,11 +41,11 @@ def test_there_is_no_write_ahead_log_on_a_network_disk(tmp_path, monkeypatch, ki
     (tmp_path / "mountinfo").write_text(mounts)
     monkeypatch.setattr(linux, "_MOUNTS", str(tmp_path / "mountinfo"))
     results = search(tmp_path, {"x": 1})
-    with contextlib.closing(sqlite3.connect(f"{results.experiment_path}/study.db")) as base:
-        assert base.execute("pragma journal_mode").fetchone() == ("delete",)
-    with contextlib.closing(schema.connect(f"{results.experiment_path}/study.db")) as base:
-        assert base.execute("pragma journal_mode").fetchone() == (mode,)
-        assert base.execute("select count(*) from report").fetchone() == (1,)
+    with contextlib.closing(sqlite3.connect(f"{results.experiment_path}/study.db")) as connection:
+        assert connection.execute("pragma journal_mode").fetchone() == ("delete",)
+    with contextlib.closing(schema.connect(f"{results.experiment_path}/study.db")) as connection:
+        assert connection.execute("pragma journal_mode").fetchone() == (mode,)
+        assert connection.execute("select count(*) from report").fetchone() == (1,)
 
 
 def random_value(rng, depth):
@@ -73,7 +73,7 @@ def test_stored_metrics_keep_their_types(tmp_path):
     assert repr(stored_reports(report_all(tmp_path, reports)[0])) == repr(reports)
 
 
-def test_a_metric_that_cannot_be_restored_warns_and_spares_the_others(tmp_path, monkeypatch, caplog):
+def test_a_metric_that_cannot_be_unpickled_falls_back_to_json_with_a_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(exact_metrics, "REPORT_BYTES_MAX", 500)
     path, _ = report_all(tmp_path, [{"large": (0,) * 500, "gone": fractions.Fraction(1, 2), "pair": (1, 2)}])
     monkeypatch.delattr(fractions, "Fraction")
@@ -83,7 +83,7 @@ def test_a_metric_that_cannot_be_restored_warns_and_spares_the_others(tmp_path, 
 
 
 @pytest.mark.parametrize("change", ["drop table exact_metrics", "update report set timestamp = 1"])
-def test_reports_of_a_release_without_exact_metrics_are_continued(tmp_path, change):
+def test_a_database_written_without_exact_metrics_can_be_resumed(tmp_path, change):
     path, trainable = report_all(tmp_path, [{"pair": (1, 2)}])
     with contextlib.closing(sqlite3.connect(f"{path}/study.db", isolation_level=None)) as connection:
         connection.execute(change)

@@ -1,4 +1,4 @@
-"""The line of a search on a terminal, beside what trials and callbacks print."""
+"""The status line on a terminal, and how it interleaves with the output of trials and callbacks."""
 
 import pathlib
 import re
@@ -17,7 +17,7 @@ progress.LIVE_S = 0.0
 
 class Prints(tune.Callback):
     def on_trial_result(self, result, **info):
-        print("heard", result["step"], flush=True)
+        print("callback", result["step"], flush=True)
 
 def train(config):
     for step in range(3):
@@ -31,13 +31,13 @@ print("!", flush=True)
 
 
 @pytest.mark.slow
-def test_what_trials_and_callbacks_print_stands_above_the_line_of_the_search(tmp_path: pathlib.Path) -> None:
+def test_output_of_trials_and_callbacks_appears_above_the_status_line(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(PROGRAM)
     window = Window(sys.executable, str(script))
     *printed, last, _ = rendered_lines(window.read_until(b"!").decode())
     window.close()
-    expected = [f"{word} {step}" for word in ("heard", "step") for step in range(3)]
+    expected = [f"{word} {step}" for word in ("callback", "step") for step in range(3)]
     assert sorted(re.sub(r"^\(train\S* pid=\d+\) ", "", line) for line in printed) == expected
     assert re.fullmatch(r"1 of 1 trials, 0 running, \d+ s", last)
 
@@ -51,7 +51,7 @@ def test_the_first_error_is_shown_while_the_search_runs(tmp_path: pathlib.Path) 
         )
     )
     window = Window(sys.executable, str(script))
-    told = window.read_until(b"!").decode()
+    output = window.read_until(b"!").decode()
     window.close()
-    assert told.count("failed; the experiment continues") == 1
-    assert told.index("1 / 0") < told.index("3 of 3 trials")
+    assert output.count("failed; the experiment continues") == 1
+    assert output.index("1 / 0") < output.index("3 of 3 trials")

@@ -1,4 +1,4 @@
-"""Searches in the thread of the test: the face, from the space to the results."""
+"""Tune's public API, from the search space to the results, on an in-process mesh."""
 
 import collections
 import functools
@@ -47,7 +47,7 @@ def curve(config: dict[str, Any]) -> None:
         tune.report({"loss": config["x"] + 1 / step, "deep": {"step": np.int64(step)}})
 
 
-def test_minimize_needs_a_function_and_a_space() -> None:
+def test_minimize_and_maximize_need_only_a_function_and_a_space() -> None:
     results = tune.minimize(squares, {"x": tune.uniform(-10, 10)})
     assert len(results) == 100
     assert abs(results.best.config["x"] - 2) < 1
@@ -55,7 +55,7 @@ def test_minimize_needs_a_function_and_a_space() -> None:
     assert tune.maximize(squares, {"x": tune.grid_search([1, 2, 5])}).best.config == {"x": 5}
 
 
-def test_trials_that_report_are_compared_and_the_bad_ones_end_early() -> None:
+def test_minimize_stops_poor_trials_early() -> None:
     values = np.random.default_rng(0).random(30).tolist()
     results = tune.minimize(curve, {"x": tune.grid_search(values)}, num_samples=1, metric="loss")
     assert len(results) == 30
@@ -64,7 +64,7 @@ def test_trials_that_report_are_compared_and_the_bad_ones_end_early() -> None:
     assert sum(lengths) < 30 * 10 / 2
 
 
-def test_a_result_has_what_programs_for_ray_read() -> None:
+def test_results_have_the_attributes_and_metrics_of_ray() -> None:
     results = Tuner(
         curve,
         param_space={"x": tune.grid_search([0.5, 0.25]), "steps": 3},
@@ -81,8 +81,8 @@ def test_a_result_has_what_programs_for_ray_read() -> None:
     assert [report["loss"] for report in best.reports] == [1.25, 0.75, 0.25 + 1 / 3]
 
 
-@pytest.mark.slow  # CI installs the extras for slow tests
-def test_tables_have_a_column_for_each_parameter() -> None:
+@pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+def test_dataframes_have_columns_for_parameters_and_nested_metrics() -> None:
     pytest.importorskip("pandas", reason="get_dataframe needs pandas")
     results = Tuner(curve, param_space={"x": tune.grid_search([1, 2]), "steps": 2}).fit()
     table = results.get_dataframe()
@@ -94,7 +94,7 @@ def test_tables_have_a_column_for_each_parameter() -> None:
     assert list(results[0].metrics_dataframe["loss"]) == [2, 1.5]
 
 
-def test_scopes_say_which_reports_count() -> None:
+def test_scope_selects_the_reports_that_are_compared() -> None:
     def up_and_down(config: dict[str, Any]) -> None:
         for value in config["values"]:
             tune.report({"value": value})
@@ -108,7 +108,7 @@ def test_scopes_say_which_reports_count() -> None:
         results.get_best_result(scope="best")
 
 
-def test_the_code_after_a_report_does_not_run_in_a_stopped_trial_but_finally_does() -> None:
+def test_stopping_a_trial_bypasses_except_exception_but_runs_finally() -> None:
     seen = []
 
     def train(config: dict[str, Any]) -> None:
@@ -127,7 +127,7 @@ def test_the_code_after_a_report_does_not_run_in_a_stopped_trial_but_finally_doe
     assert result.error is None
 
 
-def test_trials_end_by_a_function_a_stopper_or_their_own_word() -> None:
+def test_a_stop_function_a_stopper_or_done_stops_a_trial() -> None:
     def forever(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
         step = 0
         while True:
@@ -143,27 +143,27 @@ def test_trials_end_by_a_function_a_stopper_or_their_own_word() -> None:
     assert lengths(last=5) == [5]
 
 
-def test_a_trial_that_fails_has_its_error_and_the_others_go_on() -> None:
-    def picky(config: dict[str, Any]) -> dict[str, float]:
+def test_a_failed_trial_records_its_error_and_the_others_continue() -> None:
+    def fails_for_two(config: dict[str, Any]) -> dict[str, float]:
         if config["x"] == 2:
             raise ValueError("not two")
         return {"loss": config["x"]}
 
     space = {"x": tune.grid_search([1, 2, 3])}
-    results = Tuner(picky, param_space=space, tune_config=TuneConfig(metric="loss", mode="max")).fit()
+    results = Tuner(fails_for_two, param_space=space, tune_config=TuneConfig(metric="loss", mode="max")).fit()
     assert [result.error is None for result in results] == [True, False, True]
     assert isinstance(results.errors[0], ValueError)
     assert results.best.config == {"x": 3}
     with pytest.raises(ValueError, match="not two"):
         Tuner(
-            picky, param_space=space, run_config=RunConfig(failure_config=tune.FailureConfig(fail_fast="raise"))
+            fails_for_two, param_space=space, run_config=RunConfig(failure_config=tune.FailureConfig(fail_fast="raise"))
         ).fit()
     with pytest.raises(TuneError, match="1 of 3 trials"):
-        tune.run(picky, config=space)
-    assert tune.run(picky, config=space, raise_on_failed_trial=False).get_best_config("loss", "min") == {"x": 1}
+        tune.run(fails_for_two, config=space)
+    assert tune.run(fails_for_two, config=space, raise_on_failed_trial=False).get_best_config("loss", "min") == {"x": 1}
 
 
-def test_a_failed_trial_goes_on_from_its_checkpoint(tmp_path: pathlib.Path) -> None:
+def test_a_failed_trial_resumes_from_its_checkpoint(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         checkpoint = tune.get_checkpoint()
         first = 1
@@ -174,23 +174,23 @@ def test_a_failed_trial_goes_on_from_its_checkpoint(tmp_path: pathlib.Path) -> N
             (tmp_path / "state").write_text(str(step))
             tune.report({"step": step}, checkpoint=tune.Checkpoint.from_directory(tmp_path / "."))
             if step == 3 and checkpoint is None:
-                raise OSError("a cable")
+                raise OSError("transient failure")
 
-    monitor = tmp_path / "elsewhere"
+    storage = tmp_path / "elsewhere"
     failures = tune.FailureConfig(max_failures=1)
-    (result,) = Tuner(train, run_config=RunConfig(storage_path=monitor, failure_config=failures)).fit()
+    (result,) = Tuner(train, run_config=RunConfig(storage_path=storage, failure_config=failures)).fit()
     assert [report["step"] for report in result.reports] == [1, 2, 3, 4, 5]
     assert result.metrics["training_iteration"] == 5
     assert result.metrics["iterations_since_restore"] == 2
     assert result.checkpoint is not None
     assert pathlib.Path(result.checkpoint.path, "state").read_text() == "5"
-    assert str(monitor) in result.checkpoint.path, "it stays when the program ends"
+    assert str(storage) in result.checkpoint.path, "the checkpoint must outlive the program"
     best = result.get_best_checkpoint("step", "min")
     assert best is not None
     assert pathlib.Path(best.path, "state").read_text() == "1"
 
 
-def test_large_values_are_given_once_and_resources_are_checked() -> None:
+def test_with_parameters_passes_values_and_with_resources_validates_amounts() -> None:
     def train(config: dict[str, Any], data: Any) -> float:
         return float(data.sum()) + config["x"]
 
@@ -200,8 +200,8 @@ def test_large_values_are_given_once_and_resources_are_checked() -> None:
         tune.with_resources(train, {"cpu": -1})
 
 
-class Halves(Searcher):
-    """Proposes the middle of what is left."""
+class Bisection(Searcher):
+    """A bisection search: proposes the midpoint of the remaining interval."""
 
     def __init__(self) -> None:
         super().__init__("loss", "min")
@@ -216,74 +216,74 @@ class Halves(Searcher):
         self.low, self.high = (middle, self.high) if result["side"] > 0 else (self.low, middle)
 
 
-def test_a_searcher_of_ones_own_learns_from_each_trial() -> None:
+def test_a_custom_searcher_receives_the_result_of_each_trial() -> None:
     def train(config: dict[str, Any]) -> dict[str, float]:
         return {"loss": abs(config["x"] - 3), "side": config["goal"] - config["x"]}
 
-    searcher = ConcurrencyLimiter(Halves(), max_concurrent=1)
+    searcher = ConcurrencyLimiter(Bisection(), max_concurrent=1)
     results = Tuner(train, param_space={"goal": 3}, tune_config=TuneConfig(search_alg=searcher, num_samples=-1)).fit()
     assert len(results) == 7
     assert abs(results.best.config["x"] - 3) < 0.1
     with pytest.raises(ConfigError, match="has its own search space"):
-        Tuner(train, param_space={"x": tune.uniform(0, 1)}, tune_config=TuneConfig(search_alg=Halves()))
+        Tuner(train, param_space={"x": tune.uniform(0, 1)}, tune_config=TuneConfig(search_alg=Bisection()))
 
 
-def test_callbacks_hear_what_happens_and_keep_what_they_note() -> None:
-    class Notes(tune.Callback):
+def test_callbacks_receive_trial_start_result_and_completion() -> None:
+    class Recorder(tune.Callback):
         def __init__(self) -> None:
-            self.heard: list[str] = []
+            self.events: list[str] = []
 
         def on_trial_start(self, iteration: int, trials: Any, trial: Any, **info: Any) -> None:
-            self.heard.append(f"start {trial.experiment_tag} {trial.evaluated_params}")
+            self.events.append(f"start {trial.experiment_tag} {trial.evaluated_params}")
 
         def on_trial_result(self, iteration: int, trials: Any, trial: Any, result: Any, **info: Any) -> None:
-            self.heard.append(f"loss {result['loss']}")
+            self.events.append(f"loss {result['loss']}")
 
         def on_trial_complete(self, iteration: int, trials: Any, trial: Any, **info: Any) -> None:
-            self.heard.append("end")
+            self.events.append("end")
 
-    notes = Notes()
+    recorder = Recorder()
     space = {"x": tune.choice([1]), "steps": 2}
-    Tuner(curve, param_space=space, run_config=RunConfig(callbacks=[notes])).fit()
-    assert notes.heard == ["start 0_x=1 {'x': 1}", "loss 2.0", "loss 1.5", "end"]
+    Tuner(curve, param_space=space, run_config=RunConfig(callbacks=[recorder])).fit()
+    assert recorder.events == ["start 0_x=1 {'x': 1}", "loss 2.0", "loss 1.5", "end"]
 
 
-def test_callbacks_hear_of_rounds_and_checkpoints() -> None:
-    class Notes(tune.Callback):
+def test_callbacks_receive_step_save_and_restore_events() -> None:
+    class Recorder(tune.Callback):
         def __init__(self) -> None:
-            self.heard: list[str] = []
+            self.events: list[str] = []
 
         def on_step_begin(self, iteration: int, trials: Any, **info: Any) -> None:
-            self.heard.append("begin")
+            self.events.append("begin")
 
         def on_step_end(self, iteration: int, trials: Any, **info: Any) -> None:
-            self.heard.append("end")
+            self.events.append("end")
 
         def on_trial_save(self, iteration: int, trials: Any, trial: Any, **info: Any) -> None:
-            self.heard.append(f"save {trial.checkpoint.to_dict()}")
+            self.events.append(f"save {trial.checkpoint.to_dict()}")
 
         def on_trial_restore(self, iteration: int, trials: Any, trial: Any, **info: Any) -> None:
-            self.heard.append("restore")
+            self.events.append("restore")
 
     def train(config: dict[str, Any]) -> None:
         if tune.get_checkpoint() is None:
             tune.report({"loss": 1}, checkpoint=tune.Checkpoint.from_dict({"step": 1}))
             raise ValueError
 
-    notes = Notes()
-    again = tune.FailureConfig(max_failures=1)
-    Tuner(train, param_space={}, run_config=RunConfig(callbacks=[notes], failure_config=again)).fit()
-    assert [one for one in notes.heard if one not in ("begin", "end")] == ["save {'step': 1}", "restore"]
-    rounds = [one for one in notes.heard if one in ("begin", "end")]
-    assert rounds == ["begin", "end"] * (len(rounds) // 2)
+    recorder = Recorder()
+    retry_once = tune.FailureConfig(max_failures=1)
+    Tuner(train, param_space={}, run_config=RunConfig(callbacks=[recorder], failure_config=retry_once)).fit()
+    assert [event for event in recorder.events if event not in ("begin", "end")] == ["save {'step': 1}", "restore"]
+    steps = [event for event in recorder.events if event in ("begin", "end")]
+    assert steps == ["begin", "end"] * (len(steps) // 2)
 
 
-def test_searches_that_begin_in_the_same_second_have_folders_of_their_own() -> None:
+def test_runs_started_in_the_same_second_get_distinct_directories() -> None:
     assert len({RunConfig().folder("train") for _ in range(3)}) == 3
 
 
-def test_a_scheduler_of_ones_own_decides_at_each_report() -> None:
-    class Impatient(FIFOScheduler):  # as in programs for Ray
+def test_a_custom_scheduler_is_consulted_at_every_report() -> None:
+    class Impatient(FIFOScheduler):  # Ray programs derive custom schedulers from this class
         def on_trial_result(self, study: Any, trial: Any, result: dict[str, Any]) -> str:
             return self.STOP if result["loss"] < 1.5 else self.CONTINUE
 
@@ -292,7 +292,7 @@ def test_a_scheduler_of_ones_own_decides_at_each_report() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "says"),
+    ("settings", "message"),
     [
         ({"mode": "maximize"}, '"min" or "max"'),
         ({"num_samples": 0}, "num_samples"),
@@ -304,17 +304,17 @@ def test_a_scheduler_of_ones_own_decides_at_each_report() -> None:
         ({"time_budget_s": "10"}, "a positive number of seconds"),
         ({"scheduler": ASHAScheduler()}, "ASHA|AsyncHyperBand"),
         ({"scheduler": ASHAScheduler(metric="a", mode="min"), "metric": "b"}, "conflicting values for metric"),
-        ({"search_alg": ConcurrencyLimiter(Halves(), 2), "max_concurrent_trials": 3}, "Specify only one"),
+        ({"search_alg": ConcurrencyLimiter(Bisection(), 2), "max_concurrent_trials": 3}, "Specify only one"),
         ({"search_alg": BasicVariantGenerator(max_concurrent=2), "max_concurrent_trials": 3}, "Specify only one"),
     ],
 )
-def test_settings_that_cannot_be_are_refused_before_the_first_trial(settings: Any, says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_settings_are_rejected_before_the_first_trial(settings: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         Tuner(curve, tune_config=TuneConfig(**settings))
 
 
-def test_mistakes_in_the_trainable_are_told_before_the_first_trial() -> None:
-    lock = sys._getframe()
+def test_invalid_tuner_arguments_are_rejected_before_the_first_trial() -> None:
+    unpicklable = sys._getframe()
     with pytest.raises(TypeError, match="must take one argument"):
         Tuner(lambda: 1)
     with pytest.raises(ConfigError, match="must be a RunConfig"):
@@ -322,10 +322,10 @@ def test_mistakes_in_the_trainable_are_told_before_the_first_trial() -> None:
     with pytest.raises(TypeError, match="unknown setting 'samples'"):
         tune.minimize(curve, {}, samples=3)
     with pytest.raises(SerializationError):
-        tune.minimize(tune.with_parameters(curve, data=lock), {})
+        tune.minimize(tune.with_parameters(curve, data=unpicklable), {})
 
 
-def test_a_report_that_cannot_be_sent_is_an_error_of_its_trial() -> None:
+def test_an_unpicklable_report_fails_only_its_trial() -> None:
     def train(config: dict[str, Any]) -> dict[str, Any]:
         return {"x": config["x"], "frame": sys._getframe() if config["x"] == 1 else None}
 
@@ -334,12 +334,12 @@ def test_a_report_that_cannot_be_sent_is_an_error_of_its_trial() -> None:
     assert isinstance(results.errors[0], SerializationError)
 
 
-def test_a_stop_that_ends_good_trials_at_once_is_mentioned(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_stop_condition_on_a_minimized_metric_warns(caplog: pytest.LogCaptureFixture) -> None:
     Tuner(curve, tune_config=TuneConfig(metric="loss", mode="min"), run_config=RunConfig(stop={"loss": 0.1}))
     assert "at least 0.1" in caplog.text
 
 
-def test_a_stop_may_name_what_only_some_reports_have() -> None:
+def test_a_stop_condition_may_use_a_metric_that_some_reports_lack() -> None:
     def train(config: dict[str, Any]) -> None:
         for step in range(10):
             tune.report({"step": step} | ({"accuracy": step / 10} if step % 2 else {}))
@@ -349,7 +349,7 @@ def test_a_stop_may_name_what_only_some_reports_have() -> None:
     assert result.metrics["accuracy"] == 0.5
 
 
-def test_metric_and_mode_may_be_named_in_different_places() -> None:
+def test_get_best_result_combines_its_metric_with_the_mode_of_the_tuner() -> None:
     tuner = Tuner(curve, param_space={"x": tune.grid_search([1, 2])}, tune_config=TuneConfig(mode="min"))
     with pytest.raises(ConfigError, match="no results yet"):
         tuner.get_results()
@@ -361,25 +361,25 @@ def test_metric_and_mode_may_be_named_in_different_places() -> None:
         results.get_best_result("loss", "maximum")
 
 
-def test_the_best_checkpoints_are_listed_without_the_latest_and_the_best_is_last() -> None:
+def test_best_checkpoints_are_sorted_by_score_and_omit_a_worse_latest_one() -> None:
     def train(config: dict[str, Any]) -> None:
         for loss in (3, 1, 2, 4):
             tune.report({"loss": loss}, checkpoint=tune.Checkpoint.from_dict({"loss": loss}))
 
-    kept = tune.CheckpointConfig(num_to_keep=2, checkpoint_score_attribute="loss", checkpoint_score_order="min")
-    tuner = Tuner(train, run_config=RunConfig(checkpoint_config=kept))
+    retention = tune.CheckpointConfig(num_to_keep=2, checkpoint_score_attribute="loss", checkpoint_score_order="min")
+    tuner = Tuner(train, run_config=RunConfig(checkpoint_config=retention))
     for results in tuner.fit(), tuner.get_results():
         assert [metrics["loss"] for _, metrics in results[0].best_checkpoints] == [2, 1]
         assert results[0].checkpoint is not None
         assert results[0].checkpoint.to_dict() == {"loss": 4}
 
 
-def test_trials_of_a_partial_and_of_a_lambda_have_names_that_suit_a_folder() -> None:
+def test_trials_of_partials_and_lambdas_get_valid_directory_names() -> None:
     for trainable, name in ((functools.partial(squares), "squares"), (lambda config: 1, "lambda")):
         assert tune.minimize(trainable, {"x": 1}).trials[0].name.startswith(f"{name}_")
 
 
-def test_searches_of_one_name_that_end_in_the_same_second_are_all_kept(tmp_path: pathlib.Path) -> None:
+def test_runs_with_one_name_that_finish_in_the_same_second_are_all_archived(tmp_path: pathlib.Path) -> None:
     for _ in range(4):
         tune.minimize(squares, {"x": 1}, name="again")
     assert len(list(tmp_path.glob("again*"))) == 4
@@ -392,7 +392,7 @@ def test_report_outside_a_trial_does_nothing() -> None:
     assert tune.get_context().get_trial_id() is None
 
 
-def test_an_interrupted_search_goes_on_by_its_name_and_no_ended_trial_runs_again() -> None:
+def test_an_interrupted_search_resumes_by_name_without_repeating_finished_trials() -> None:
     ran = []
 
     def train(config: dict[str, Any]) -> dict[str, float]:
@@ -410,17 +410,17 @@ def test_an_interrupted_search_goes_on_by_its_name_and_no_ended_trial_runs_again
         Tuner(train, param_space={"y": 1}, run_config=RunConfig(name="night")).fit()
     results = Tuner(train, param_space=space, run_config=RunConfig(name="night"), **settings).fit()
     assert len(results) == 8
-    assert len(ran) == 9, "the one that was interrupted ran twice"
+    assert len(ran) == 9, "only the interrupted trial runs twice"
     assert len(set(ran)) == 8
     assert [result.config["x"] for result in results] == list(dict.fromkeys(ran))
-    # It has ended: the same name begins a new one, and the old one stays.
-    again = Tuner(train, param_space=space, run_config=RunConfig(name="night"), **settings).fit()
+    # The experiment has finished, so the same name now starts a new one.
+    rerun = Tuner(train, param_space=space, run_config=RunConfig(name="night"), **settings).fit()
     assert len(ran) == 17
-    assert again.experiment_path == results.experiment_path
+    assert rerun.experiment_path == results.experiment_path
 
 
-@pytest.mark.parametrize("is_drawn", [False, True])
-def test_configs_may_hold_refs_and_a_search_goes_on_if_its_space_has_them(is_drawn: bool) -> None:
+@pytest.mark.parametrize("is_sampled", [False, True])
+def test_a_search_resumes_with_constant_refs_but_not_with_sampled_refs(is_sampled: bool) -> None:
     interrupts = [KeyboardInterrupt()]
 
     def train(config: dict[str, Any]) -> int:
@@ -429,34 +429,34 @@ def test_configs_may_hold_refs_and_a_search_goes_on_if_its_space_has_them(is_dra
         return config["x"] + zmesh.get(config["data"]["ref"])
 
     ref = zmesh.put(40)
-    space = {"x": tune.grid_search([1, 2]), "data": {"ref": tune.choice([ref]) if is_drawn else ref}}
+    space = {"x": tune.grid_search([1, 2]), "data": {"ref": tune.choice([ref]) if is_sampled else ref}}
     settings: Any = {"tune_config": TuneConfig(max_concurrent_trials=1), "run_config": RunConfig(name="refs")}
     with pytest.raises(KeyboardInterrupt):
         Tuner(train, param_space=space, **settings).fit()
-    again = Tuner(train, param_space=space, **settings)
-    if is_drawn:
+    resumed = Tuner(train, param_space=space, **settings)
+    if is_sampled:
         with pytest.raises(ConfigError, match="data/ref could not be saved"):
-            again.fit()
+            resumed.fit()
     else:
-        results = again.fit()
+        results = resumed.fit()
         assert [result.metrics["_metric"] for result in results] == [41, 42]
         with pytest.raises(ConfigError, match="param_space is required"):
             Tuner.restore(results.experiment_path, train)
         assert len(Tuner.restore(results.experiment_path, train, param_space=space).fit()) == 2
 
 
-def test_what_a_function_returns_after_reports_is_added_to_the_last_one() -> None:
+def test_a_return_value_is_merged_into_the_last_report() -> None:
     def train(config: dict[str, Any]) -> Any:
         tune.report({"loss": config["x"]})
         return [{"size": 7}, 5, "a model"][config["x"]]
 
     results = tune.minimize(train, {"x": tune.grid_search([0, 1, 2])}, metric="loss", scheduler=None)
     assert not results.errors
-    found = [[result.metrics.get(key) for key in ("loss", "size", "_metric")] for result in results]
-    assert found == [[0, 7, None], [1, None, 5], [2, None, None]]
+    metrics = [[result.metrics.get(key) for key in ("loss", "size", "_metric")] for result in results]
+    assert metrics == [[0, 7, None], [1, None, 5], [2, None, None]]
 
 
-def test_a_search_is_restored_from_its_folder_and_failed_trials_run_again() -> None:
+def test_restore_reads_results_retries_failed_trials_and_adds_samples() -> None:
     broken = [True]
 
     def train(config: dict[str, Any]) -> dict[str, float]:
@@ -467,31 +467,31 @@ def test_a_search_is_restored_from_its_folder_and_failed_trials_run_again() -> N
     first = tune.minimize(train, {"x": tune.grid_search([1, 2, 3])}, metric="loss")
     assert first.num_errors == 1
     assert Tuner.can_restore(first.experiment_path)
-    seen = Tuner.restore(first.experiment_path, train).get_results()
-    assert [result.metrics.get("loss") for result in seen] == [1, None, 3]
-    assert isinstance(seen.errors[0], ValueError)
+    stored = Tuner.restore(first.experiment_path, train).get_results()
+    assert [result.metrics.get("loss") for result in stored] == [1, None, 3]
+    assert isinstance(stored.errors[0], ValueError)
     broken[0] = False
     results = Tuner.restore(first.experiment_path, train, resume_errored=True).fit()
     assert [result.metrics["loss"] for result in results] == [1, 2, 3]
-    more = Tuner.restore(first.experiment_path, train, num_samples=2).fit()
-    assert [result.metrics["loss"] for result in more] == [1, 2, 3, 1, 2, 3]
+    extended = Tuner.restore(first.experiment_path, train, num_samples=2).fit()
+    assert [result.metrics["loss"] for result in extended] == [1, 2, 3, 1, 2, 3]
     with pytest.raises(ConfigError, match=r"study\.db"):
         Tuner.restore("/nowhere", train)
 
 
-def test_other_programs_can_read_the_record() -> None:
+def test_study_db_can_be_queried_with_plain_sql() -> None:
     results = Tuner(curve, param_space={"x": 1, "steps": 2}).fit()
-    base = sqlite3.connect(f"{results.experiment_path}/study.db")
-    assert base.execute("select status, json_extract(config, '$.x') from trial").fetchall() == [("TERMINATED", 1)]
-    assert base.execute("select iteration, json_extract(metrics, '$.loss') from report").fetchall() == [
+    connection = sqlite3.connect(f"{results.experiment_path}/study.db")
+    assert connection.execute("select status, json_extract(config, '$.x') from trial").fetchall() == [("TERMINATED", 1)]
+    assert connection.execute("select iteration, json_extract(metrics, '$.loss') from report").fetchall() == [
         (1, 2),
         (2, 1.5),
     ]
-    base.close()
+    connection.close()
 
 
-def test_a_population_finds_what_no_member_had() -> None:
-    """The state grows fastest at a rate of 0.5; each member begins far from it."""
+def test_pbt_outperforms_every_initial_config() -> None:
+    """The state grows fastest at a rate of 0.5, and every trial starts far from that rate."""
 
     def train(config: dict[str, Any]) -> None:
         checkpoint = tune.get_checkpoint()
@@ -513,10 +513,10 @@ def test_a_population_finds_what_no_member_had() -> None:
     ).fit()
     assert results.num_errors == 0
     assert [result.metrics["training_iteration"] for result in results] == [20] * 8
-    assert 20 * 0.65 < results.best.metrics["state"] <= 20, "alone, a rate of 0.12 reaches 12.4"
+    assert 20 * 0.65 < results.best.metrics["state"] <= 20, "without PBT, the best trial would reach 12.4"
 
 
-def test_errors_of_zmesh_and_exits_are_errors_of_their_trial() -> None:
+def test_sys_exit_and_warnings_raised_as_errors_fail_their_trial() -> None:
     def train(config: dict[str, Any]) -> None:
         if config["exits"]:
             sys.exit(3)
@@ -528,8 +528,8 @@ def test_errors_of_zmesh_and_exits_are_errors_of_their_trial() -> None:
     assert "'loss'" in str(results.errors[1])
 
 
-class Steps(tune.Trainable):
-    """Counts, and can be saved both ways."""
+class StepCounter(tune.Trainable):
+    """Counts its steps and fails once at step 4. It saves checkpoints as a dict or as files."""
 
     def setup(self, config: dict[str, Any]) -> None:
         self.count = 0
@@ -538,7 +538,7 @@ class Steps(tune.Trainable):
         self.count += 1
         if self.count == 4 and not self.config["log"].exists():
             self.config["log"].touch()
-            raise OSError("a cable")
+            raise OSError("transient failure")
         return {"count": self.count, "done": self.count == 7}
 
     def save_checkpoint(self, checkpoint_dir: str) -> dict[str, Any] | None:
@@ -553,12 +553,12 @@ class Steps(tune.Trainable):
 
 
 @pytest.mark.parametrize("as_dict", [True, False])
-def test_a_class_is_stepped_and_goes_on_from_its_checkpoint(as_dict: bool, tmp_path: pathlib.Path) -> None:
+def test_a_trainable_class_resumes_from_its_checkpoint(as_dict: bool, tmp_path: pathlib.Path) -> None:
     run = RunConfig(
         failure_config=tune.FailureConfig(max_failures=1),
         checkpoint_config=tune.CheckpointConfig(checkpoint_frequency=2, checkpoint_at_end=True),
     )
-    (result,) = Tuner(Steps, param_space={"as_dict": as_dict, "log": tmp_path / "log"}, run_config=run).fit()
+    (result,) = Tuner(StepCounter, param_space={"as_dict": as_dict, "log": tmp_path / "log"}, run_config=run).fit()
     assert result.error is None
     assert [report["count"] for report in result.reports] == [1, 2, 3, 4, 5, 6, 7]
     assert [metrics["count"] for _, metrics in result.best_checkpoints] == [2, 4, 6, 7]
@@ -566,19 +566,21 @@ def test_a_class_is_stepped_and_goes_on_from_its_checkpoint(as_dict: bool, tmp_p
         Tuner(dict)
 
 
-def test_a_class_is_saved_when_hyperband_pauses_it(tmp_path: pathlib.Path) -> None:
+def test_a_trainable_class_is_checkpointed_when_hyperband_pauses_it(tmp_path: pathlib.Path) -> None:
     (tmp_path / "log").touch()
     results = Tuner(
-        Steps,
+        StepCounter,
         param_space={"as_dict": True, "log": tmp_path / "log", "x": tune.grid_search(range(10))},
         tune_config=TuneConfig(metric="count", mode="max", scheduler=HyperBandScheduler(max_t=4, reduction_factor=2)),
     ).fit()
     assert results.num_errors == 0
     assert sorted(len(result.reports) for result in results) == [1, 1, 2, 2] + [4] * 6
-    assert [report["count"] for report in results[9].reports] == [1, 2, 3, 4], "it went on from its state"
+    assert [report["count"] for report in results[9].reports] == [1, 2, 3, 4], (
+        "the trial must resume from its checkpoint"
+    )
 
 
-def test_a_report_keeps_what_its_lists_and_arrays_held_at_the_time() -> None:
+def test_report_copies_lists_and_arrays() -> None:
     def train(config: dict[str, Any]) -> None:
         losses, counts = [], np.zeros(2)
         for step in range(2):
@@ -587,10 +589,10 @@ def test_a_report_keeps_what_its_lists_and_arrays_held_at_the_time() -> None:
             tune.report({"losses": losses, "counts": counts})
 
     reports = Tuner(train).fit()[0].reports
-    assert [(one["losses"], list(one["counts"])) for one in reports] == [([0], [1, 1]), ([0, 1], [2, 2])]
+    assert [(report["losses"], list(report["counts"])) for report in reports] == [([0], [1, 1]), ([0, 1], [2, 2])]
 
 
-def test_a_search_does_not_go_on_with_other_ranges_or_grids() -> None:
+def test_resuming_with_different_domains_is_rejected() -> None:
     space = {"x": tune.grid_search([1, 2]), "y": tune.uniform(0, 1), "z": tune.choice([object(), {"a": 1}])}
     path = Tuner(squares, param_space=space).fit().experiment_path
     changes = {"x": tune.grid_search([3, 1, 2]), "y": tune.loguniform(0.1, 1), "z": 1, "new": tune.randn()}
@@ -601,7 +603,7 @@ def test_a_search_does_not_go_on_with_other_ranges_or_grids() -> None:
     assert len(Tuner.restore(path, squares, param_space=same).fit()) == 2
 
 
-def test_an_exit_with_code_0_ends_a_trial_well() -> None:
+def test_sys_exit_0_finishes_a_trial_successfully() -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"loss": 1})
         sys.exit(0)
@@ -610,7 +612,7 @@ def test_an_exit_with_code_0_ends_a_trial_well() -> None:
     assert (results.errors, results[0].metrics["loss"]) == ([], 1)
 
 
-def test_a_search_whose_folder_is_removed_returns_its_results(tmp_path: pathlib.Path) -> None:
+def test_fit_returns_results_after_the_experiment_directory_is_deleted(tmp_path: pathlib.Path) -> None:
     class Remover(tune.Callback):
         def on_trial_complete(self, *arguments: Any, **info: Any) -> None:
             shutil.rmtree(tmp_path / "gone", ignore_errors=True)
@@ -619,7 +621,7 @@ def test_a_search_whose_folder_is_removed_returns_its_results(tmp_path: pathlib.
     assert results.best.config == {"x": 2}
 
 
-def test_domains_are_drawn_in_other_kinds_of_dicts_and_tuples() -> None:
+def test_domains_are_sampled_inside_ordered_dicts_and_named_tuples() -> None:
     Pair = collections.namedtuple("Pair", ["low", "high"])
     space = {"opt": collections.OrderedDict(rate=tune.choice([1])), "pair": Pair(0, tune.choice([2]))}
     config = Tuner(lambda config: 0, param_space=space).fit()[0].config
@@ -628,7 +630,7 @@ def test_domains_are_drawn_in_other_kinds_of_dicts_and_tuples() -> None:
         Tuner(lambda config: 0, param_space={"x": tune.choice([{"k": tune.grid_search([1, 2])}])}).fit()
 
 
-def test_a_limit_may_be_of_a_nested_metric() -> None:
+def test_a_stop_condition_may_use_a_nested_metric() -> None:
     def train(config: dict[str, Any]) -> None:
         for step in range(9):
             tune.report({"val": {"step": step}})
@@ -638,7 +640,7 @@ def test_a_limit_may_be_of_a_nested_metric() -> None:
     assert results[0].metrics["val/step"] == 3
 
 
-def test_a_trial_that_ignores_its_checkpoint_is_warned() -> None:
+def test_a_trial_that_ignores_its_checkpoint_causes_a_warning() -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"x": 1}, checkpoint=tune.Checkpoint.from_dict({}))
         raise ValueError("again")
@@ -647,7 +649,7 @@ def test_a_trial_that_ignores_its_checkpoint_is_warned() -> None:
         Tuner(train, run_config=RunConfig(failure_config=tune.FailureConfig(max_failures=1))).fit()
 
 
-def test_resuming_with_another_constant_warns(caplog):
+def test_resuming_with_a_changed_constant_warns(caplog):
     space = {"x": tune.grid_search([1, 2]), "model": {"scale": 1, "layers": (2, 3)}}
     path = Tuner(squares, param_space=space).fit().experiment_path
     Tuner.restore(path, squares, param_space=space).fit()
@@ -656,7 +658,7 @@ def test_resuming_with_another_constant_warns(caplog):
     assert "param_space differs in model/scale from" in caplog.text
 
 
-def test_a_trial_that_resumes_at_its_last_iteration_does_not_pass_it():
+def test_a_trial_resumed_at_its_iteration_limit_does_not_exceed_it():
     def train(config):
         tune.get_checkpoint()
         while True:
@@ -668,7 +670,7 @@ def test_a_trial_that_resumes_at_its_last_iteration_does_not_pass_it():
     assert trial.last_result["training_iteration"] == 3
 
 
-def test_trials_that_outlast_the_heartbeat_keep_their_own_reports(monkeypatch):
+def test_slow_in_process_trials_do_not_mix_up_their_reports(monkeypatch):
     monkeypatch.setattr("zmesh.tune._execution.slots.HEARTBEAT_S", 0.01)
 
     def trial(config):
@@ -681,14 +683,14 @@ def test_trials_that_outlast_the_heartbeat_keep_their_own_reports(monkeypatch):
     assert [[report["x"] for report in result.reports] for result in results] == [[1, 1, 1], [2, 2, 2]]
 
 
-def test_one_ctrl_c_stops_a_trial_in_this_process(tmp_path):
+def test_a_single_ctrl_c_stops_an_in_process_trial(tmp_path):
     def trial(config):
         signal.raise_signal(signal.SIGINT)
         for _ in range(3000):
             time.sleep(0.01)
         (tmp_path / "finished").touch()
 
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # SIGINT is ignored in background jobs
     try:
         with pytest.raises(KeyboardInterrupt):
             Tuner(trial).fit()
