@@ -45,8 +45,8 @@ ONE_HOST = {
         "tests/serve/test_options.py::test_replicas_that_find_no_room",
         "tests/serve/test_options.py::test_what_needs_no_cpu_starts",
         "tests/serve/test_options.py::test_an_update_without_room",
-        "tests/tune/test_processes.py::test_resources_may_be_of_several_bundles_or_depend_on_the_config",
-        "tests/tune/test_processes.py::test_a_trial_for_whose_config_no_host_has_room_fails_alone",
+        "tests/tune/test_processes.py::test_resources_can_be_a_placement_group_or_a_function_of_the_config",
+        "tests/tune/test_processes.py::test_an_unschedulable_config_fails_only_its_trial",
     ),
     "they expect the placement on a single host": (
         "tests/separate/test_programs.py::test_pipeline[zmesh up",  # `zmesh exec --all` prints a line for each host
@@ -65,9 +65,9 @@ ONE_HOST = {
         "tests/mesh/tasks/test_tasks.py::test_a_node_exits_with_the_reason_if_its_forkserver_dies",
     ),
     "the hosts' nodes stop with the program that they kill, and lose the checkpoints that it has not yet written": (
-        "tests/tune/test_processes.py::test_num_to_keep_holds_after_the_program_was_killed[True-600]",
-        "tests/tune/test_processes.py::test_num_to_keep_holds_after_the_program_was_killed[False-600]",
-        "tests/tune/test_processes.py::test_trials_that_were_ended_in_a_pause",
+        "tests/tune/test_processes.py::test_num_to_keep_is_enforced_after_the_driver_is_killed[True-600]",
+        "tests/tune/test_processes.py::test_num_to_keep_is_enforced_after_the_driver_is_killed[False-600]",
+        "tests/tune/test_processes.py::test_trials_pruned_while_paused",
     ),
     "they count the messages to a local worker": (
         "tests/mesh/tasks/test_tasks.py::test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread",
