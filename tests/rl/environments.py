@@ -1,4 +1,4 @@
-"""Environments for the tests: small ones that are learned in a moment, and broken ones."""
+"""Small environments that policies learn within seconds."""
 
 from typing import Any
 
@@ -15,25 +15,25 @@ class Corridor(gymnasium.Env[Any, Any]):
 
     def __init__(self, config: dict[str, Any] | None = None) -> None:
         self.length = (config or {}).get("length", 4)
-        self.at = self.steps = 0
+        self.position = self.steps = 0
 
-    def seen(self) -> Any:
-        return np.array([self.at], np.float32)
+    def observe(self) -> Any:
+        return np.array([self.position], np.float32)
 
     def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, dict[str, Any]]:
         super().reset(seed=seed)
-        self.at = self.steps = 0
-        return self.seen(), {}
+        self.position = self.steps = 0
+        return self.observe(), {}
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
-        self.at = max(0, self.at + (1 if action else -1))
+        self.position = max(0, self.position + (1 if action else -1))
         self.steps += 1
-        is_there = self.at == self.length
-        return self.seen(), -1.0 + is_there, is_there, self.steps == 50, {}
+        at_goal = self.position == self.length
+        return self.observe(), -1.0 + at_goal, at_goal, self.steps == 50, {}
 
 
 class Target(gymnasium.Env[Any, Any]):
-    """An action near 0.5 of those from 0 to 1 is the best. Each episode is one step."""
+    """Actions range from 0 to 1, and 0.5 is the best. Each episode is one step."""
 
     observation_space = spaces.Discrete(3)
     action_space = spaces.Box(0, 1, (1,), np.float32)
@@ -47,47 +47,53 @@ class Target(gymnasium.Env[Any, Any]):
 
 
 class Recall(gymnasium.Env[Any, Any]):
-    """First says what to do in the third step."""
+    """The first observation shows the action that is rewarded in the third step, so a policy needs memory."""
 
     observation_space = spaces.Box(-1, 1, (2,), np.float32)
     action_space = spaces.Discrete(2)
 
     def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, dict[str, Any]]:
         super().reset(seed=seed)
-        self.right, self.steps = int(self.np_random.integers(2)), 0
-        return np.array([2 * self.right - 1, 0], np.float32), {}
+        self.correct_action, self.steps = int(self.np_random.integers(2)), 0
+        return np.array([2 * self.correct_action - 1, 0], np.float32), {}
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
         self.steps += 1
-        is_over = self.steps == 3
-        return np.array([0, self.steps == 2], np.float32), float(is_over and action == self.right), is_over, False, {}
+        terminated = self.steps == 3
+        return (
+            np.array([0, self.steps == 2], np.float32),
+            float(terminated and action == self.correct_action),
+            terminated,
+            False,
+            {},
+        )
 
 
 class Sides(gymnasium.Env[Any, Any]):
-    """Shows a bright square; the action says on which side it is. An episode has ten steps."""
+    """Shows a bright square; the rewarded action names the side that it is on. An episode has ten steps."""
 
     observation_space = spaces.Box(0, 255, (32, 36, 1), np.uint8)
     action_space = spaces.Discrete(2)
 
-    def seen(self) -> Any:
+    def observe(self) -> Any:
         self.side, row, column = self.np_random.integers((2, 24, 10))
-        picture = np.zeros(self.observation_space.shape, np.uint8)
-        picture[row : row + 8, column + 18 * self.side :][:, :8] = 255
-        return picture
+        image = np.zeros(self.observation_space.shape, np.uint8)
+        image[row : row + 8, column + 18 * self.side :][:, :8] = 255
+        return image
 
     def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, dict[str, Any]]:
         super().reset(seed=seed)
         self.steps = 0
-        return self.seen(), {}
+        return self.observe(), {}
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
         self.steps += 1
         reward = float(action == self.side)
-        return self.seen(), reward, False, self.steps == 10, {}
+        return self.observe(), reward, False, self.steps == 10, {}
 
 
 class Chase:
-    """A hunter on a ring of six catches two others, which are out then. It has the parallel API of PettingZoo."""
+    """A hunter chases two agents on a ring of six cells. Caught agents terminate. Uses PettingZoo's parallel API."""
 
     possible_agents = ("hunter", "first", "second")
 
@@ -97,28 +103,31 @@ class Chase:
     def action_space(self, agent: str) -> Any:
         return spaces.Discrete(2)
 
-    def seen(self, agents: Any) -> dict[str, Any]:
-        left = [self.places.get(one, 0) for one in ("first", "second")]
-        return {one: np.array(left if one == "hunter" else [self.places[one]], np.float32) for one in agents}
+    def observe(self, agents: Any) -> dict[str, Any]:
+        prey_offsets = [self.offsets.get(agent, 0) for agent in ("first", "second")]
+        return {
+            agent: np.array(prey_offsets if agent == "hunter" else [self.offsets[agent]], np.float32)
+            for agent in agents
+        }
 
     def render(self) -> Any:
         return np.zeros((32, 32, 3), np.uint8)
 
     def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, dict[str, Any]]:
-        self.places, self.steps = {"first": 1, "second": 4}, 0  # steps to the right of the hunter
-        return self.seen(self.possible_agents), {}
+        self.offsets, self.steps = {"first": 1, "second": 4}, 0  # cells to the right of the hunter
+        return self.observe(self.possible_agents), {}
 
     def step(self, actions: dict[str, int]) -> tuple[Any, ...]:
-        assert set(actions) == {"hunter", *self.places}, "who is out does not act"
+        assert set(actions) == {"hunter", *self.offsets}, "a terminated agent must not act"
         self.steps += 1
         move = 1 if actions["hunter"] else -1
-        self.places = {one: (place - move) % 6 for one, place in self.places.items()}
-        caught = [one for one, place in self.places.items() if place == 0]
-        seen = self.seen(actions)
-        self.places = {one: place for one, place in self.places.items() if place}
-        rewards = {one: 1.0 * len(caught) if one == "hunter" else -1.0 * (one in caught) for one in actions}
-        terminated = {one: one in caught or not self.places for one in actions}
-        return seen, rewards, terminated, dict.fromkeys(actions, self.steps == 5), {}
+        self.offsets = {agent: (offset - move) % 6 for agent, offset in self.offsets.items()}
+        caught = [agent for agent, offset in self.offsets.items() if offset == 0]
+        observations = self.observe(actions)
+        self.offsets = {agent: offset for agent, offset in self.offsets.items() if offset}
+        rewards = {agent: 1.0 * len(caught) if agent == "hunter" else -1.0 * (agent in caught) for agent in actions}
+        terminated = {agent: agent in caught or not self.offsets for agent in actions}
+        return observations, rewards, terminated, dict.fromkeys(actions, self.steps == 5), {}
 
 
 class Drift(gymnasium.Env):

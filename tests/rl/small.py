@@ -1,4 +1,4 @@
-"""Small configs, and what can be observed of an algorithm."""
+"""Small configs, and helpers that compare algorithms by their outputs and results."""
 
 import numpy as np
 
@@ -43,7 +43,7 @@ def random_features(observation_space, action_space):
 
         def forward(self, observations):
             offset = self.offsets[0] + torch.tensor(self.offsets[1])
-            both = self.head(torch.tanh(observations.flatten(1) @ self.projection + offset))
-            return both[:, 1:], both[:, 0]
+            combined = self.head(torch.tanh(observations.flatten(1) @ self.projection + offset))
+            return combined[:, 1:], combined[:, 0]
 
     return Net()

@@ -1,4 +1,4 @@
-"""Policies can reach every valid action, and take no masked one."""
+"""Policies can reach every valid action, and never take a masked one."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -23,7 +23,7 @@ def actions(space, outputs):
 
 
 @pytest.mark.parametrize(("low", "high", "dtype"), [(100, 200, np.uint8), (-100, 100, np.int8), (0, 1, np.int64)])
-def test_integer_actions_have_equal_shares(low, high, dtype):
+def test_integer_actions_get_equal_shares_of_the_output_range(low, high, dtype):
     values, counts = np.unique(actions(Box(low, high, (1,), dtype), np.linspace(-1, 1, 10_000)), return_counts=True)
     assert values.tolist() == list(range(low, high + 1))
     assert np.ptp(counts) <= 2
@@ -50,8 +50,8 @@ class Masking(torch.nn.Linear):
         super().__init__(3, 4)
 
     def forward(self, observations):
-        both = super().forward(observations[:, 1])
-        return both[:, 1:] + observations[:, 0].log(), both[:, 0]
+        outputs = super().forward(observations[:, 1])
+        return outputs[:, 1:] + observations[:, 0].log(), outputs[:, 0]
 
 
 class TakesDict(Masking):
@@ -62,10 +62,10 @@ class TakesDict(Masking):
 @pytest.mark.parametrize("algo", ["PPO", "APPO", "DQN"])
 @pytest.mark.parametrize("options", [{}, {"env": MaskFirst, "rl_module_spec": Masking}, {"rl_module_spec": TakesDict}])
 def test_masked_actions_are_never_taken(algo, options):
-    more = {} if algo == "DQN" else {"entropy_coeff": 0.1, "num_epochs": 1, "minibatch_size": 99}
-    with small_config(algo, env_config={"masked": True}, **options, **more).build_algo() as built:
+    extra_options = {} if algo == "DQN" else {"entropy_coeff": 0.1, "num_epochs": 1, "minibatch_size": 99}
+    with small_config(algo, env_config={"masked": True}, **options, **extra_options).build_algo() as built:
         for _ in range(2):
             metrics = built.train()["learners"]["default_policy"]
             assert all(abs(value) < 1000 for value in metrics.values())
-            assert metrics.get("mean_kl_loss", 0) < 1e-6, "the learner uses the distribution that acted"
+            assert metrics.get("mean_kl_loss", 0) < 1e-6, "the learner must apply the same mask as the runner"
         built.evaluate()

@@ -1,4 +1,4 @@
-"""What is wrong with an environment, or with a training, is said in words that name the place and what to do."""
+"""Faulty environments and diverging runs raise errors that give the location and a remedy."""
 
 import logging
 import os
@@ -23,32 +23,32 @@ pytestmark = pytest.mark.slow
 SMALL = {"train_batch_size": 64, "minibatch_size": 64, "seed": 0}
 
 
-class Odd(Corridor):
-    """Does what its config says in the third step, and as it should in the others."""
+class Corrupting(Corridor):
+    """Passes the result of its third step through the function `config["corrupt"]`."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__()
-        self.answer = config["answer"]
+        self.corrupt = config["corrupt"]
 
     def step(self, action: Any) -> Any:
-        found = super().step(0)
-        return self.answer(found) if self.steps == 3 else found
+        result = super().step(0)
+        return self.corrupt(result) if self.steps == 3 else result
 
 
 @pytest.mark.parametrize(
-    ("answer", "text"),
+    ("corrupt", "text"),
     [
-        (lambda found: (np.array([np.inf], np.float32), *found[1:]), r"step 2\): observation is inf"),
-        (lambda found: (np.zeros(3), *found[1:]), r"observation has shape \(3,\), but the space has shape \(1,\)"),
+        (lambda result: (np.array([np.inf], np.float32), *result[1:]), r"step 2\): observation is inf"),
+        (lambda result: (np.zeros(3), *result[1:]), r"observation has shape \(3,\), but the space has shape \(1,\)"),
     ],
 )
-def test_a_wrong_observation_names_its_place(answer: Any, text: str) -> None:
-    with pytest.raises(rl.EnvError, match=rf"Odd \(env 0, .*{text}"):
-        rl.train(Odd, env_config={"answer": answer}, **SMALL)
+def test_an_invalid_observation_is_reported_with_its_env_and_step(corrupt: Any, text: str) -> None:
+    with pytest.raises(rl.EnvError, match=rf"Corrupting \(env 0, .*{text}"):
+        rl.train(Corrupting, env_config={"corrupt": corrupt}, **SMALL)
 
 
-class Far(Corridor):
-    def seen(self) -> Any:
+class OutOfBounds(Corridor):
+    def observe(self) -> Any:
         return np.array([7], np.float32)
 
 
@@ -73,7 +73,7 @@ class AnyLength(Corridor):
 @pytest.mark.parametrize(
     ("env", "error", "text"),
     [
-        (Far, rl.EnvError, r"observation\[0\] is 7.0, outside the space's range of 0.0 to 4.0"),
+        (OutOfBounds, rl.EnvError, r"observation\[0\] is 7.0, outside the space's range of 0.0 to 4.0"),
         (OldStep, rl.EnvError, "return observation, reward, terminated, truncated, info"),
         (OldReset, rl.EnvError, "def reset.self, .*, seed=None, options=None"),
         (ManyChoices, ConfigError, "10,000 combinations"),
@@ -81,19 +81,19 @@ class AnyLength(Corridor):
         (lambda: Corridor, ConfigError, "returned the class Corridor"),
     ],
 )
-def test_an_environment_of_another_kind_is_refused_with_what_to_change(env: Any, error: Any, text: str) -> None:
+def test_an_unsupported_environment_is_rejected_with_advice(env: Any, error: Any, text: str) -> None:
     with pytest.raises(error, match=text):
         rl.train(env, **SMALL)
 
 
-def test_a_loss_that_is_not_finite_is_left_out_and_in_the_end_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    class Rich(Corridor):
+def test_non_finite_losses_are_skipped_and_then_raise_diverged_error(caplog: pytest.LogCaptureFixture) -> None:
+    class HugeRewards(Corridor):
         def step(self, action: Any) -> Any:
             observation, _, *others = super().step(action)
             return observation, 3e38, *others
 
     caplog.set_level(logging.WARNING, "zmesh.rl")
-    with rl.PPOConfig().environment(Rich).set(**SMALL).build_algo() as algo:
+    with rl.PPOConfig().environment(HugeRewards).set(**SMALL).build_algo() as algo:
         before = algo.get_module().forward_inference({"obs": np.zeros((1, 1))})["action_dist_inputs"]
         with np.errstate(all="ignore"):
             algo.train()
@@ -105,8 +105,8 @@ def test_a_loss_that_is_not_finite_is_left_out_and_in_the_end_an_error(caplog: p
     assert len(caplog.records) == 3
 
 
-class Greedy(Corridor):
-    """Takes its options out of the config, and cannot be closed after it was used."""
+class PopsConfig(Corridor):
+    """Pops its options from the config, and raises in `close` once it has been stepped."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__({"length": config.pop("length")})
@@ -115,17 +115,17 @@ class Greedy(Corridor):
         assert not self.steps, "the window is gone"
 
 
-def test_what_environments_do_to_their_config_or_when_they_close_loses_nothing(
+def test_an_environment_may_modify_its_config_and_fail_to_close(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    given = {"length": 2}
-    assert len(rl.train(Greedy, env_config=given, steps=64, **SMALL).episodes) > 0
-    assert given == {"length": 2}
-    assert "close() of Greedy failed" in caplog.text
+    env_config = {"length": 2}
+    assert len(rl.train(PopsConfig, env_config=env_config, steps=64, **SMALL).episodes) > 0
+    assert env_config == {"length": 2}
+    assert "close() of PopsConfig failed" in caplog.text
 
 
 class Fragile(Corridor):
-    """Fails as often as there are files to remove."""
+    """Raises once for each file in a directory."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__()
@@ -138,14 +138,14 @@ class Fragile(Corridor):
         return super().step(action)
 
 
-def test_environments_that_fail_are_made_anew_if_the_config_says_so(tmp_path: pathlib.Path) -> None:
+def test_failed_environments_are_recreated_if_configured(tmp_path: pathlib.Path) -> None:
     (tmp_path / "once").touch()
     config = rl.PPOConfig().environment(Fragile, env_config={"files": tmp_path}).set(**SMALL)
     with config.fault_tolerance(restart_failed_env_runners=True).build_algo() as algo:
         assert algo.train()["num_runner_restarts"] == 1
 
 
-class Deadly(Corridor):
+class Exiting(Corridor):
     def step(self, action: Any) -> Any:
         print("the licence has expired", file=sys.stderr, flush=True)
         os._exit(3)
@@ -158,17 +158,17 @@ class Stuck(Corridor):
         time.sleep(1000)
 
 
-def test_actors(tmp_path: pathlib.Path) -> None:
+def test_runner_actors_get_registered_ids_and_report_crashes_and_timeouts() -> None:
     with zmesh.init("local", num_cpus=1, log_to_driver=False):
-        # An id that only this program knows.
+        # This ID is registered only in the driver.
         gymnasium.register("OnlyHere-v0", entry_point=lambda: Corridor())
         assert len(rl.train("OnlyHere-v0", steps=64, workers=1, **SMALL).episodes) > 0
         with pytest.raises(ActorDiedError, match="the licence has expired"):
-            rl.train(Deadly, workers=1, **SMALL)
+            rl.train(Exiting, workers=1, **SMALL)
         with pytest.raises(GetTimeoutError):
             rl.train(Stuck, workers=1, sample_timeout_s=0.5, **SMALL)
 
 
-def test_a_checkpoint_url_is_not_taken_for_a_local_path():
+def test_a_checkpoint_url_is_rejected_without_showing_its_credentials():
     with pytest.raises(ConfigError, match=r"local directory; got s3://\*\*\*@bucket"):
         rl.RLModule.from_checkpoint("s3://key:secret@bucket/run")

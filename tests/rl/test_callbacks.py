@@ -67,7 +67,7 @@ def test_callbacks_that_cannot_be_combined_are_reported(caplog):
         rl.PPOConfig().callbacks([Recount, Recount])
 
 
-def test_a_second_class_replaces_the_first():
+def test_a_second_callback_class_replaces_the_first():
     config = rl.PPOConfig().callbacks(Recount).callbacks(on_train_result=print)
     assert config.on_episode_step is not None
     config.callbacks(rl.RLlibCallback)

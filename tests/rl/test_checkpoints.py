@@ -22,7 +22,7 @@ def reloaded(folder, **options):
     return rl.Algorithm.from_checkpoint(small_config("PPO", **options).build_algo().save_to_path(folder))
 
 
-def test_values_keep_their_types(tmp_path):
+def test_stored_option_values_keep_their_types(tmp_path):
     values = [
         *({(1, 2): {None: b"\xff"}}, frozenset([1]), range(2, 9, 3), pathlib.Path("a"), np.inf, "given again"),
         *({"__type__": "set"}, collections.OrderedDict(b=1), np.float32(0.1), np.zeros((0, 2), np.int8), np.eye(2)),
@@ -35,7 +35,7 @@ def test_values_keep_their_types(tmp_path):
 
 
 @pytest.mark.parametrize("value", [len, http.HTTPStatus.OK, collections.Counter("a"), np.zeros(100_001)])
-def test_other_values_are_demanded_when_they_are_needed(value, tmp_path):
+def test_a_value_that_cannot_be_stored_raises_an_error_once_it_is_needed(value, tmp_path):
     with pytest.raises(ConfigError, match="env_config="):
         reloaded(tmp_path, env_config={"value": value})
     algo = reloaded(tmp_path, evaluation_config={"env_config": {"value": value}})

@@ -1,4 +1,4 @@
-"""Configs as programs for RLlib write them."""
+"""Configs, built as in RLlib programs."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from zmesh.rl import DefaultModelConfig, DQNConfig, PPOConfig, _options, _types
 from zmesh.rl._options import at_step
 
 
-def test_chains_of_rllib_set_options_and_copies_are_apart() -> None:
+def test_builder_methods_set_options_and_copies_are_independent() -> None:
     config = (
         PPOConfig()
         .api_stack(enable_rl_module_and_learner=True)
@@ -32,7 +32,7 @@ def test_chains_of_rllib_set_options_and_copies_are_apart() -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "given", "text"),
+    ("method", "options", "text"),
     [
         ("training", {"lamda": 1}, "did you mean 'lambda_'"),
         ("training", {"lr": -1}, "lr must be a non-negative number"),
@@ -46,17 +46,17 @@ def test_chains_of_rllib_set_options_and_copies_are_apart() -> None:
         ("rl_module", {"model_config": {"conv_filters": [16, 8, 4]}}, "conv_filters must be"),
     ],
 )
-def test_what_is_wrong_is_said_at_once(method: str, given: dict[str, Any], text: str) -> None:
+def test_an_invalid_option_is_rejected_immediately(method: str, options: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
-        getattr(PPOConfig(), method)(**given)
+        getattr(PPOConfig(), method)(**options)
 
 
-def test_options_of_torch_are_not_for_all_algorithms() -> None:
+def test_dqn_rejects_use_lstm() -> None:
     with pytest.raises(ConfigError, match="use_lstm is supported by PPO but not by DQN"):
         DQNConfig().set(use_lstm=True)
 
 
-def test_a_config_may_hold_what_a_search_is_to_find() -> None:
+def test_a_config_with_a_search_space_cannot_be_built_or_given_to_another_trainable() -> None:
     config = (
         PPOConfig().environment("CartPole-v1").training(lr=tune.grid_search([1e-3, 1e-2]), gamma=tune.uniform(0.9, 1))
     )

@@ -17,7 +17,7 @@ from zmesh.rl._learners.ppo import PPO
 
 
 class RandomTurns(rl.MultiAgentEnv):
-    """Observes, rewards, removes and respawns random agents, and records what each action should be learned from.
+    """Observes, rewards, removes and respawns random agents, and records the transitions that learners should get.
 
     Each observation is a new serial number, in an array that is reused.
     """
@@ -31,11 +31,11 @@ class RandomTurns(rl.MultiAgentEnv):
         self.serials, self.complete, self.totals = serials, complete, totals
         self.arrays = {agent: np.zeros(1, np.float32) for agent in self.possible_agents}
 
-    def some(self, probability):
+    def random_agents(self, probability):
         return [agent for agent in self.possible_agents if self.np_random.random() < probability]
 
     def observe(self):
-        self.seen = {agent: next(self.serials) for agent in self.some(0.5)}
+        self.seen = {agent: next(self.serials) for agent in self.random_agents(0.5)}
         for agent, serial in self.seen.items():
             self.arrays[agent][0] = serial
         return {agent: self.arrays[agent] for agent in self.seen}
@@ -48,9 +48,11 @@ class RandomTurns(rl.MultiAgentEnv):
     def step(self, actions):
         assert actions.keys() == self.seen.keys() - self.finished
         self.open |= {agent: [self.seen[agent], action, 0] for agent, action in actions.items()}
-        rewards = {agent: int(self.np_random.integers(9)) for agent in self.some(0.5) if agent not in self.finished}
+        rewards = {
+            agent: int(self.np_random.integers(9)) for agent in self.random_agents(0.5) if agent not in self.finished
+        }
         self.total += sum(rewards.values())
-        observations, leaving, end = self.observe(), self.some(0.1), self.np_random.random()
+        observations, leaving, end = self.observe(), self.random_agents(0.1), self.np_random.random()
         self.finished = self.finished - self.seen.keys() | set(leaving)
         for agent, step in list(self.open.items()):
             step[2] += rewards.get(agent, 0)
@@ -65,7 +67,7 @@ class RandomTurns(rl.MultiAgentEnv):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_learners_get_each_action_once_with_the_rewards_until_the_next_turn(seed, monkeypatch):
+def test_learners_get_each_action_once_with_the_rewards_up_to_the_next_turn(seed, monkeypatch):
     learned, complete, totals, mapped, learn = [], [], [], [], PPO.learn
 
     def spy(self, fragments, steps):
@@ -90,7 +92,7 @@ def test_learners_get_each_action_once_with_the_rewards_until_the_next_turn(seed
     assert len(set(mapped)) == len(mapped)
 
 
-def test_a_checkpoint_demands_a_mapping_that_varies(tmp_path):
+def test_a_varying_policy_mapping_must_be_passed_again_to_resume_training(tmp_path):
     def mapping(agent, episode):
         return random.choice("ab") if agent else "a"
 
@@ -137,7 +139,7 @@ def test_a_reward_for_an_unknown_agent_causes_a_warning(caplog):
     assert "ignoring the reward for 'team'" in caplog.text
 
 
-def test_a_reward_that_comes_too_late_causes_a_warning(caplog):
+def test_a_reward_for_a_finished_agent_causes_a_warning(caplog):
     rl.train(Repeating(({"a": 0}, {"b": 1}, {"b": True})), steps=64, train_batch_size=32)
     assert "'b' received a reward after it had finished" in caplog.text
 
@@ -157,6 +159,6 @@ def test_a_callback_can_choose_the_policies_of_a_wrapped_pettingzoo_game():
     assert all(5 <= episode.length <= 9 for episode in algo.episodes)
 
 
-def test_training_no_policies_of_a_single_agent_causes_a_warning(caplog):
+def test_policies_to_train_with_a_single_agent_causes_a_warning(caplog):
     small_config("PPO", policies_to_train=[]).build_algo()
     assert "policies_to_train has no effect" in caplog.text

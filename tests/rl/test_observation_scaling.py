@@ -1,4 +1,4 @@
-"""Which features are standardized, and that a checkpoint keeps its choice."""
+"""Which observation features are standardized, and how checkpoints preserve that."""
 
 import os
 import pickle
@@ -70,14 +70,14 @@ def build(space, module=None, **options):
     )
 
 
-def treatment(algo, space):
+def feature_scaling(algo, space):
     """Train once, and return how each feature then reaches the model."""
     algo.train()
     space.seed(1)
     raw = np.array([spaces.flatten(space, space.sample()) for _ in range(100)], np.float32)
-    given = algo._learner._filter(raw)
-    is_standard = (abs(given.mean(0)) < 0.6) & (abs(given.std(0) - 1) < 0.4)
-    kinds = [(given == raw).all(0), np.isclose(given, raw / 255).all(0), is_standard]
+    filtered = algo._learner._filter(raw)
+    is_standard = (abs(filtered.mean(0)) < 0.6) & (abs(filtered.std(0) - 1) < 0.4)
+    kinds = [(filtered == raw).all(0), np.isclose(filtered, raw / 255).all(0), is_standard]
     return np.select(kinds, ["raw", "pixels", "standard"], "other").tolist()
 
 
@@ -88,13 +88,13 @@ def test_each_leaf_is_scaled_by_its_own_space(seed, is_custom):
     inner = spaces.Dict([(key, LEAVES[key][0]) for key in keys[seed:]])
     space = spaces.Tuple([*(spaces.Dict({key: LEAVES[key][0]}) for key in keys[:seed]), inner])
     expected = [LEAVES[key][1 + is_custom] for key in keys for _ in range(spaces.flatdim(LEAVES[key][0]))]
-    assert treatment(build(space, model() if is_custom else None), space) == expected
+    assert feature_scaling(build(space, model() if is_custom else None), space) == expected
 
 
 def test_a_mask_does_not_count_as_a_feature_and_is_never_standardized():
     space = spaces.Dict(action_mask=spaces.MultiBinary(2), x=spaces.Box(900, 1100, (4,), np.float32))
-    assert treatment(build(space), space) == ["raw"] * 6
-    assert treatment(build(space, observation_filter="MeanStdFilter"), space) == ["raw"] * 2 + ["standard"] * 4
+    assert feature_scaling(build(space), space) == ["raw"] * 6
+    assert feature_scaling(build(space, observation_filter="MeanStdFilter"), space) == ["raw"] * 2 + ["standard"] * 4
 
 
 def first_is_index(self, x):
@@ -129,31 +129,31 @@ def rejects_fractions(self, x):
     ],
 )
 def test_a_custom_model_gets_the_original_values_that_it_interprets(space, prepare, raw):
-    assert treatment(build(space, model(prepare)), space) == ["raw"] * raw + ["standard"] * (6 - raw)
+    assert feature_scaling(build(space, model(prepare)), space) == ["raw"] * raw + ["standard"] * (6 - raw)
 
 
 def test_bytes_that_are_not_standardized_stay_between_0_and_1():
-    assert treatment(build(BYTES, model(first_is_index)), BYTES) == ["pixels"] + ["standard"] * 5
+    assert feature_scaling(build(BYTES, model(first_is_index)), BYTES) == ["pixels"] + ["standard"] * 5
 
 
 def test_a_custom_model_gets_an_image_within_a_dict_unchanged():
     space = spaces.Dict(camera=LEAVES["camera"][0])
-    assert set(treatment(build(space, model(lambda self, x: x.flip(1).cumsum(1) / 255)), space)) == {"raw"}
+    assert set(feature_scaling(build(space, model(lambda self, x: x.flip(1).cumsum(1) / 255)), space)) == {"raw"}
 
 
-@pytest.mark.parametrize(("given", "warnings"), [("auto", 1), ("MeanStdFilter", 0), ("NoFilter", 0)])
-def test_standardizing_for_a_custom_model_is_reported_unless_it_was_asked_for(given, warnings, caplog):
-    from zmesh.rl._unused_options import warn_once  # earlier releases import this file too
+@pytest.mark.parametrize(("mode", "warnings"), [("auto", 1), ("MeanStdFilter", 0), ("NoFilter", 0)])
+def test_standardizing_for_a_custom_model_is_reported_unless_it_was_asked_for(mode, warnings, caplog):
+    from zmesh.rl._unused_options import warn_once  # this file must also be importable with earlier releases
 
     warn_once.cache_clear()
-    build(SENSORS, model(), observation_filter=given).train()
+    build(SENSORS, model(), observation_filter=mode).train()
     assert caplog.text.count("6 features are standardized") == warnings
 
 
-def test_an_explicit_filter_spares_only_indexes():
+def test_an_explicit_filter_standardizes_all_but_index_features():
     module = model(lambda self, x: first_is_index(self, x) / 2)
     algo = build(SENSORS, module, observation_filter="MeanStdFilter")
-    assert treatment(algo, SENSORS) == ["raw"] + ["standard"] * 5
+    assert feature_scaling(algo, SENSORS) == ["raw"] + ["standard"] * 5
 
 
 @pytest.mark.parametrize(("divisor", "warnings"), [(2, 1), (1000, 0)])
@@ -194,7 +194,7 @@ def save_all(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", ["7d573ba2", "c5f72b68", None])
-def test_a_checkpoint_keeps_its_outputs_and_its_choice(commit, tmp_path):
+def test_a_checkpoint_of_any_release_keeps_its_outputs_and_its_filter(commit, tmp_path):
     if commit is None:
         save_all(tmp_path)
     else:
@@ -208,7 +208,7 @@ def test_a_checkpoint_keeps_its_outputs_and_its_choice(commit, tmp_path):
         algo.restore_from_path(path)
         np.testing.assert_allclose(outputs(algo, space), expected, rtol=1e-5, err_msg=path)
         algo.train()
-        again = build(space, module)
-        again.restore_from_path(algo.save_to_path(tmp_path / "again"))
-        assert again._learner._filter._is_on == is_on, path
-        np.testing.assert_array_equal(outputs(again, space), outputs(algo, space))
+        restored = build(space, module)
+        restored.restore_from_path(algo.save_to_path(tmp_path / "again"))
+        assert restored._learner._filter._is_on == is_on, path
+        np.testing.assert_array_equal(outputs(restored, space), outputs(algo, space))

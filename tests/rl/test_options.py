@@ -63,11 +63,11 @@ CONTEXTS = {  # {option: the options of both runs}
     "target_network_update_freq": {"tau": 0.5},
 }
 IGNORED = {"circular_buffer_num_batches": 9, "circular_buffer_iterations_per_batch": 9}
-OWN_TESTS = {
+DEDICATED_TESTS = {
     "test_spaces_and_rendering_reach_the_environment": "observation_space action_space render_env",
     "test_an_iteration_lasts_for_the_minimum_time": "min_time_s_per_iteration",
     "test_learning_continues_without_a_stored_buffer": "store_buffer_in_checkpoints",
-    "test_environments_that_fail_are_made_anew": "restart_failed_env_runners",
+    "test_failed_environments_are_recreated": "restart_failed_env_runners",
     "test_runners_have_indices_and_resources": "num_env_runners evaluation_num_env_runners num_cpus_per_env_runner",
     "test_runners_have_indices_and_resources_and_close": "num_gpus_per_env_runner",
     "test_parallel_evaluation_uses_the_previous_policy": "evaluation_parallel_to_training",
@@ -79,9 +79,9 @@ OWN_TESTS = {
 
 def test_every_option_is_covered():
     options = {name for algo in ALGORITHMS for name in config_of(algo).known}
-    assert options == {*EFFECTS, *IGNORED, *" ".join(OWN_TESTS.values()).split()}
+    assert options == {*EFFECTS, *IGNORED, *" ".join(DEDICATED_TESTS.values()).split()}
     tests = "".join(path.read_text() for path in pathlib.Path(__file__).parent.glob("test_*.py"))
-    assert [name for name in OWN_TESTS if f"def {name}" not in tests] == []
+    assert [name for name in DEDICATED_TESTS if f"def {name}" not in tests] == []
 
 
 def outcome(algo, **options):
@@ -161,7 +161,7 @@ def test_no_builder_method_swallows_an_argument(caplog):
     assert "enable_rl_module_and_learner=False has no effect" in caplog.text
 
 
-def test_defaults_that_depend_on_what_was_given(caplog):
+def test_some_defaults_depend_on_other_options(caplog):
     assert rl.DQNConfig().rl_module({"fcnet_activation": "tanh"}).fcnet_activation == "tanh"
     assert rl.PPOConfig().rl_module(rl.DefaultModelConfig()).fcnet_activation == "tanh"
     assert not caplog.messages
@@ -184,18 +184,18 @@ def test_env_config_is_merged_deeply_and_never_shared(caplog):
 
 
 def test_spaces_and_rendering_reach_the_environment():
-    made = []
+    created = []
 
     def make(config, render_mode=None):
-        made.append((Drift(config), render_mode))
-        return made[-1][0]
+        created.append((Drift(config), render_mode))
+        return created[-1][0]
 
-    given = {"observation_space": spaces.Box(-5, 5, (2, 3)), "action_space": spaces.Discrete(7)}
-    with small_config("PPO", make, render_env=True, **given).build_algo() as algo:
+    overrides = {"observation_space": spaces.Box(-5, 5, (2, 3)), "action_space": spaces.Discrete(7)}
+    with small_config("PPO", make, render_env=True, **overrides).build_algo() as algo:
         algo.train()
     assert outputs(algo).shape[-1] == 7
-    assert [mode for _, mode in made] == [None, "human", None]
-    assert made[-1][0].observation_space == given["observation_space"]
+    assert [mode for _, mode in created] == [None, "human", None]
+    assert created[-1][0].observation_space == overrides["observation_space"]
 
 
 def test_an_iteration_lasts_for_the_minimum_time(monkeypatch):
@@ -226,7 +226,7 @@ def test_the_seed_covers_global_generators_without_changing_them():
 @pytest.mark.parametrize("algo", ["PPO", "APPO", "IMPALA"])
 @pytest.mark.parametrize("runners", [0, 1])
 @pytest.mark.parametrize(("epochs", "minibatch"), [(1, 50), (1, 10), (3, 50)])
-def test_a_correction_either_changes_more_than_rounding_or_warns(algo, runners, epochs, minibatch, caplog):
+def test_clipping_kl_and_vtrace_options_either_have_an_effect_or_warn(algo, runners, epochs, minibatch, caplog):
     def learn(**options):
         caplog.clear()
         options |= {"num_env_runners": runners, "num_epochs": epochs, "minibatch_size": minibatch, "lr": 0.01}
@@ -239,7 +239,7 @@ def test_a_correction_either_changes_more_than_rounding_or_warns(algo, runners, 
     if algo != "PPO":
         changes |= {"vtrace": False, "vtrace_clip_rho_threshold": 5}
     with zmesh.testing.mesh():
-        usual = learn()
+        default_outputs = learn()
         for name, value in changes.items():
-            has_effect = np.abs(learn(**{name: value}) - usual).max() > 1e-4
+            has_effect = np.abs(learn(**{name: value}) - default_outputs).max() > 1e-4
             assert has_effect != (f"{name} has no effect" in caplog.text), name

@@ -49,7 +49,7 @@ def config_for(env, **env_config):
     return config.training(train_batch_size=64, minibatch_size=64, num_epochs=1)
 
 
-def test_many_actions_float64_observations_and_no_learning_rate(caplog):
+def test_many_actions_float64_observations_and_a_zero_learning_rate_are_accepted(caplog):
     with config_for(Board, actions=4672).training(lr=0).build_algo() as algo:
         assert algo.train()["env_runners"]["episode_return_mean"] == 1
     assert "action_mask" not in caplog.text
@@ -72,7 +72,7 @@ def test_training_continues_after_an_environment_has_raised(tmp_path, runners):
         assert algo.train()["env_runners"]["episode_return_mean"] == 1
 
 
-def test_a_policy_is_saved_under_any_name_and_joins_another_team(tmp_path, caplog):
+def test_a_policy_with_a_slash_in_its_name_is_restored_into_another_set_of_policies(tmp_path, caplog):
     def team(*names):
         mapping = dict(zip("ab", names, strict=True))
         return config_for(Pair).multi_agent(policies=names, policy_mapping_fn=lambda agent, _: mapping[agent])
@@ -100,7 +100,7 @@ def test_layers_that_need_training_mode_get_a_warning(caplog):
     assert "BatchNorm1d and Dropout" in caplog.text
 
 
-def test_an_evaluation_config_that_cannot_reach_an_instance_gets_a_warning(caplog):
+def test_an_evaluation_env_config_for_an_env_instance_gets_a_warning(caplog):
     config = config_for(Board()).evaluation(evaluation_config={"env_config": {"allowed": 0}}, evaluation_duration=1)
     with config.build_algo() as algo:
         algo.evaluate()

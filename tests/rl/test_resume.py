@@ -64,7 +64,7 @@ def test_a_resumed_run_equals_the_original(algo, seed, tmp_path):
         resumed = rl.Algorithm.from_checkpoint(tmp_path, rl_module_spec=config.get("rl_module_spec"))
     else:
         resumed = config.build_algo()
-        resumed.train()  # nothing of this may remain
+        resumed.train()  # restoring must discard all of this state
         resumed.restore_from_path(tmp_path)
     with original, resumed:
         assert resumed.config.env_config == config.env_config, "the environment differs"

@@ -54,12 +54,12 @@ def trained(config, iterations=1, start=None):
 )
 def test_several_learners_make_the_same_update_as_one(algo, count, options):
     config = small_config(algo, **options)
-    expected, alone = trained(config)
+    expected, single_result = trained(config)
     assert np.abs(expected - outputs(config.build_algo())).max() > 1e-3
-    actual, shared = trained(config.learners(num_learners=count))
+    actual, group_result = trained(config.learners(num_learners=count))
     np.testing.assert_allclose(actual, expected, atol=1e-5)
-    for name, metrics in alone["learners"].items():
-        assert shared["learners"][name] == pytest.approx(metrics, rel=1e-3, abs=1e-5)
+    for name, metrics in single_result["learners"].items():
+        assert group_result["learners"][name] == pytest.approx(metrics, rel=1e-3, abs=1e-5)
 
 
 def test_the_torch_networks_that_sac_uses_on_a_gpu_match_the_numpy_ones():
@@ -69,7 +69,7 @@ def test_the_torch_networks_that_sac_uses_on_a_gpu_match_the_numpy_ones():
     np.testing.assert_allclose(actual, expected, atol=1e-4)
 
 
-def watched(on_forward):
+def hooked_module(on_forward):
     """Return an `rl_module_spec` that calls a function with the number of rows of each pass in a learner actor."""
 
     def hook(module, inputs):
@@ -93,32 +93,34 @@ def test_a_learner_that_is_killed_during_an_update_loses_nothing(algo, rank, opt
             if (tmp_path / "passes").stat().st_size == 10:
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    config = small_config(algo, rl_module_spec=watched(die_once), num_learners=2, **options)
+    config = small_config(algo, rl_module_spec=hooked_module(die_once), num_learners=2, **options)
     start = config.build_algo().save_to_path(tmp_path / "start")
-    (actual, killed), (expected, spared) = (trained(config, 2, start) for _ in range(2))
-    assert (killed["num_learner_restarts"], spared["num_learner_restarts"]) == (1, 0)
+    (actual, killed), (expected, undisturbed) = (trained(config, 2, start) for _ in range(2))
+    assert (killed["num_learner_restarts"], undisturbed["num_learner_restarts"]) == (1, 0)
     assert (actual == expected).all()
 
 
 def test_errors_of_learners_are_raised_and_release_their_resources():
     with pytest.raises(ZeroDivisionError):
-        trained(small_config("PPO", rl_module_spec=watched(lambda rows: 1 / int(os.environ["RANK"])), num_learners=2))
+        trained(
+            small_config("PPO", rl_module_spec=hooked_module(lambda rows: 1 / int(os.environ["RANK"])), num_learners=2)
+        )
     with pytest.raises(ActorDiedError):
-        trained(small_config("PPO", rl_module_spec=watched(lambda rows: os._exit(1)), num_learners=1))
+        trained(small_config("PPO", rl_module_spec=hooked_module(lambda rows: os._exit(1)), num_learners=1))
     with pytest.raises(PlacementGroupUnschedulableError, match="cannot fit num_learners=3"):
         trained(small_config("PPO", num_learners=3, num_gpus_per_learner=1))
-    small_config("PPO", num_learners=1, num_cpus_per_learner=1).build_algo().train()  # and never stopped
+    small_config("PPO", num_learners=1, num_cpus_per_learner=1).build_algo().train()  # dropped without stop()
     until(lambda: zmesh.available_resources().get("CPU") == 3)
 
 
 @pytest.mark.parametrize(("name", "rows"), [("train_batch_size", 10), ("train_batch_size_per_learner", 20)])
 def test_learners_get_their_own_gpus_and_their_share_of_the_batch(name, rows, tmp_path):
-    def note(count):
+    def record(count):
         device = fake_gpu_driver.devices()[int(os.environ["LOCAL_RANK"])]
         resources = zmesh.get_runtime_context().get_assigned_resources()
         (tmp_path / device).write_text(json.dumps([count, zmesh.get_gpu_ids(), resources]))
 
-    config = small_config("DQN", rl_module_spec=watched(note), training_intensity=0.1, **{name: 20})
+    config = small_config("DQN", rl_module_spec=hooked_module(record), training_intensity=0.1, **{name: 20})
     trained(config.learners(num_learners=2, num_cpus_per_learner=0.5, num_gpus_per_learner=1))
     for device in ("GPU-aa", "GPU-bb"):
         assert json.loads((tmp_path / device).read_text()) == [rows, [device], {"CPU": 0.5, "GPU": 1}]
@@ -186,11 +188,11 @@ def test_one_stuck_runner_times_out_while_the_others_deliver(tmp_path):
 
 @pytest.mark.parametrize("max_lag", [1, 10**9])
 def test_stale_samples_are_dropped(max_lag, tmp_path):
-    def note(env_runner, metrics_logger):
+    def record(env_runner, metrics_logger):
         metrics_logger.log_value("runner", env_runner.worker_index, reduce="max")
 
     config = small_config("APPO", Gated, {"gate": tmp_path / "gate"}, num_env_runners=2, max_lag=max_lag)
-    with config.callbacks(on_episode_step=note).build_algo() as algo:
+    with config.callbacks(on_episode_step=record).build_algo() as algo:
         for _ in range(6):
             algo.train()
         (tmp_path / "gate").touch()
@@ -206,7 +208,7 @@ def test_a_trial_with_one_learner_needs_no_further_cpu(cpus, tmp_path):
     assert result.error is None
 
 
-def test_a_task_that_holds_the_gpus_is_its_own_learner():
+def test_a_task_that_holds_the_gpus_learns_in_its_own_process():
     config = small_config("PPO", num_learners=1, num_gpus_per_learner=1)
-    with pytest.raises(ConfigError, match="torch cannot find a GPU"):  # it does not accept the fake ones
+    with pytest.raises(ConfigError, match="torch cannot find a GPU"):  # torch does not see the fake GPUs
         zmesh.get(zmesh.remote(num_gpus=2)(lambda: config.build_algo().train()).remote(), timeout=120)

@@ -57,9 +57,9 @@ def two_policies(function, **options):
 
 
 @pytest.mark.parametrize("names", ["ba", "baab"])
-def test_a_mapping_that_runs_out_keeps_its_first_results(names):
-    left = iter(names)
-    with two_policies(lambda agent, episode: next(left)) as algo:
+def test_a_policy_mapping_that_runs_out_of_results_keeps_its_first_assignment(names):
+    remaining = iter(names)
+    with two_policies(lambda agent, episode: next(remaining)) as algo:
         algo.train()
         assert algo._policy_agents == {"a": (1,), "b": (0,)}
 
@@ -83,7 +83,7 @@ def test_only_a_mapping_that_varies_without_the_episode_gets_a_warning(caplog):
 def test_a_mapping_and_a_model_need_not_be_picklable():
     pytest.importorskip("torch", reason=".ci/run installs it")
     lock = threading.Lock()
-    options = {"rl_module_spec": lambda *both: lock and random_features(*both), "num_learners": 1}
+    options = {"rl_module_spec": lambda *env_spaces: lock and random_features(*env_spaces), "num_learners": 1}
     with zmesh.init("local", num_cpus=1):
         with two_policies(lambda agent, episode: lock and "ab"[agent], num_env_runners=1) as algo:
             assert algo.train()["learners"].keys() == {"a", "b"}
@@ -124,7 +124,7 @@ def test_a_parallel_environment_that_omits_an_observation_gets_a_warning(observe
 
 
 @pytest.mark.parametrize("seed", [0, None])
-def test_training_leaves_the_generators_of_the_program_alone(seed):
+def test_training_does_not_disturb_the_global_random_generators(seed):
     torch = pytest.importorskip("torch", reason=".ci/run installs it")
 
     def numbers(between):

@@ -1,4 +1,4 @@
-"""A VecEnv gives what gymnasium's own vector gives, and Stable-Baselines3 learns with it."""
+"""VecEnv matches Gymnasium's SyncVectorEnv, and works with Stable-Baselines3."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -24,46 +24,46 @@ def mesh() -> Iterator[None]:
         yield
 
 
-class Talking(Corridor):
+class NestedCorridor(Corridor):
     """Has nested observations, and infos of all kinds."""
 
     observation_space = gymnasium.spaces.Dict(at=Corridor.observation_space, even=gymnasium.spaces.Discrete(2))
 
-    def seen(self) -> Any:
-        return {"at": super().seen(), "even": self.steps % 2}
+    def observe(self) -> Any:
+        return {"at": super().observe(), "even": self.steps % 2}
 
     def step(self, action: Any) -> Any:
         observation, reward, terminated, truncated, _ = super().step(action)
-        info = {"name": f"{self.at}", "inner": {"at": self.at}} if self.at == 2 else {}
+        info = {"name": f"{self.position}", "inner": {"at": self.position}} if self.position == 2 else {}
         return observation, reward, terminated, truncated, info
 
 
-def equal(one: Any, other: Any) -> bool:
-    """Compare nested dicts of arrays, of which some hold dicts."""
-    if isinstance(one, dict):
-        return one.keys() == other.keys() and all(equal(one[name], other[name]) for name in one)
-    if isinstance(one, np.ndarray) and one.dtype.kind == "O":
-        return len(one) == len(other) and all(map(equal, one, other))
-    return getattr(one, "dtype", None) == getattr(other, "dtype", None) and np.array_equal(one, other)
+def equal(actual: Any, expected: Any) -> bool:
+    """Compare nested dicts of arrays, including object arrays that contain dicts."""
+    if isinstance(actual, dict):
+        return actual.keys() == expected.keys() and all(equal(actual[name], expected[name]) for name in actual)
+    if isinstance(actual, np.ndarray) and actual.dtype.kind == "O":
+        return len(actual) == len(expected) and all(map(equal, actual, expected))
+    return getattr(actual, "dtype", None) == getattr(expected, "dtype", None) and np.array_equal(actual, expected)
 
 
 @pytest.mark.parametrize("mode", ["NextStep", "SameStep"])
-@pytest.mark.parametrize("env", ["CartPole-v1", Talking])
-def test_it_is_equal_to_the_vector_of_gymnasium(env: Any, mode: str) -> None:
+@pytest.mark.parametrize("env", ["CartPole-v1", NestedCorridor])
+def test_vec_env_matches_sync_vector_env(env: Any, mode: str) -> None:
     make = (lambda: gymnasium.make(env)) if isinstance(env, str) else env
     expected = gymnasium.vector.SyncVectorEnv([make] * 5, autoreset_mode=mode)
-    found = VecEnv([make] * 5, num_workers=2, autoreset_mode=mode)
-    assert found.observation_space == expected.observation_space
-    assert equal(found.reset(seed=3)[0], expected.reset(seed=3)[0])
+    actual = VecEnv([make] * 5, num_workers=2, autoreset_mode=mode)
+    assert actual.observation_space == expected.observation_space
+    assert equal(actual.reset(seed=3)[0], expected.reset(seed=3)[0])
     expected.action_space.seed(0)
     for _ in range(300):
         actions = expected.action_space.sample()
-        for one, other in zip(found.step(actions), expected.step(actions), strict=True):
-            assert equal(one, other)
-    found.close()
+        for actual_part, expected_part in zip(actual.step(actions), expected.step(actions), strict=True):
+            assert equal(actual_part, expected_part)
+    actual.close()
 
 
-def test_attributes_are_those_of_the_environments_and_some_can_be_reset() -> None:
+def test_get_attr_set_attr_and_reset_mask_reach_the_right_environments() -> None:
     envs = VecEnv(Corridor, 4, num_workers=3, env_config={"length": 2}, autoreset_mode="Disabled")
     envs.reset()
     assert envs.get_attr("length") == (2,) * 4
@@ -85,7 +85,7 @@ class Jammed(Corridor):
         raise RuntimeError("the motor is jammed")
 
 
-def test_an_error_of_an_environment_is_raised_as_it_is() -> None:
+def test_an_environment_exception_keeps_its_type() -> None:
     envs = VecEnv(Jammed, 2)
     envs.reset()
     with pytest.raises(RuntimeError, match="the motor is jammed"):
@@ -93,10 +93,10 @@ def test_an_error_of_an_environment_is_raised_as_it_is() -> None:
     envs.close()
 
 
-def test_stable_baselines3_learns_with_it() -> None:
+def test_stable_baselines3_trains_on_a_vec_env() -> None:
     sb3 = pytest.importorskip("stable_baselines3", reason=".ci/run installs it")
     envs = VecEnv("CartPole-v1", 4, num_workers=2, seed=0).sb3()
     model = sb3.PPO("MlpPolicy", envs, n_steps=64, batch_size=64, n_epochs=1, seed=0, device="cpu").learn(512)
     assert len(model.ep_info_buffer) > 5
-    assert 8 < np.mean([one["r"] for one in model.ep_info_buffer]) < 60
+    assert 8 < np.mean([info["r"] for info in model.ep_info_buffer]) < 60
     envs.close()

@@ -11,7 +11,7 @@ from zmesh import train
 
 
 def count(config: dict[str, Any]) -> list[int]:
-    """Report the steps from the last checkpoint on; ranks or hosts are killed from outside or by `kill`."""
+    """Report each step after the latest checkpoint. `config["kill"]` is the (rank, step) at which a rank dies once."""
     context, checkpoint = train.get_context(), train.get_checkpoint()
     first = checkpoint.to_dict()["step"] + 1 if checkpoint is not None else 0
     for step in range(first, config["steps"]):
@@ -21,7 +21,6 @@ def count(config: dict[str, Any]) -> list[int]:
         log.write_text(f"{os.getpid()} {zmesh.get_runtime_context().get_node_id()}")
         saved = train.Checkpoint.from_dict({"step": step}) if context.get_world_rank() == 0 else None
         train.report({"step": step, "size": context.get_world_size()}, checkpoint=saved)
-        while (waits := pathlib.Path(config["log"], f"wait-{step}")).exists():
+        while pathlib.Path(config["log"], f"wait-{step}").exists():
             time.sleep(0.01)
-        del waits
     return [first, context.get_world_size()]

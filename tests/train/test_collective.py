@@ -61,7 +61,7 @@ def compare_with_numpy(name):
     return rank
 
 
-def test_overlapping_groups_compute_what_numpy_does(members, capfd):
+def test_overlapping_groups_match_numpy(members, capfd):
     collective.create_collective_group(members, 3, [2, 0, 1], "gloo", "all", 100_000)
     collective.create_collective_group(members[1:], 2, [0, 1], "GLOO", "pair")
     assert on_all(members, compare_with_numpy, "all") == [2, 0, 1]
@@ -74,7 +74,7 @@ def test_overlapping_groups_compute_what_numpy_does(members, capfd):
     assert capfd.readouterr().err == ""
 
 
-def test_a_name_is_reused_at_once(members):
+def test_a_group_name_can_be_reused_immediately(members):
     def cycle(rank):
         for _ in range(8):
             collective.init_collective_group(3, rank, "gloo", "reused", 100_000)
@@ -84,11 +84,11 @@ def test_a_name_is_reused_at_once(members):
     zmesh.get([member.call.remote(cycle, rank) for rank, member in enumerate(members)], timeout=200)
 
 
-def assert_survivors_fail_and_regroup(survivors, lose):
+def assert_survivors_fail_and_regroup(survivors, lose_rank_zero):
     """Rank 0 is lost while rank 1 is in a barrier, and rank 2 waits for rank 1."""
     calls = [survivors[0].call.remote(collective.barrier)]
     calls.append(survivors[1].call.remote(lambda: collective.recv(np.zeros(1), 1)))
-    lose()
+    lose_rank_zero()
     for call in calls:
         with pytest.raises(RuntimeError, match="group 'default' has failed"):
             zmesh.get(call, timeout=120)
@@ -97,7 +97,7 @@ def assert_survivors_fail_and_regroup(survivors, lose):
     on_all(survivors, compare_with_numpy, "default")
 
 
-def test_a_killed_member(members):
+def test_survivors_of_a_killed_member_fail_and_can_regroup(members):
     collective.create_collective_group(members, 3, range(3), "gloo")
     assert_survivors_fail_and_regroup(members[1:], lambda: zmesh.kill(members[0]))
     for member in members:
@@ -105,23 +105,23 @@ def test_a_killed_member(members):
     until(lambda: not zmesh.util.list_named_actors())
 
 
-def test_a_host_that_stops_without_closing_its_connections(nodes):  # noqa: F811
+def test_survivors_of_a_frozen_host_fail_and_can_regroup(nodes):  # noqa: F811
     first, second = nodes.start(num_cpus=2), nodes.start(resources={"far": 1})
     nodes.await_members(first, 2)
     zmesh.init(first.name)
-    far = Member.options(resources={"far": 1}).remote()
-    pids = [*on_all([far], os.getpid), second.pid]
-    near = [Member.remote(), Member.remote()]
-    collective.create_collective_group([far, *near], 3, range(3), "gloo")
-    on_all([far, *near], compare_with_numpy, "default")
+    remote_member = Member.options(resources={"far": 1}).remote()
+    pids = [*on_all([remote_member], os.getpid), second.pid]
+    local_members = [Member.remote(), Member.remote()]
+    collective.create_collective_group([remote_member, *local_members], 3, range(3), "gloo")
+    on_all([remote_member, *local_members], compare_with_numpy, "default")
     try:
-        assert_survivors_fail_and_regroup(near, lambda: [os.kill(pid, signal.SIGSTOP) for pid in pids])
+        assert_survivors_fail_and_regroup(local_members, lambda: [os.kill(pid, signal.SIGSTOP) for pid in pids])
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
 
 
-def test_mistakes_are_named(members):
+def test_invalid_calls_raise_descriptive_errors(members):
     with pytest.raises(RuntimeError, match=r"ranks \[1\] did not join within 0.1 s"):
         collective.init_collective_group(2, 0, "gloo", gloo_timeout=100)
     with pytest.raises((RuntimeError, ValueError), match="distinct ranks"):

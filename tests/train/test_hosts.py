@@ -1,4 +1,4 @@
-"""A training run whose program loses its host, with the disk: another host goes on."""
+"""Training runs survive the loss of the driver's host and its disk, and the draining of a rank's host."""
 
 import os
 import pathlib
@@ -27,7 +27,7 @@ from zmesh.tune._storage import backups
 node, go, results = sys.argv[1:]
 backups.DISCOVERY_INTERVAL_S = float("inf")
 
-class KeepFromStep4:
+class BackUpFromStep4:
     def after_report(self, run_context, metrics, checkpoint):
         if metrics[0]["step"] == 4:
             backups.DISCOVERY_INTERVAL_S = 0.1
@@ -44,20 +44,25 @@ def loop():
 
 zmesh.init(node)
 scaling = train.ScalingConfig(num_workers=(1, 3))
-run = train.RunConfig(name="run", storage_path=results, callbacks=[KeepFromStep4()])
+run = train.RunConfig(name="run", storage_path=results, callbacks=[BackUpFromStep4()])
 result = train.DataParallelTrainer(loop, scaling_config=scaling, run_config=run).fit()
-print(result.return_value, [one["step"] for one in result.reports] == list(range(20)))
+print(result.return_value, [metrics["step"] for metrics in result.reports] == list(range(20)))
 """
 
 
-def is_kept(folder: pathlib.Path, count: int) -> bool:
-    """Return whether the other hosts know of so many checkpoints. Then they have the files of each."""
-    found = [one.get(0, {}) for one in kept_by_others(folder / "results" / "run")]
-    assert all(checkpoint.is_shared for one in found for checkpoint in one.values())
-    return all(len(one) == count for one in found)
+def start_driver(folder: pathlib.Path, node: str) -> "subprocess.Popen[str]":
+    command = [sys.executable, str(folder / "program.py"), node, str(folder / "go"), str(folder / "results")]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-def test_the_host_of_the_program_dies_with_its_disk_and_another_goes_on(
+def is_backed_up(folder: pathlib.Path, count: int) -> bool:
+    """Return whether each backup holds `count` checkpoints, and assert that it has their files."""
+    backups = [backup.get(0, {}) for backup in kept_by_others(folder / "results" / "run")]
+    assert all(checkpoint.is_shared for backup in backups for checkpoint in backup.values())
+    return all(len(backup) == count for backup in backups)
+
+
+def test_a_run_resumes_on_another_host_after_losing_the_driver_and_its_disk(
     nodes: Nodes,  # noqa: F811
     tmp_path: pathlib.Path,
 ) -> None:
@@ -67,42 +72,38 @@ def test_the_host_of_the_program_dies_with_its_disk_and_another_goes_on(
         nodes.await_members(node, 3)
     (tmp_path / "program.py").write_text(PROGRAM)
 
-    def program(node: str) -> "subprocess.Popen[str]":
-        command = [sys.executable, str(tmp_path / "program.py"), node, str(tmp_path / "go"), str(tmp_path / "results")]
-        return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-
-    first = program(nodes.all[0].name)
+    first = start_driver(tmp_path, nodes.all[0].name)
     with zmesh.init(nodes.all[1].name):
-        until(lambda: is_kept(tmp_path, 5))  # they begin when the first five are files, which go with the disk
+        # Backups start only after the first five checkpoints have been written to the disk that will be lost.
+        until(lambda: is_backed_up(tmp_path, 5))
         (tmp_path / "go-5").touch()
-        until(lambda: is_kept(tmp_path, 10))  # they hear of the others as long as these are objects
+        until(lambda: is_backed_up(tmp_path, 10))  # the next five are backed up while they are still objects
     os.kill(nodes.all[0].pid, signal.SIGKILL)
     first.kill()
     first.communicate()
     nodes.await_members(nodes.all[1], 2)
     shutil.rmtree(tmp_path / "results")
     (tmp_path / "go-10").touch()
-    output, _ = program(nodes.all[1].name).communicate()
+    output, _ = start_driver(tmp_path, nodes.all[1].name).communicate()
     assert output == "10 True\n"
 
 
-def test_older_checkpoints_outlive_the_hosts_of_two_programs(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_older_checkpoints_survive_the_loss_of_two_successive_driver_hosts(
+    nodes: Nodes,  # noqa: F811
+    tmp_path: pathlib.Path,
+) -> None:
     for _ in range(3):
         nodes.start()
     for node in nodes.all:
         nodes.await_members(node, 3)
     text = PROGRAM.replace('float("inf")', "0.1").replace("print(result.return_value,", "print(READ,")
-    read = '[one.to_dict()["step"] for one, _ in result.best_checkpoints] == list(range(20))'
+    read = '[saved.to_dict()["step"] for saved, _ in result.best_checkpoints] == list(range(20))'
     (tmp_path / "program.py").write_text(text.replace("READ", read))
 
-    def program(node: str) -> "subprocess.Popen[str]":
-        command = [sys.executable, str(tmp_path / "program.py"), node, str(tmp_path / "go"), str(tmp_path / "results")]
-        return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-
     for node, count in zip(nodes.all[:2], (5, 10), strict=True):
-        running = program(node.name)
+        running = start_driver(tmp_path, node.name)
         with zmesh.init(nodes.all[2].name):
-            until(lambda count=count: is_kept(tmp_path, count))
+            until(lambda count=count: is_backed_up(tmp_path, count))
         os.kill(node.pid, signal.SIGKILL)
         running.kill()
         running.communicate()
@@ -111,7 +112,7 @@ def test_older_checkpoints_outlive_the_hosts_of_two_programs(nodes: Nodes, tmp_p
         (tmp_path / f"go-{count}").touch()
         nodes.start(join=[lifecycle.parse_address(nodes.all[2].address)])
         nodes.await_members(nodes.all[2], 3)
-    assert program(nodes.all[2].name).communicate()[0] == "True True\n"
+    assert start_driver(tmp_path, nodes.all[2].name).communicate()[0] == "True True\n"
 
 
 @pytest.mark.parametrize("limit", [0, 1])

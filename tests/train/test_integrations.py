@@ -63,13 +63,13 @@ def test_a_lightning_module_trains_in_two_ranks_and_reports_each_epoch() -> None
 
     result = TorchTrainer(loop, scaling_config=TWO).fit()
     assert result.return_value == 2
-    assert [one["epoch"] for one in result.reports] == [0, 1, 2]
+    assert [metrics["epoch"] for metrics in result.reports] == [0, 1, 2]
     assert result.metrics["step"] == 3 * 4, "each rank has half of the eight batches"
     assert result.checkpoint is not None
     assert os.listdir(result.checkpoint.path) == ["checkpoint.ckpt"]
 
 
-def test_the_trainer_of_transformers_finds_its_ranks_and_reports_when_it_saves(tmp_path: pathlib.Path) -> None:
+def test_a_transformers_trainer_runs_distributed_and_reports_when_it_saves(tmp_path: pathlib.Path) -> None:
     transformers = pytest.importorskip("transformers")
     pytest.importorskip("accelerate")
 
@@ -82,7 +82,7 @@ def test_the_trainer_of_transformers_finds_its_ranks_and_reports_when_it_saves(t
             return {"loss": (self.layer(x) - labels).square().mean()}
 
     class Batches:
-        """As `iter_torch_batches` of a dataset returns them."""
+        """An iterable of batches, like the result of `iter_torch_batches`."""
 
         def __iter__(self) -> Iterator[dict[str, Any]]:
             x = torch.arange(4.0).reshape(-1, 1)
@@ -108,24 +108,27 @@ def test_the_trainer_of_transformers_finds_its_ranks_and_reports_when_it_saves(t
 
     result = TorchTrainer(loop, scaling_config=TWO).fit()
     assert result.return_value == 2
-    assert [one["step"] for one in result.reports] == [2, 4]
+    assert [metrics["step"] for metrics in result.reports] == [2, 4]
     assert result.checkpoint is not None
     assert "trainer_state.json" in os.listdir(pathlib.Path(result.checkpoint.path, "checkpoint"))
 
 
-def rows(number: int) -> "np.ndarray[Any, Any]":
+def rows(seed: int) -> "np.ndarray[Any, Any]":
     """Return rows (x, 1 if x is above 0.5 else 0)."""
-    x = np.random.default_rng(number).random((400, 1))
+    x = np.random.default_rng(seed).random((400, 1))
     return np.hstack([x, x > 0.5])
 
 
-def test_ranks_of_xgboost_grow_the_same_trees_from_parts_of_the_rows() -> None:
+def test_xgboost_ranks_build_the_same_trees_from_their_shards() -> None:
     xgboost = pytest.importorskip("xgboost")
     from zmesh.train.xgboost import RayTrainReportCallback, XGBoostTrainer
 
     def loop(config: dict[str, Any]) -> str:
-        mine, test = train.get_dataset_shard("train"), train.get_dataset_shard("valid")
-        matrix, valid = xgboost.DMatrix(mine[:, :1], mine[:, 1]), xgboost.DMatrix(test[:, :1], test[:, 1])
+        train_rows, valid_rows = train.get_dataset_shard("train"), train.get_dataset_shard("valid")
+        matrix, valid = (
+            xgboost.DMatrix(train_rows[:, :1], train_rows[:, 1]),
+            xgboost.DMatrix(valid_rows[:, :1], valid_rows[:, 1]),
+        )
         assert matrix.num_row() == 200
         booster = xgboost.train(
             config, matrix, 3, evals=[(valid, "valid")], verbose_eval=False, callbacks=[RayTrainReportCallback()]
@@ -141,19 +144,19 @@ def test_ranks_of_xgboost_grow_the_same_trees_from_parts_of_the_rows() -> None:
         scaling_config=TWO,
     ).fit()
     assert result.metrics["valid-logloss"] < 0.4
-    assert len(result.reports) == 4, "the last has the model"
+    assert len(result.reports) == 4, "three rounds, and a final report with the model"
     assert result.checkpoint is not None
     assert "".join(RayTrainReportCallback.get_model(result.checkpoint).get_dump()) == result.return_value
 
 
-def test_ranks_of_lightgbm_grow_the_same_trees_from_parts_of_the_rows() -> None:
+def test_lightgbm_ranks_build_the_same_trees_from_their_shards() -> None:
     lightgbm = pytest.importorskip("lightgbm")
     from zmesh.train.lightgbm import LightGBMTrainer, RayTrainReportCallback, get_network_params
 
     def loop(config: dict[str, Any]) -> None:
-        mine, test = train.get_dataset_shard("train"), train.get_dataset_shard("valid")
-        data = lightgbm.Dataset(mine[:, :1], mine[:, 1])
-        valid = lightgbm.Dataset(test[:, :1], test[:, 1], reference=data)
+        train_rows, valid_rows = train.get_dataset_shard("train"), train.get_dataset_shard("valid")
+        data = lightgbm.Dataset(train_rows[:, :1], train_rows[:, 1])
+        valid = lightgbm.Dataset(valid_rows[:, :1], valid_rows[:, 1], reference=data)
         booster = lightgbm.train(
             config | get_network_params(), data, 3, valid_sets=[valid], callbacks=[RayTrainReportCallback()]
         )
@@ -172,7 +175,7 @@ def test_ranks_of_lightgbm_grow_the_same_trees_from_parts_of_the_rows() -> None:
     assert RayTrainReportCallback.get_model(result.checkpoint).num_trees() == 3
 
 
-def test_ranks_of_jax_have_the_devices_of_all() -> None:
+def test_jax_lists_the_devices_of_all_ranks() -> None:
     pytest.importorskip("jax")
     from zmesh.train.jax import JaxTrainer
 
@@ -184,10 +187,10 @@ def test_ranks_of_jax_have_the_devices_of_all() -> None:
     assert JaxTrainer(loop, scaling_config=TWO).fit().return_value == (2, 1)
 
 
-def test_ranks_of_tensorflow_know_where_the_others_are() -> None:
+def test_tf_config_lists_all_ranks() -> None:
     def loop() -> None:
-        facts = json.loads(os.environ["TF_CONFIG"])
-        assert len(set(facts["cluster"]["worker"])) == 2
-        assert facts["task"] == {"type": "worker", "index": train.get_context().get_world_rank()}
+        tf_config = json.loads(os.environ["TF_CONFIG"])
+        assert len(set(tf_config["cluster"]["worker"])) == 2
+        assert tf_config["task"] == {"type": "worker", "index": train.get_context().get_world_rank()}
 
     TensorflowTrainer(loop, scaling_config=TWO).fit()

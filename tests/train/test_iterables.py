@@ -54,7 +54,7 @@ def shuffled():
 
 
 @pytest.mark.parametrize("peeked", [0, 1, 100])
-def test_the_seed_of_the_ranks_decides_the_order(peeked, caplog):
+def test_ranks_with_the_same_seed_get_disjoint_shards(peeked, caplog):
     def consume(shard):
         if peeked and rank() == 0:
             list(islice(shard, peeked))
@@ -66,7 +66,7 @@ def test_the_seed_of_the_ranks_decides_the_order(peeked, caplog):
     assert peeked or "overlap" not in caplog.text
 
 
-def test_an_iterable_makes_collective_calls():
+def test_an_iterable_can_make_collective_calls():
     assert read(lambda: train.collective.broadcast_from_rank_zero("abc")) == [[["a"], ["b"], ["c"]]]
 
 
@@ -139,7 +139,7 @@ def test_a_child_process_reads_a_shard(method):
     assert read("a b c".split, in_child) == [[["a"], ["b"], ["c"]]]
 
 
-def test_an_error_of_the_iterable_fails_the_run():
+def test_an_exception_in_the_iterable_fails_the_run():
     with pytest.raises(train.TrainingFailedError, match="ZeroDivisionError"):
         read(lambda: (1 / number for number in range(-1000, 9)))
 

@@ -1,4 +1,4 @@
-"""A checkpoint that a power failure has damaged gives way to the one before."""
+"""If a power failure has damaged the latest checkpoints, a run resumes from an earlier one."""
 
 import os
 import signal

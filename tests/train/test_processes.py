@@ -1,4 +1,4 @@
-"""What only real ranks can show: deaths of ranks, hosts and programs, and where the ranks are."""
+"""Training with real processes: placement, and the failure of ranks, hosts and drivers."""
 
 import contextlib
 import itertools
@@ -35,49 +35,49 @@ def mesh() -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_a_killed_rank_ends_all_and_they_go_on_from_the_last_checkpoint(
+def test_all_ranks_restart_from_the_last_checkpoint_when_one_is_killed(
     mesh: None, tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    heard = []
+    failures = []
 
     class Listener(train.UserCallback):
         def after_exception(self, run_context: Any, worker_exceptions: Any) -> None:
-            heard.append(worker_exceptions)
+            failures.append(worker_exceptions)
 
     config = {"steps": 4, "log": str(tmp_path), "kill": (1, 2)}
-    again = RunConfig(failure_config=FailureConfig(max_failures=1), callbacks=[Listener()])
-    result = DataParallelTrainer(count, train_loop_config=config, scaling_config=TWO, run_config=again).fit()
+    run = RunConfig(failure_config=FailureConfig(max_failures=1), callbacks=[Listener()])
+    result = DataParallelTrainer(count, train_loop_config=config, scaling_config=TWO, run_config=run).fit()
     assert result.return_value == [2, 2]
-    assert [one["step"] for one in result.reports] == [0, 1, 2, 3]
-    assert list(heard[0]) == [1]
-    assert heard[0][1].signal_name == "SIGKILL"
+    assert [metrics["step"] for metrics in result.reports] == [0, 1, 2, 3]
+    assert list(failures[0]) == [1]
+    assert failures[0][1].signal_name == "SIGKILL"
     assert "restarting all ranks from the checkpoint of report 2 because rank 1 of 2 failed" in caplog.text
     with pytest.raises(WorkerGroupError, match=r"rank 1 of 2: ActorDiedError.*SIGKILL") as caught:
         DataParallelTrainer(count, train_loop_config=config, scaling_config=TWO).fit()
     assert isinstance(caught.value.worker_failures[1], ActorDiedError)
 
 
-def test_ranks_clean_up_when_the_run_is_broken_off(mesh: None, tmp_path: pathlib.Path) -> None:
-    """By Ctrl-C, or by an error as here; also a rank that waits for the others."""
+def test_ranks_run_their_finally_blocks_when_the_run_is_aborted(mesh: None, tmp_path: pathlib.Path) -> None:
+    """A callback error aborts the run as Ctrl-C does. Rank 0 is busy, and rank 1 is blocked in `report`."""
 
-    class Breaks(train.UserCallback):
-        def after_report(self, **facts: Any) -> None:
+    class FailingCallback(train.UserCallback):
+        def after_report(self, **kwargs: Any) -> None:
             raise ValueError("enough")
 
     def loop() -> None:
-        mark = tmp_path / str(train.get_context().get_world_rank())
-        mark.touch()
+        marker = tmp_path / str(train.get_context().get_world_rank())
+        marker.touch()
         try:
             train.report({})
-            if mark.name == "1":
+            if marker.name == "1":
                 train.report({})
             while True:
                 time.sleep(0.01)
         finally:
-            mark.unlink()
+            marker.unlink()
 
     with pytest.raises(ValueError, match="enough"):
-        DataParallelTrainer(loop, scaling_config=TWO, run_config=RunConfig(callbacks=[Breaks()])).fit()
+        DataParallelTrainer(loop, scaling_config=TWO, run_config=RunConfig(callbacks=[FailingCallback()])).fit()
     assert not list(tmp_path.iterdir())
 
 
@@ -92,7 +92,7 @@ def test_ranks_find_each_other_as_under_torchrun(mesh: None) -> None:
 
 
 @pytest.mark.slow
-def test_ranks_read_a_dataset_though_they_have_all_cpus(mesh: None) -> None:
+def test_ranks_can_read_a_dataset_while_they_hold_all_cpus(mesh: None) -> None:
     pytest.importorskip("pyarrow")
     from zmesh import data
 
@@ -122,20 +122,20 @@ def test_a_checkpoint_may_be_larger_than_shared_memory(tmp_path: pathlib.Path) -
     assert os.path.getsize(f"{result.checkpoint.path}/weights") == 200_000_000
 
 
-def test_more_ranks_than_there_is_room_for_are_an_error(mesh: None) -> None:
+def test_more_ranks_than_the_cluster_can_fit_raise_an_error(mesh: None) -> None:
     trainer = DataParallelTrainer(lambda: None, scaling_config=ScalingConfig(num_workers=5))
     with pytest.raises(
         PlacementGroupUnschedulableError, match=r"can fit 2 ranks .*, but the run needs 5.*num_workers=2"
     ):
         trainer.fit()
-    with pytest.raises(PlacementGroupUnschedulableError, match=r"needs 5.*num_workers=2"):  # not trial by trial
+    with pytest.raises(PlacementGroupUnschedulableError, match=r"needs 5.*num_workers=2"):  # before any trial
         tune.minimize(trainer, {"train_loop_config": tune.grid_search([{}] * 9)}, metric="loss")
     results = tune.minimize(trainer, {"scaling_config": {"num_workers": tune.grid_search([5, 1])}})
     assert [type(result.error) for result in results] == [PlacementGroupUnschedulableError, type(None)]
 
 
 @pytest.mark.slow
-def test_a_gang_survives_a_host_and_grows_with_a_new_one(
+def test_an_elastic_run_shrinks_after_a_host_loss_and_grows_with_a_new_host(
     nodes: Nodes,  # noqa: F811
     tmp_path: pathlib.Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -167,14 +167,14 @@ def test_a_gang_survives_a_host_and_grows_with_a_new_one(
 
     run = RunConfig(callbacks=[Killer()])
     result = DataParallelTrainer(loop, scaling_config=ScalingConfig(num_workers=(1, 3)), run_config=run).fit()
-    steps = [one["step"] for one in result.reports]
+    steps = [report["step"] for report in result.reports]
     assert steps == list(range(len(steps)))
-    assert [size for size, _ in itertools.groupby(one["size"] for one in result.reports)] == [3, 2]
+    assert [size for size, _ in itertools.groupby(report["size"] for report in result.reports)] == [3, 2]
     assert len(list(tmp_path.glob("start-*"))) == 3
 
 
 @pytest.mark.slow
-def test_a_gang_grows_though_tasks_wait_for_the_new_host(
+def test_an_elastic_run_grows_even_if_queued_tasks_occupy_the_new_host(
     nodes: Nodes,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -213,33 +213,33 @@ run = RunConfig(name="run", storage_path=sys.argv[1])
 result = DataParallelTrainer(
     count, train_loop_config=config, scaling_config=ScalingConfig(num_workers=2), run_config=run
 ).fit()
-print(result.return_value[0], [one["step"] for one in result.reports])
+print(result.return_value[0], [metrics["step"] for metrics in result.reports])
 """
 
 
-def saved_reports(base: pathlib.Path) -> int:
-    with contextlib.closing(sqlite3.connect(base)) as connection:
+def saved_reports(database: pathlib.Path) -> int:
+    with contextlib.closing(sqlite3.connect(database)) as connection:
         try:
-            found: int = connection.execute("select count(checkpoint) from report").fetchone()[0]
-        except sqlite3.OperationalError:  # it is being made
+            saved: int = connection.execute("select count(checkpoint) from report").fetchone()[0]
+        except sqlite3.OperationalError:  # the table does not exist yet
             return 0
-        return found
+        return saved
 
 
 @pytest.mark.slow
-def test_a_killed_program_goes_on_from_its_last_checkpoint(tmp_path: pathlib.Path) -> None:
+def test_a_killed_driver_resumes_from_its_last_checkpoint(tmp_path: pathlib.Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     (tmp_path / "wait-3").touch()
     command = [sys.executable, str(tmp_path / "program.py"), str(tmp_path)]
     environment = os.environ | {"PYTHONPATH": str(pathlib.Path(__file__).resolve().parents[2])}
     program = subprocess.Popen(command, env=environment)
-    base = tmp_path / "run" / "study.db"
-    until(lambda: base.exists() and saved_reports(base) == 4)
+    database = tmp_path / "run" / "study.db"
+    until(lambda: database.exists() and saved_reports(database) == 4)
     program.kill()
     program.wait()
     (tmp_path / "wait-3").unlink()
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert done.stdout == "4 [0, 1, 2, 3, 4, 5]\n", done.stderr
+    resumed = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert resumed.stdout == "4 [0, 1, 2, 3, 4, 5]\n", resumed.stderr
 
 
 def test_ranks_that_cannot_be_spread_are_an_error_that_names_the_strategy(mesh: None) -> None:
@@ -248,8 +248,8 @@ def test_ranks_that_cannot_be_spread_are_an_error_that_names_the_strategy(mesh: 
         DataParallelTrainer(lambda: None, scaling_config=scaling).fit()
 
 
-class Unreadable:
-    """It can be pickled, and not unpickled, as a DistributedDataParallel outside its ranks."""
+class FailsToUnpickle:
+    """Can be pickled but not unpickled, like a DistributedDataParallel outside its process group."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return int, ("no number",)
@@ -261,11 +261,11 @@ class Unreadable:
     [
         (lambda: train.report({"lock": threading.Lock()}), SerializationError),
         (lambda: threading.Lock(), SerializationError),
-        (lambda: Unreadable(), ValueError),
+        (lambda: FailsToUnpickle(), ValueError),
     ],
     ids=["report", "return", "unreadable"],
 )
-def test_a_value_that_cannot_reach_the_program_fails_the_training(mesh: None, loop: Any, cause: type) -> None:
+def test_an_unserializable_report_or_return_value_fails_the_run(mesh: None, loop: Any, cause: type) -> None:
     with pytest.raises(WorkerGroupError, match=cause.__name__) as caught:
         DataParallelTrainer(loop, scaling_config=TWO).fit()
     assert isinstance(caught.value.__cause__, cause)

@@ -48,7 +48,7 @@ def mesh():
         yield
 
 
-def test_a_log_gets_the_latest_metrics_while_the_run_goes_on(mesh, monkeypatch, capsys):
+def test_the_latest_metrics_are_logged_during_the_run(mesh, monkeypatch, capsys):
     monkeypatch.setattr(progress, "LOG_INTERVAL_S", 0.0)
     trainer().fit()
     lines = re.sub(r"\d+ s\b", "_ s", capsys.readouterr().err).splitlines()
@@ -61,7 +61,7 @@ def test_a_short_run_logs_nothing(mesh, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_verbose_0_and_trials_of_tune_show_no_line(mesh, monkeypatch, capsys):
+def test_no_status_line_is_shown_with_verbose_0_or_in_a_tune_trial(mesh, monkeypatch, capsys):
     monkeypatch.setattr(progress, "LOG_INTERVAL_S", 0.0)
     trainer(verbose=0).fit()
     assert tune.maximize(trainer(), {}, metric="epoch", num_samples=1).best.metrics["epoch"] == 2
@@ -69,7 +69,7 @@ def test_verbose_0_and_trials_of_tune_show_no_line(mesh, monkeypatch, capsys):
 
 
 @pytest.mark.slow
-def test_what_ranks_and_callbacks_print_on_a_terminal_is_intact(tmp_path):
+def test_the_status_line_does_not_garble_the_output_of_ranks_and_callbacks(tmp_path):
     script = tmp_path / "program.py"
     script.write_text(PROGRAM)
     window = Window(sys.executable, str(script))

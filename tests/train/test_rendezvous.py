@@ -10,7 +10,7 @@ from zmesh.util.collective._rendezvous import LISTED, TOKEN_BYTES, Rendezvous
 
 
 def gather(members, timeout_s=60.0):
-    """Let (scope, rank) pairs join in order. Return the scopes that each meets, or None if it fails."""
+    """Let (scope, rank) pairs join in order. Return the scopes in each one's group, or None if it fails."""
 
     async def main():
         actor, calls = Rendezvous(), []
@@ -30,11 +30,11 @@ def test_programs_form_their_own_groups(order):
     assert gather(members) == [[scope] * 2 for scope, _ in members]
 
 
-def test_programs_complete_each_other_instead_of_timing_out():
+def test_incomplete_groups_of_two_programs_merge_instead_of_timing_out():
     assert gather([(b"a", 0), (b"b", 1)], timeout_s=1) == [[b"a", b"b"]] * 2
 
 
-def test_programs_complete_each_other_before_a_long_timeout(monkeypatch):
+def test_incomplete_groups_merge_after_the_delay_despite_a_long_timeout(monkeypatch):
     monkeypatch.setattr(_rendezvous, "MERGE_DELAY_S", 0.05)
     assert gather([(b"a", 0), (b"b", 1)], timeout_s=1e6) == [[b"a", b"b"]] * 2
 

@@ -59,7 +59,7 @@ def outcome(trainer, folder, seed, fault_count):
     retention = train.CheckpointConfig(
         rng.choice([None, 1, 2]), rng.choice([None, "state"]), rng.choice(["min", "max"])
     )
-    made = trainer(
+    instance = trainer(
         loop,
         train_loop_config={"faults": faults, "period": rng.randint(1, 3)},
         scaling_config=train.ScalingConfig(num_workers=rng.randint(1, 2)),
@@ -73,7 +73,7 @@ def outcome(trainer, folder, seed, fault_count):
         (faults / f"{rng.choice(['raise', 'exit', 'interrupt'])}-{rng.randint(2, EPOCHS)}").touch()
     for remaining in range(fault_count, -1, -1):
         with contextlib.suppress(*(KeyboardInterrupt, train.TrainingFailedError) if remaining else ()):
-            result = made.fit()
+            result = instance.fit()
             break
     assert not list(faults.iterdir())
     assert result.reports[0]["epoch"] == (2 if start else 1)
@@ -84,7 +84,7 @@ def outcome(trainer, folder, seed, fault_count):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_run_resumes(tmp_path, seed):
+def test_an_interrupted_run_matches_an_uninterrupted_one(tmp_path, seed):
     trainer = train.DataParallelTrainer
     assert outcome(trainer, tmp_path / "resumed", seed, 3) == outcome(trainer, tmp_path / "whole", seed, 0)
 

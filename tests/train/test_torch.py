@@ -1,4 +1,4 @@
-"""Ranks of PyTorch, and libraries that look for them as under torchrun."""
+"""TorchTrainer, its helpers, and libraries that discover their ranks as under torchrun."""
 
 import importlib
 import logging.handlers
@@ -50,11 +50,11 @@ def weights(batch_size: int) -> list[float]:
     return [value for parameter in model.parameters() for value in parameter.flatten().tolist()]
 
 
-def test_two_ranks_learn_what_one_learns_from_batches_of_twice_the_size() -> None:
+def test_two_ranks_match_one_rank_with_twice_the_batch_size() -> None:
     assert fit(lambda: weights(8)) == pytest.approx(fit(lambda: weights(16), workers=1), abs=1e-6)
 
 
-def test_a_prepared_loader_shuffles_anew_in_each_epoch_and_moves_all_kinds_of_batches() -> None:
+def test_a_prepared_loader_reshuffles_each_epoch_and_handles_nested_batches() -> None:
     def loop() -> list[list[int]]:
         data = [{"n": number, "pair": (number, str(number))} for number in range(8)]
         loader = prepare_data_loader(torch.utils.data.DataLoader(data, batch_size=2, shuffle=True))
@@ -70,7 +70,7 @@ def test_a_prepared_loader_shuffles_anew_in_each_epoch_and_moves_all_kinds_of_ba
     assert first != second
 
 
-def test_a_rank_that_dies_in_a_collective_is_the_cause_though_the_other_sees_a_broken_connection() -> None:
+def test_a_rank_that_dies_during_a_collective_is_reported_as_the_root_cause() -> None:
     def loop() -> None:
         if torch.distributed.get_rank() == 1:
             os._exit(3)
@@ -92,12 +92,14 @@ def test_accelerate_finds_its_ranks() -> None:
 
 
 def test_fabric_finds_its_ranks() -> None:
-    fabric_of = importlib.import_module("lightning_fabric") if importlib.util.find_spec("lightning_fabric") else None
-    if fabric_of is None:
+    lightning_fabric_module = (
+        importlib.import_module("lightning_fabric") if importlib.util.find_spec("lightning_fabric") else None
+    )
+    if lightning_fabric_module is None:
         pytest.skip("needs lightning-fabric")
 
     def loop() -> tuple[int, float]:
-        fabric = fabric_of.Fabric(accelerator="cpu", devices=2, strategy="ddp")
+        fabric = lightning_fabric_module.Fabric(accelerator="cpu", devices=2, strategy="ddp")
         fabric.launch()
         return fabric.world_size, float(fabric.all_reduce(torch.tensor(float(fabric.global_rank)), reduce_op="sum"))
 
@@ -123,15 +125,15 @@ print(result.return_value, result.metrics)
 
 
 @pytest.mark.parametrize("launcher", [[], ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]])
-def test_without_workers_it_runs_here_and_under_torchrun(launcher: list[str], tmp_path: pathlib.Path) -> None:
+def test_zero_workers_run_in_process_and_under_torchrun(launcher: list[str], tmp_path: pathlib.Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, *launcher, str(tmp_path / "program.py")]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=tmp_path)
+    process = subprocess.run(command, capture_output=True, text=True, check=False, cwd=tmp_path)
     size = 2 if launcher else 1
-    assert sorted(done.stdout.splitlines()) == [f"{size} {{'sum': 7}}", f"{size} {{}}"][:size], done.stderr
+    assert sorted(process.stdout.splitlines()) == [f"{size} {{'sum': 7}}", f"{size} {{}}"][:size], process.stderr
 
 
-def test_wrong_settings_are_refused_in_the_program() -> None:
+def test_invalid_torch_settings_are_rejected_in_the_driver() -> None:
     with pytest.raises(ConfigError, match="backend must be one of gloo, nccl"):
         TorchConfig(backend="glue")
     with pytest.raises(ConfigError, match="timeout_s must be positive"):
@@ -140,48 +142,52 @@ def test_wrong_settings_are_refused_in_the_program() -> None:
         prepare_model(torch.nn.Linear(1, 1), parallel_strategy="both")
 
 
-def test_a_loader_with_a_batch_sampler_or_without_batches_is_shared_out() -> None:
+def test_a_loader_with_a_batch_sampler_or_without_batching_is_sharded() -> None:
     def loop() -> list[Any]:
-        data, tools = list(range(10)), torch.utils.data
-        own = tools.DistributedSampler(data, shuffle=False)
+        data, torch_data = list(range(10)), torch.utils.data
+        distributed_sampler = torch_data.DistributedSampler(data, shuffle=False)
         loaders = [
-            tools.DataLoader(data, batch_sampler=tools.BatchSampler(tools.SequentialSampler(data), 3, False)),
-            tools.DataLoader(data, batch_sampler=tools.BatchSampler(tools.SequentialSampler(data), 3, True)),
-            tools.DataLoader(data, batch_sampler=tools.BatchSampler(own, 4, False)),
-            tools.DataLoader(torch.arange(10), batch_size=None),
+            torch_data.DataLoader(
+                data, batch_sampler=torch_data.BatchSampler(torch_data.SequentialSampler(data), 3, False)
+            ),
+            torch_data.DataLoader(
+                data, batch_sampler=torch_data.BatchSampler(torch_data.SequentialSampler(data), 3, True)
+            ),
+            torch_data.DataLoader(data, batch_sampler=torch_data.BatchSampler(distributed_sampler, 4, False)),
+            torch_data.DataLoader(torch.arange(10), batch_size=None),
         ]
         with pytest.raises(ConfigError, match=r"a list as batch_sampler .* add_dist_sampler=False"):
-            prepare_data_loader(tools.DataLoader(data, batch_sampler=[[0, 1], [2]]))
+            prepare_data_loader(torch_data.DataLoader(data, batch_sampler=[[0, 1], [2]]))
         return [[batch.tolist() for batch in prepare_data_loader(loader)] for loader in loaders]
 
     assert fit(loop) == [[[0, 2, 4], [6, 8]], [[0, 2, 4]], [[0, 2, 4, 6], [8]], [0, 2, 4, 6, 8]]
 
 
-def test_a_sampler_that_is_replaced_is_mentioned() -> None:
-    """The ranks would else train unnoticed on samples that were held out."""
+def test_splitting_a_subset_sampler_logs_a_warning() -> None:
+    """Without a warning, the ranks could silently train on held-out samples."""
 
     def loop() -> list[str]:
-        data, tools = list(range(10)), torch.utils.data
-        heard = logging.handlers.BufferingHandler(10)
-        logging.getLogger("zmesh.train").addHandler(heard)
-        for sampler in (None, tools.RandomSampler(data), tools.SubsetRandomSampler([0, 1])):
-            prepare_data_loader(tools.DataLoader(data, sampler=sampler))
-        return [record.getMessage() for record in heard.buffer]
+        data, torch_data = list(range(10)), torch.utils.data
+        handler = logging.handlers.BufferingHandler(10)
+        logging.getLogger("zmesh.train").addHandler(handler)
+        for sampler in (None, torch_data.RandomSampler(data), torch_data.SubsetRandomSampler([0, 1])):
+            prepare_data_loader(torch_data.DataLoader(data, sampler=sampler))
+        return [record.getMessage() for record in handler.buffer]
 
-    (said,) = fit(loop)
-    assert "SubsetRandomSampler" in said
+    (message,) = fit(loop)
+    assert "SubsetRandomSampler" in message
 
 
 def test_the_indices_of_a_random_sampler_are_split() -> None:
     def loop() -> Any:
-        data, tools = list(range(1000)), torch.utils.data
+        data, torch_data = list(range(1000)), torch.utils.data
         torch.manual_seed(train.get_context().get_world_rank())
         samplers = [
-            tools.RandomSampler(data, num_samples=100),
-            tools.WeightedRandomSampler([1] * 50 + [0] * 950, 50, replacement=False),
-            tools.SubsetRandomSampler(range(7)),
+            torch_data.RandomSampler(data, num_samples=100),
+            torch_data.WeightedRandomSampler([1] * 50 + [0] * 950, 50, replacement=False),
+            torch_data.SubsetRandomSampler(range(7)),
         ]
-        loaders = [prepare_data_loader(tools.DataLoader(data, sampler=sampler)) for sampler in samplers]
+        loaders = [prepare_data_loader(torch_data.DataLoader(data, sampler=sampler)) for sampler in samplers]
         epochs = [[int(batch) for batch in loader] for loader in (*loaders, loaders[0])]
         ranks = [None, None]
         torch.distributed.all_gather_object(ranks, epochs)
@@ -208,12 +214,12 @@ def test_a_loader_accepts_the_shard_of_an_iterable_dataset() -> None:
 
 
 def test_ranks_can_share_one_import_of_torch() -> None:
-    order = {"config": {}, "cpus": 1, "modules": TorchTrainer._modules}
-    script = f"from zmesh._runtime.program.preload import preload_modules; assert preload_modules({order})"
+    request = {"config": {}, "cpus": 1, "modules": TorchTrainer._modules}
+    script = f"from zmesh._runtime.program.preload import preload_modules; assert preload_modules({request})"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=240)
 
 
-def test_a_reported_tensor_of_several_numbers_is_a_copy_without_gradients() -> None:
+def test_a_reported_multi_element_tensor_is_a_detached_copy() -> None:
     counts = torch.zeros(2, requires_grad=True)
     reported = plain({"counts": counts})["counts"]
     counts.data += 1

@@ -1,4 +1,4 @@
-"""Training in the thread of the test: the face, from the function to the result."""
+"""The public API of trainers, with the ranks running in the test's process."""
 
 import copy
 import pathlib
@@ -28,7 +28,7 @@ def mesh(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
     monkeypatch.setenv("ZMESH_RESULTS_DIR", str(tmp_path))
     with zmesh.testing.mesh():
         yield
-    context._latest.clear()  # ranks that were ended while they waited: their threads are in this process
+    context._active_sessions.clear()  # the threads of ranks that were killed while waiting never leave their sessions
 
 
 def save(name: str, text: str) -> train.Checkpoint:
@@ -37,16 +37,16 @@ def save(name: str, text: str) -> train.Checkpoint:
         return train.Checkpoint.from_directory(path).shared()
 
 
-def test_a_large_checkpoint_travels_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_checkpoint_survives_chunking_and_merging(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoints, "PIECE_BYTES", 4)
-    first = [save("large", "0123456789"), save("empty", ""), save("same", "longer than the other")]
-    merged = train.Checkpoint.merged([*first, save("same", "short")])
+    parts = [save("large", "0123456789"), save("empty", ""), save("same", "longer than the other")]
+    merged = train.Checkpoint.merged([*parts, save("same", "short")])
     with merged.as_directory() as path:
-        found = {file.name: file.read_text() for file in pathlib.Path(path).iterdir()}
-    assert found == {"large": "0123456789", "empty": "", "same": "short"}
+        contents = {file.name: file.read_text() for file in pathlib.Path(path).iterdir()}
+    assert contents == {"large": "0123456789", "empty": "", "same": "short"}
 
 
-def test_other_hosts_keep_the_files_of_checkpoints_that_the_program_has_on_disk(tmp_path: pathlib.Path) -> None:
+def test_a_backup_retains_a_checkpoint_after_the_driver_writes_it_to_disk(tmp_path: pathlib.Path) -> None:
     backup, checkpoint = StudyBackup(), save("state", "1")
     backup.write([], {0: {1: copy.copy(checkpoint)}})
     checkpoint.keep(str(tmp_path / "checkpoint"))
@@ -58,7 +58,7 @@ def test_other_hosts_keep_the_files_of_checkpoints_that_the_program_has_on_disk(
 
 
 def epochs(config: dict[str, Any]) -> int:
-    """Each rank saves a file of its own; a run goes on after the epoch of its checkpoint."""
+    """Save one file per rank in each epoch, starting after the checkpoint's epoch. Return the first epoch."""
     rank = train.get_context().get_world_rank()
     first, checkpoint = 0, train.get_checkpoint()
     if checkpoint is not None:
@@ -77,18 +77,18 @@ def test_a_result_has_what_rank_0_reported_and_the_files_of_all_ranks(workers: i
     scaling = ScalingConfig(num_workers=workers)
     result = DataParallelTrainer(epochs, train_loop_config={"epochs": 4}, scaling_config=scaling, run_config=run).fit()
     assert result.metrics == {"epoch": 3, "rank": 0}
-    assert [one["epoch"] for one in result.reports] == [0, 1, 2, 3]
+    assert [report["epoch"] for report in result.reports] == [0, 1, 2, 3]
     assert [metrics["epoch"] for _, metrics in result.best_checkpoints] == [2, 3]
     assert result.checkpoint is not None
     assert pathlib.Path(result.checkpoint.path) == pathlib.Path(result.path, "checkpoints", "checkpoint_000004")
-    read = train.Result.from_path(result.path)
-    assert (read.metrics, read.reports, len(read.best_checkpoints)) == (result.metrics, result.reports, 2)
+    loaded = train.Result.from_path(result.path)
+    assert (loaded.metrics, loaded.reports, len(loaded.best_checkpoints)) == (result.metrics, result.reports, 2)
     names = sorted(file.name for file in pathlib.Path(result.checkpoint.path).iterdir())
     assert names == [f"rank-{rank}" for rank in range(max(workers, 1))]
     assert result.return_value == 0
 
 
-def test_names_of_ray_air_are_those_of_train() -> None:
+def test_the_ray_air_aliases_work_with_a_trainer() -> None:
     from zmesh import air, cloudpickle
     from zmesh.air import session
 
@@ -102,7 +102,7 @@ def test_names_of_ray_air_are_those_of_train() -> None:
     assert trainer.fit().metrics["place"] == [0, 2]
 
 
-def test_a_run_that_failed_goes_on_under_its_name_and_one_that_finished_begins_anew() -> None:
+def test_reusing_a_name_resumes_a_failed_run_and_restarts_a_finished_one() -> None:
     def fit(**config: int) -> train.Result:
         settings: dict[str, Any] = {"scaling_config": TWO, "run_config": RunConfig(name="run")}
         return DataParallelTrainer(epochs, train_loop_config={"epochs": 4} | config, **settings).fit()
@@ -113,37 +113,37 @@ def test_a_run_that_failed_goes_on_under_its_name_and_one_that_finished_begins_a
     assert isinstance(caught.value.__cause__, ValueError)
     result = fit()
     assert result.return_value == 2
-    assert [one["epoch"] for one in result.reports] == [0, 1, 2, 3]
+    assert [metrics["epoch"] for metrics in result.reports] == [0, 1, 2, 3]
     assert fit().return_value == 0
 
 
-def test_ranks_meet_and_get_what_rank_0_has() -> None:
+def test_barrier_and_broadcast_reach_all_ranks() -> None:
     def loop() -> Any:
         context = train.get_context()
         train.collective.barrier()
-        got = train.collective.broadcast_from_rank_zero({"from": context.get_world_rank()})
-        train.report(got | {"size": context.get_world_size(), "name": context.get_experiment_name()})
+        received = train.collective.broadcast_from_rank_zero({"from": context.get_world_rank()})
+        train.report(received | {"size": context.get_world_size(), "name": context.get_experiment_name()})
 
-    heard = []
+    calls = []
 
     class Listener(train.UserCallback):
         def after_report(self, run_context: Any, metrics: Any, checkpoint: Any) -> None:
-            heard.append((run_context.run_config.name, metrics, checkpoint))
+            calls.append((run_context.run_config.name, metrics, checkpoint))
 
     run = RunConfig(name="run", callbacks=[Listener()])
     DataParallelTrainer(loop, scaling_config=ScalingConfig(num_workers=3), run_config=run).fit()
-    assert heard == [("run", [{"from": 0, "size": 3, "name": "run"}] * 3, None)]
+    assert calls == [("run", [{"from": 0, "size": 3, "name": "run"}] * 3, None)]
 
 
 class Numbers:
-    """A dataset that shares itself out."""
+    """A dataset that splits itself."""
 
     def streaming_split(self, n: int, *, equal: bool) -> list[list[int]]:
         assert equal
         return [list(range(10))[rank::n] for rank in range(n)]
 
 
-def test_each_rank_gets_its_part_of_a_dataset() -> None:
+def test_each_rank_gets_its_shard_of_a_dataset() -> None:
     def loop() -> None:
         train.report({name: list(train.get_dataset_shard(name)) for name in ("train", "valid", "made")})
 
@@ -154,14 +154,14 @@ def test_each_rank_gets_its_part_of_a_dataset() -> None:
 
 
 class Lines:
-    """What can only be iterated, such as a file that is opened anew each time."""
+    """A dataset that supports only iteration, like a file that is reopened for each pass."""
 
     def __iter__(self) -> Iterator[str]:
         return iter("abcde")
 
 
 class Squares:
-    """A dataset as PyTorch wants it: single items and a length."""
+    """A map-style dataset as in PyTorch, which supports indexing but not slicing."""
 
     def __len__(self) -> int:
         return 5
@@ -179,8 +179,8 @@ class Squares:
         (Squares(), [0, 4], [1, 9]),
     ],
 )
-def test_parts_of_plain_data_are_equally_long_and_of_the_same_type(dataset: Any, first: Any, second: Any) -> None:
-    parts = [one["a"] for one in Datasets({"a": dataset}, train.DataConfig()).shards(2)]
+def test_shards_of_plain_data_have_equal_length_and_keep_their_type(dataset: Any, first: Any, second: Any) -> None:
+    parts = [shards["a"] for shards in Datasets({"a": dataset}, train.DataConfig()).shards(2)]
     assert [[np.asarray(item).tolist() for item in part] for part in parts] == [first, second]
     if not isinstance(dataset, Lines):
         assert [len(part) for part in parts] == [2, 2]
@@ -202,12 +202,12 @@ def test_parts_of_plain_data_are_equally_long_and_of_the_same_type(dataset: Any,
         ({"train": [1]}, "train", 'must be "all" or a list of names'),
     ],
 )
-def test_wrong_datasets_are_refused_with_what_would_do(datasets: Any, names: Any, text: str) -> None:
+def test_invalid_datasets_are_rejected_with_advice(datasets: Any, names: Any, text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         DataParallelTrainer(epochs, datasets=datasets, dataset_config=train.DataConfig(datasets_to_split=names))
 
 
-def test_of_the_dicts_of_all_ranks_the_first_is_kept_with_a_warning() -> None:
+def test_only_the_first_dict_checkpoint_is_kept_with_a_warning() -> None:
     def shard() -> None:
         train.report({}, train.Checkpoint.from_dict({"rank": train.get_context().get_world_rank()}))
 
@@ -223,10 +223,10 @@ def test_a_result_keeps_its_checkpoint_when_its_name_is_used_again() -> None:
 
     run = train.RunConfig(name="twice")
     results = [DataParallelTrainer(save, train_loop_config={"x": x}, run_config=run).fit() for x in (1, 2)]
-    assert [one.checkpoint and one.checkpoint.to_dict() for one in results] == [{"x": 1}, {"x": 2}]
+    assert [result.checkpoint and result.checkpoint.to_dict() for result in results] == [{"x": 1}, {"x": 2}]
 
 
-def test_a_script_runs_by_itself_and_in_a_search() -> None:
+def test_the_train_api_works_outside_a_trainer_and_in_a_tune_trial() -> None:
     train.report({"loss": 1})
     assert train.get_checkpoint() is None
     assert train.get_context().get_world_size() == 1
@@ -234,7 +234,7 @@ def test_a_script_runs_by_itself_and_in_a_search() -> None:
         train.get_dataset_shard()
 
     def trial(config: dict[str, Any]) -> None:
-        train.report({"loss": config["x"]})  # as programs for older versions of Ray do
+        train.report({"loss": config["x"]})  # older Ray programs call this in a Tune trial
 
     assert tune.minimize(trial, {"x": tune.grid_search([2, 1])}).best.metrics["loss"] == 1
 
@@ -253,7 +253,7 @@ def test_a_script_runs_by_itself_and_in_a_search() -> None:
         ({"resources_per_worker": 2}, "must be a dict"),
     ],
 )
-def test_wrong_scaling_is_refused_with_what_would_do(settings: dict[str, Any], text: str) -> None:
+def test_an_invalid_scaling_config_is_rejected_with_advice(settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         ScalingConfig(**settings)
 
@@ -269,32 +269,32 @@ def test_wrong_scaling_is_refused_with_what_would_do(settings: dict[str, Any], t
         ({"run_config": RunConfig(callbacks=[3])}, "must be instances of train.UserCallback"),
     ],
 )
-def test_wrong_settings_are_refused_before_a_rank_starts(settings: dict[str, Any], text: str) -> None:
+def test_invalid_settings_are_rejected_before_a_rank_starts(settings: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         DataParallelTrainer(epochs, **settings)
 
 
-def test_wrong_functions_are_refused_before_a_rank_starts() -> None:
+def test_invalid_training_functions_are_rejected_before_a_rank_starts() -> None:
     with pytest.raises(TypeError, match="takes a, b"):
         DataParallelTrainer(lambda a, b: None)
     with pytest.raises(TypeError, match="must not be a generator"):
         DataParallelTrainer(lambda: (yield))
     with pytest.raises(TypeError, match="must be a function"):
-        DataParallelTrainer(3)  # type: ignore[arg-type]  # as a newcomer may do
+        DataParallelTrainer(3)  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="must be a dict"):
         DataParallelTrainer(epochs, train_loop_config=3)  # type: ignore[arg-type]
 
 
-def test_a_folder_of_a_search_is_not_that_of_a_training() -> None:
+def test_a_tune_experiment_is_not_loaded_as_a_training_run() -> None:
     path = tune.minimize(lambda config: 1, {}, name="same").experiment_path
     for folder in (path, f"{path}-none"):
         with pytest.raises(ConfigError, match=r"no training run found in .*same"):
             train.Result.from_path(folder)
-    tuner = DataParallelTrainer(epochs, train_loop_config={"epochs": 1}, run_config=RunConfig(name="same"))
-    assert tuner.fit().return_value == 0  # the search had ended, so its folder has another name now
+    trainer = DataParallelTrainer(epochs, train_loop_config={"epochs": 1}, run_config=RunConfig(name="same"))
+    assert trainer.fit().return_value == 0  # the finished experiment's directory is renamed to make way
 
 
-def test_a_search_ends_trainings_early_and_has_their_checkpoints() -> None:
+def test_tune_stops_a_nested_trainer_early_and_gets_its_checkpoints() -> None:
     def trial(config: dict[str, Any]) -> None:
         run = RunConfig(callbacks=[TuneReportCallback()])
         settings: dict[str, Any] = {"scaling_config": TWO, "run_config": run}
@@ -302,18 +302,18 @@ def test_a_search_ends_trainings_early_and_has_their_checkpoints() -> None:
 
     results = tune.maximize(trial, {"x": tune.grid_search([1, 2])}, metric="epoch", stop={"epoch": 3})
     for result in results:
-        assert [one["epoch"] for one in result.reports] == [0, 1, 2, 3]
+        assert [metrics["epoch"] for metrics in result.reports] == [0, 1, 2, 3]
         assert result.checkpoint is not None
         assert pathlib.Path(result.checkpoint.path, "rank-1").read_text() == "3"
 
 
-def test_a_search_takes_a_trainer_and_changes_its_config() -> None:
-    kept = CheckpointConfig(num_to_keep=2)
+def test_a_tuner_accepts_a_trainer_and_overrides_its_config() -> None:
+    retention = CheckpointConfig(num_to_keep=2)
     trainer = DataParallelTrainer(
         epochs,
         train_loop_config={"epochs": 1},
         scaling_config=TWO,
-        run_config=RunConfig("search", checkpoint_config=kept),
+        run_config=RunConfig("search", checkpoint_config=retention),
     )
     space = {"train_loop_config": {"epochs": tune.grid_search([2, 4])}}
     results = tune.Tuner(trainer, param_space=space).fit()
@@ -332,7 +332,7 @@ def test_a_search_takes_a_trainer_and_changes_its_config() -> None:
         tune.Tuner(trainer, param_space={"epochs": 2})
 
 
-def test_an_exit_with_code_0_ends_a_rank_well() -> None:
+def test_sys_exit_0_finishes_a_rank_successfully() -> None:
     def loop() -> None:
         train.report({"loss": 1})
         raise SystemExit(0)
@@ -340,14 +340,14 @@ def test_an_exit_with_code_0_ends_a_rank_well() -> None:
     assert DataParallelTrainer(loop, scaling_config=TWO).fit().metrics == {"loss": 1}
 
 
-def test_a_result_from_a_path_has_the_best_checkpoints_that_fit_gave() -> None:
+def test_result_from_path_has_the_same_best_checkpoints_as_fit() -> None:
     run = RunConfig(checkpoint_config=CheckpointConfig(2, "epoch", "min"))
     result = DataParallelTrainer(epochs, train_loop_config={"epochs": 4}, run_config=run).fit()
-    for one in (result, train.Result.from_path(result.path)):
-        assert [metrics["epoch"] for _, metrics in one.best_checkpoints] == [1, 0]
+    for loaded in (result, train.Result.from_path(result.path)):
+        assert [metrics["epoch"] for _, metrics in loaded.best_checkpoints] == [1, 0]
 
 
-def test_all_ranks_may_name_a_directory_in_which_only_the_first_writes() -> None:
+def test_ranks_other_than_0_may_report_an_empty_directory() -> None:
     def loop() -> None:
         with tempfile.TemporaryDirectory() as folder:
             if train.get_context().get_world_rank() == 0:
@@ -368,34 +368,36 @@ def test_a_rank_may_hold_a_checkpoint_while_it_reports_others(workers: int) -> N
                 pathlib.Path(path, str(train.get_context().get_world_rank())).write_text(str(epoch))
                 train.report({}, train.Checkpoint.from_directory(path))
             held.append(train.get_checkpoint())
-        return [[file.read_text() for file in pathlib.Path(one.path).iterdir()] for one in held if one]
+        return [
+            [file.read_text() for file in pathlib.Path(checkpoint.path).iterdir()] for checkpoint in held if checkpoint
+        ]
 
     result = DataParallelTrainer(loop, scaling_config=ScalingConfig(num_workers=workers)).fit()
     assert result.return_value == [max(1, workers) * [epoch] for epoch in "012"]
 
 
-def test_a_score_that_reports_lack_is_mentioned() -> None:
+def test_a_missing_checkpoint_score_attribute_causes_a_warning() -> None:
     run = RunConfig(checkpoint_config=CheckpointConfig(checkpoint_score_attribute="los"))
     with pytest.warns(UserWarning, match="'los' is missing from the report, which contains 'loss'"):
         DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
 
 
 @pytest.mark.slow  # CI installs the extras for slow tests
-def test_a_url_gets_each_checkpoint_once_and_has_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_storage_receives_each_checkpoint_once_and_holds_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
     files = pytest.importorskip("fsspec", reason="in the extra `libraries`").filesystem("memory")
     written, write = [], Storage.write
-    monkeypatch.setattr(Storage, "write", lambda *given: (written.append(given[1]), write(*given)))
+    monkeypatch.setattr(Storage, "write", lambda *args: (written.append(args[1]), write(*args)))
     run = RunConfig(name="far", storage_path="memory://runs", checkpoint_config=CheckpointConfig(num_to_keep=2))
     result = DataParallelTrainer(epochs, train_loop_config={"epochs": 5}, run_config=run).fit()
     assert result.path == "memory://runs/far"
     assert files.find("/runs/far/checkpoints") == [f"/runs/far/checkpoints/checkpoint_00000{n}/rank-0" for n in (4, 5)]
     assert all(written.count(name) == 1 for name in written if name.endswith("rank-0"))
-    found = train.Result.from_path(result.path).checkpoint
-    assert found is not None
-    assert pathlib.Path(found.path, "rank-0").read_text() == "4"
+    checkpoint = train.Result.from_path(result.path).checkpoint
+    assert checkpoint is not None
+    assert pathlib.Path(checkpoint.path, "rank-0").read_text() == "4"
 
 
-def test_a_rank_that_reports_to_tune_is_told_so() -> None:
+def test_tune_report_in_a_rank_raises_an_error_that_recommends_train_report() -> None:
     with pytest.raises(WorkerGroupError, match=r"Call train\.report\(\) on every rank"):
         DataParallelTrainer(lambda: tune.report({"loss": 1})).fit()
 
@@ -408,7 +410,7 @@ def report_named(config):
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_named_checkpoints(tmp_path, workers):
+def test_named_checkpoints_are_links_that_follow_retention_and_reuse(tmp_path, workers):
     result = DataParallelTrainer(
         report_named,
         train_loop_config={"names": ["dropped", "last", "best", None, "last"]},
@@ -423,7 +425,7 @@ def test_named_checkpoints(tmp_path, workers):
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "study.db-wal", "checkpoints", 1])
-def test_invalid_checkpoint_names(name):
+def test_invalid_checkpoint_names_are_rejected(name):
     with pytest.raises(ConfigError, match="checkpoint_dir_name"):
         report_named({"names": [name]})
 

@@ -29,7 +29,7 @@ class RLlibCallback:
         on_episode_start = on_episode_step = on_episode_end = on_train_result = _ignore
 
 
-def methods_of(instance: object) -> dict[str, Any]:
+def callback_methods(instance: object) -> dict[str, Any]:
     """Return the callbacks that an object defines, by name."""
     methods = {name: getattr(instance, name) for name in dir(instance) if name.startswith("on_")}
     inherited = vars(RLlibCallback)["_ignore"]
@@ -63,15 +63,15 @@ class Callbacks(dict[str, Callback]):
 def split_callbacks(options: Mapping[str, Any]) -> tuple[Callbacks, Callbacks]:
     """Return the callbacks of the driver and those of the runners.
 
-    `on_episode_end` stays in the driver, where it can change the program's variables, unless it needs the runner.
+    `on_episode_end` runs in the driver, where it can modify the program's variables, unless it depends on the runner.
     """
     driver, runner = (
         Callbacks({name: Callback(options[name]) for name in names if options[name] is not None})
         for names in (("on_train_result", "on_episode_end"), ("on_episode_start", "on_episode_step"))
     )
-    end = driver.get("on_episode_end")
-    if end is not None and "algorithm" not in end.names:
+    on_episode_end = driver.get("on_episode_end")
+    if on_episode_end is not None and "algorithm" not in on_episode_end.names:
         is_rllib = isinstance(getattr(options["on_episode_end"], "__self__", None), RLlibCallback)
-        if runner or is_rllib or end.required & RUNNER_ARGUMENTS:
+        if runner or is_rllib or on_episode_end.required & RUNNER_ARGUMENTS:
             runner["on_episode_end"] = driver.pop("on_episode_end")
     return driver, runner

@@ -20,15 +20,15 @@ from zmesh._version import __version__
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.networks import Array
 
-FORMAT = 2  # 1 had plain JSON options, no buffers of modules, and no replay buffer
+FORMAT = 2  # format 1 stores options as plain JSON, and has neither module buffers nor a replay buffer
 STATE = "state.json"
-COMMITTED = ".zmesh-next"  # the subdirectory with those files of a complete checkpoint that are not in place yet
+COMMITTED = ".zmesh-next"  # holds the files of a committed checkpoint until they have been moved into place
 ABSENT = "given again"  # the stored placeholder for a value that JSON cannot represent
 
-Arrays = dict[str, dict[str, Array]]  # {name of a file: {name: array}}
+Arrays = dict[str, dict[str, Array]]  # {file name: {array name: array}}
 
 
-def write(path: str, facts: dict[str, Any], arrays: Arrays) -> None:
+def write(path: str, state: dict[str, Any], arrays: Arrays) -> None:
     """Write a checkpoint. An existing one is replaced in a single step, so a crash leaves the old one intact.
 
     The files are written to a subdirectory, which is committed by renaming it, and then moved into place. Other files
@@ -36,16 +36,18 @@ def write(path: str, facts: dict[str, Any], arrays: Arrays) -> None:
     """
     path = os.path.realpath(path)  # write through a symbolic link instead of replacing it
     with contextlib.suppress(FileNotFoundError, json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError):
-        check_format(json.loads(_current(Path(path), STATE).read_text())["format"], FORMAT, f"the checkpoint in {path}")
-    _move_into_place(path)  # of a write that was interrupted
+        check_format(
+            json.loads(_newest_file(Path(path), STATE).read_text())["format"], FORMAT, f"the checkpoint in {path}"
+        )
+    _move_into_place(path)  # finish an earlier write that was interrupted
     folder = os.path.join(path, f"{COMMITTED}.{uuid.uuid4().hex[:8]}.partial")
     os.makedirs(folder)
     try:
-        state = {"format": FORMAT, "zmesh": __version__, "files": list(arrays), **facts}
-        Path(folder, STATE).write_text(json.dumps(state, indent=1))
+        document = {"format": FORMAT, "zmesh": __version__, "files": list(arrays), **state}
+        Path(folder, STATE).write_text(json.dumps(document, indent=1))
         for name, content in arrays.items():
             with open(Path(folder, _file_name(name)), "wb") as file:
-                np.savez(file, **content)  # type: ignore[arg-type]  # its stub takes one for a flag
+                np.savez(file, **content)  # type: ignore[arg-type]  # the stub matches the arrays to allow_pickle
         os.rename(folder, os.path.join(path, COMMITTED))
     finally:
         for partial in Path(path).glob(f"{COMMITTED}.*.partial"):
@@ -54,7 +56,7 @@ def write(path: str, facts: dict[str, Any], arrays: Arrays) -> None:
 
 
 def _file_name(name: str) -> str:
-    return f"{name.replace('/', '%2F')}.npz"  # it may include the name of a policy
+    return f"{name.replace('/', '%2F')}.npz"  # the name may contain a policy's name, and thus a slash
 
 
 def _move_into_place(path: str) -> None:
@@ -67,7 +69,7 @@ def _move_into_place(path: str) -> None:
         committed.rmdir()
 
 
-def _current(folder: Path, name: str) -> Path:
+def _newest_file(folder: Path, name: str) -> Path:
     return folder / COMMITTED / name if exists(folder / COMMITTED / name) else folder / name
 
 
@@ -83,20 +85,20 @@ def read(path: Any) -> tuple[dict[str, Any], Arrays]:
         raise ConfigError(f"a zmesh.rl checkpoint must be a local directory; got {path}. Download it first")
     folder = Path(plain_path(path))
     try:
-        facts = dict(json.loads(_current(folder, STATE).read_text()))
+        state = dict(json.loads(_newest_file(folder, STATE).read_text()))
     except (OSError, TypeError, ValueError) as error:
         raise ConfigError(f"no zmesh.rl checkpoint found in {path}: {error}") from None
-    if not isinstance(facts.get("format"), int):
+    if not isinstance(state.get("format"), int):
         raise ConfigError(f"no zmesh.rl checkpoint found in {path}: {STATE} has no format version")
-    check_format(facts["format"], FORMAT, f"the checkpoint in {path}")
+    check_format(state["format"], FORMAT, f"the checkpoint in {path}")
     arrays = {}
-    for name in facts.get("files") or [file.stem for file in folder.glob("*.npz")]:
+    for name in state.get("files") or [file.stem for file in folder.glob("*.npz")]:
         try:
-            with np.load(_current(folder, _file_name(name)), allow_pickle=False) as content:
+            with np.load(_newest_file(folder, _file_name(name)), allow_pickle=False) as content:
                 arrays[name] = dict(content)
         except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
             raise ConfigError(f"the checkpoint in {path} is corrupt: {name}.npz: {error}") from None
-    return facts, arrays
+    return state, arrays
 
 
 def as_json(value: Any) -> Any:
@@ -109,18 +111,18 @@ def as_json(value: Any) -> Any:
         return ABSENT
 
 
-def environment_of(value: Any) -> Any:
+def resolve_environment(value: Any) -> Any:
     """Resolve an environment stored by `as_json`, or return None if the user must supply it.
 
     Only classes that look like environments are accepted.
     """
     if not isinstance(value, dict):
         return None if value == ABSENT else value
-    found = class_of(value, object)
-    return found if hasattr(found, "reset") and hasattr(found, "step") else None
+    cls = resolve_class(value, object)
+    return cls if hasattr(cls, "reset") and hasattr(cls, "step") else None
 
 
-def module_of(value: Any) -> Any:
+def resolve_module(value: Any) -> Any:
     """Resolve a network class stored by `as_json`.
 
     Raises:
@@ -128,20 +130,20 @@ def module_of(value: Any) -> Any:
     """
     from torch import nn
 
-    found = class_of(value, nn.Module) if isinstance(value, dict) else None
-    if found is None:
+    cls = resolve_class(value, nn.Module) if isinstance(value, dict) else None
+    if cls is None:
         raise ConfigError(
             "cannot find the checkpoint's network class. Import its module first, or pass it: "
             "Algorithm.from_checkpoint(path, rl_module_spec=...)"
         )
-    return found
+    return cls
 
 
-def class_of(value: dict[str, str], base: type) -> type | None:
+def resolve_class(value: dict[str, str], base: type) -> type | None:
     """Resolve a class stored by `as_json`, or return None unless it is a subclass of `base`.
 
     Only modules that are already imported are searched, so an untrusted checkpoint cannot trigger an import.
     """
     module, _, name = str(value.get("class")).partition(":")
-    found = getattr(sys.modules.get(module), name, None)
-    return found if isinstance(found, type) and issubclass(found, base) else None
+    cls = getattr(sys.modules.get(module), name, None)
+    return cls if isinstance(cls, type) and issubclass(cls, base) else None

@@ -15,7 +15,7 @@ def episode_id(rng: np.random.Generator) -> str:
 
 
 class _History:
-    """What an environment has received and returned. Each getter takes an index, a list, a slice, or None for all.
+    """The steps of an episode so far. Each getter takes an index, a list, a slice, or None for all.
 
     Attributes:
         id_: A unique string.

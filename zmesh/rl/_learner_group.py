@@ -19,12 +19,11 @@ from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError, Trai
 from zmesh.remote_function import remote
 from zmesh.rl._learner_worker import Learner, TorchLearner
 from zmesh.rl._learners.sharding import PeerLostError
-from zmesh.rl._placement import release_options
+from zmesh.rl._placement import same_release_options
 from zmesh.runtime_context import get_runtime_context
-from zmesh.train._execution.gang import RAISED
 from zmesh.train._execution.network import LOOPBACK
-from zmesh.train._execution.placement import gpu_variables, rank_infos, rank_order
-from zmesh.train._execution.worker import BUSY, COLLECTIVE
+from zmesh.train._execution.placement import ProcessInfo, gpu_variables, rank_infos, rank_order
+from zmesh.train._execution.worker import BUSY, COLLECTIVE, RAISED
 from zmesh.util.placement_group import (
     PlacementGroup,
     create_owned_group,
@@ -34,7 +33,7 @@ from zmesh.util.placement_group import (
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 SLOW_START_S = 30.0  # warn if the learners have no resources after this long
-CLOSE_S = 5.0  # time for the first rank to remove its rendezvous file
+CLOSE_TIMEOUT_S = 5.0  # time for the first rank to remove its rendezvous file
 
 _log = logging.getLogger("zmesh.rl")
 
@@ -44,7 +43,7 @@ class LearnerGroup:
 
     Args:
         learner: The driver's copy.
-        create: Creates an equal learner, given the name of a device.
+        create: Creates an equivalent learner, given the name of a device.
         count: The number of actors.
         with_torch: Whether the actors need torch.
     """
@@ -70,13 +69,13 @@ class LearnerGroup:
         """
         actor: Any = remote(self._kind).options(num_cpus=cpus, num_gpus=gpus)
         classes = [actor] * self._count
-        if bound := release_options(self._count, gpus):
-            classes = [actor.options(**options) for options in bound]
+        if pinned := same_release_options(self._count, gpus):
+            classes = [actor.options(**options) for options in pinned]
         elif (cpus or gpus) and get_current_placement_group() is None:  # a Tune trial has reserved them already
             group = self._reserve({"CPU": cpus, "GPU": gpus})
-            places = (PlacementGroupSchedulingStrategy(group, index) for index in range(self._count))
-            classes = [actor.options(scheduling_strategy=place) for place in places]
-        self._actors = [placed.remote((gpus,)) for placed in classes]
+            strategies = (PlacementGroupSchedulingStrategy(group, index) for index in range(self._count))
+            classes = [actor.options(scheduling_strategy=strategy) for strategy in strategies]
+        self._actors = [actor_class.remote((gpus,)) for actor_class in classes]
         infos = _await_resources([actor.process_info.remote() for actor in self._actors])
         order = rank_order(infos)
         self._actors = [self._actors[index] for index in order]
@@ -98,8 +97,8 @@ class LearnerGroup:
             ) from None
         return self._group
 
-    def _connect(self, infos: list[dict[str, Any]]) -> None:
-        """Run each rank's `function` to completion."""
+    def _connect(self, infos: list[ProcessInfo]) -> None:
+        """Run each rank's `function`, which joins the process group, and relay the broadcast that this needs."""
         is_thread = (infos[0]["node"], infos[0]["pid"]) == (get_runtime_context().get_node_id(), os.getpid())
         if is_thread and self._count > 1:
             raise ConfigError("several learners need separate processes, which zmesh.testing.mesh() does not provide")
@@ -108,14 +107,14 @@ class LearnerGroup:
         else:
             self._check_network(infos)
         master = {"MASTER_ADDR": infos[0]["address"], "MASTER_PORT": str(infos[0]["port"])}
-        for actor, place, info in zip(self._actors, rank_infos(infos), infos, strict=True):
-            variables = {} if is_thread else place.variables() | master | gpu_variables(infos, info)
-            api.get(actor.begin.remote((place, "learners", None, 1, ""), {}, variables))
+        for actor, rank_info, info in zip(self._actors, rank_infos(infos), infos, strict=True):
+            variables = {} if is_thread else rank_info.variables() | master | gpu_variables(infos, info)
+            api.get(actor.begin.remote((rank_info, "learners", None, 1, ""), {}, variables))
         calls = {actor.advance.remote(): rank for rank, actor in enumerate(self._actors)}
         broadcast = {}
         while calls:
             (ref,), _ = api.wait(list(calls))
-            rank, (event, details) = calls.pop(ref), api.get(ref)
+            rank, (event, payload) = calls.pop(ref), api.get(ref)
             if event == BUSY:
                 calls[self._actors[rank].advance.remote()] = rank
             elif event == RAISED:
@@ -124,12 +123,12 @@ class LearnerGroup:
                 except RuntimeError as error:
                     raise PeerLostError(f"learner {rank} cannot join the others: {error}") from error
             elif event == COLLECTIVE:
-                broadcast[rank] = details[1]
+                broadcast[rank] = payload[1]
                 if len(broadcast) == self._count:
                     calls = {actor.advance.remote((broadcast[0],)): rank for rank, actor in enumerate(self._actors)}
                     broadcast = {}
 
-    def _check_network(self, infos: list[dict[str, Any]]) -> None:
+    def _check_network(self, infos: list[ProcessInfo]) -> None:
         """Raise if a firewall separates the hosts, in which case torch would wait for 30 minutes."""
         pairs = zip(self._actors, infos, strict=True)
         endpoints = api.get([actor.open_test_port.remote(info["address"]) for actor, info in pairs])
@@ -161,7 +160,7 @@ class LearnerGroup:
         for actor in actors[1:]:
             kill(actor)
         if actors[1:]:
-            api.wait([actors[0].close.remote()], timeout=CLOSE_S)
+            api.wait([actors[0].close.remote()], timeout=CLOSE_TIMEOUT_S)
         if actors:
             kill(actors[0])
         if group is not None:

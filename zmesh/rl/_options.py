@@ -36,7 +36,7 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value)
 
 
-def _count(low: int) -> Check:
+def _integer(low: int) -> Check:
     return lambda value: is_integer(value, low)
 
 
@@ -45,7 +45,9 @@ def _or_none(check: Check) -> Check:
 
 
 def _one_of(*values: Any) -> Check:
-    return lambda value: any(value is one or (type(value) is type(one) and value == one) for one in values)
+    return lambda value: any(
+        value is allowed or (type(value) is type(allowed) and value == allowed) for allowed in values
+    )
 
 
 def _is_schedule(value: Any) -> bool:
@@ -57,7 +59,7 @@ def _is_schedule(value: Any) -> bool:
 
 
 def _are_names(value: Any) -> bool:
-    return not isinstance(value, str) and all(isinstance(one, str) for one in value)
+    return not isinstance(value, str) and all(isinstance(name, str) for name in value)
 
 
 def _is_mapping(value: Any) -> bool:
@@ -65,7 +67,7 @@ def _is_mapping(value: Any) -> bool:
 
 
 def _is_replay_config(value: Any) -> bool:
-    checks = {"type": lambda kind: True, "capacity": _count(1), "alpha": _number(0), "beta": _number(0)}
+    checks = {"type": lambda kind: True, "capacity": _integer(1), "alpha": _number(0), "beta": _number(0)}
     return _is_mapping(value) and all(key in checks and checks[key](item) for key, item in value.items())
 
 
@@ -93,7 +95,7 @@ class Option:
     text: str
 
 
-FLAG = _one_of(True, False)
+_is_bool = _one_of(True, False)
 
 COMMON = {
     "env_config": Option("environment", {}, _is_mapping, "a dict"),
@@ -102,26 +104,26 @@ COMMON = {
     "clip_rewards": Option(
         "environment",
         None,
-        lambda value: FLAG(value) or value is None or _positive(value),
+        lambda value: _is_bool(value) or value is None or _positive(value),
         "True to use the sign of each reward, a positive limit, False or None",
     ),
-    "render_env": Option("environment", False, FLAG, "True or False"),
-    "num_env_runners": Option("env_runners", 0, _count(0), "a non-negative integer (0 samples in this process)"),
-    "num_envs_per_env_runner": Option("env_runners", None, _or_none(_count(1)), "a positive integer, or None"),
+    "render_env": Option("environment", False, _is_bool, "True or False"),
+    "num_env_runners": Option("env_runners", 0, _integer(0), "a non-negative integer (0 samples in this process)"),
+    "num_envs_per_env_runner": Option("env_runners", None, _or_none(_integer(1)), "a positive integer, or None"),
     "rollout_fragment_length": Option(
         "env_runners",
         "auto",
-        lambda value: value == "auto" or _count(1)(value),
+        lambda value: value == "auto" or _integer(1)(value),
         'a positive integer number of steps, or "auto"',
     ),
     "num_cpus_per_env_runner": Option("env_runners", 1, _number(0), "a non-negative number"),
     "num_gpus_per_env_runner": Option("env_runners", 0, _number(0), "a non-negative number"),
-    "explore": Option("env_runners", True, FLAG, "True or False"),
+    "explore": Option("env_runners", True, _is_bool, "True or False"),
     "observation_filter": Option(
         "env_runners", "auto", _one_of("auto", "NoFilter", "MeanStdFilter"), '"NoFilter", "MeanStdFilter" or "auto"'
     ),
     "sample_timeout_s": Option("env_runners", None, _or_none(_positive), "a positive number of seconds, or None"),
-    "num_learners": Option("learners", 0, _count(0), "a non-negative integer (0 learns in this process)"),
+    "num_learners": Option("learners", 0, _integer(0), "a non-negative integer (0 learns in this process)"),
     "num_cpus_per_learner": Option(
         "learners", "auto", lambda value: value == "auto" or _number(0)(value), 'a non-negative number, or "auto"'
     ),
@@ -134,16 +136,16 @@ COMMON = {
     "lr": Option("training", 1e-3, _is_schedule, "a non-negative number, or [[0, number], [step, number], ...]"),
     "gamma": Option("training", 0.99, _number(0, 1), "a number between 0 and 1"),
     "grad_clip": Option("training", 0.5, _or_none(_positive), "a positive number, or None"),
-    "train_batch_size_per_learner": Option("training", 1024, _count(1), "a positive integer number of steps"),
+    "train_batch_size_per_learner": Option("training", 1024, _integer(1), "a positive integer number of steps"),
     "evaluation_interval": Option(
-        "evaluation", None, _or_none(_count(1)), "a positive integer number of iterations, or None"
+        "evaluation", None, _or_none(_integer(1)), "a positive integer number of iterations, or None"
     ),
-    "evaluation_duration": Option("evaluation", 10, _count(1), "a positive integer"),
+    "evaluation_duration": Option("evaluation", 10, _integer(1), "a positive integer"),
     "evaluation_duration_unit": Option(
         "evaluation", "episodes", _one_of("episodes", "timesteps"), '"episodes" or "timesteps"'
     ),
-    "evaluation_num_env_runners": Option("evaluation", 0, _count(0), "a non-negative integer"),
-    "evaluation_parallel_to_training": Option("evaluation", False, FLAG, "True or False"),
+    "evaluation_num_env_runners": Option("evaluation", 0, _integer(0), "a non-negative integer"),
+    "evaluation_parallel_to_training": Option("evaluation", False, _is_bool, "True or False"),
     "evaluation_config": Option(
         "evaluation",
         {},
@@ -153,7 +155,7 @@ COMMON = {
     "fcnet_hiddens": Option(
         "rl_module",
         (64, 64),
-        lambda value: len(value) > 0 and all(map(_count(1), value)),
+        lambda value: len(value) > 0 and all(map(_integer(1), value)),
         "a list of layer sizes, such as [64, 64]",
     ),
     "fcnet_activation": Option("rl_module", "tanh", _one_of("tanh", "relu"), '"tanh" or "relu"'),
@@ -170,12 +172,12 @@ COMMON = {
         _or_none(_are_names),
         "a list of policy names, or None for all",
     ),
-    "seed": Option("debugging", None, _or_none(_count(0)), "a non-negative integer, or None"),
-    "metrics_num_episodes_for_smoothing": Option("reporting", 100, _count(1), "a positive integer"),
+    "seed": Option("debugging", None, _or_none(_integer(0)), "a non-negative integer, or None"),
+    "metrics_num_episodes_for_smoothing": Option("reporting", 100, _integer(1), "a positive integer"),
     "min_time_s_per_iteration": Option(
         "reporting", None, _or_none(_number(0)), "a non-negative number of seconds, or None"
     ),
-    "restart_failed_env_runners": Option("fault_tolerance", False, FLAG, "True or False"),
+    "restart_failed_env_runners": Option("fault_tolerance", False, _is_bool, "True or False"),
     "on_train_result": Option("callbacks", None, _or_none(callable), "a function"),
     "on_episode_start": Option("callbacks", None, _or_none(callable), "a function"),
     "on_episode_step": Option("callbacks", None, _or_none(callable), "a function"),
@@ -185,13 +187,15 @@ TORCH = {  # model options that require torch
     "conv_filters": Option(
         "rl_module",
         None,
-        _or_none(lambda value: len(value) > 0 and all(len(one) == 3 and all(map(_count(1), one)) for one in value)),
+        _or_none(
+            lambda value: len(value) > 0 and all(len(layer) == 3 and all(map(_integer(1), layer)) for layer in value)
+        ),
         "a list of [channels, kernel size, stride]",
     ),
     "vf_share_layers": Option(
         "rl_module", None, _one_of(True, False, None), "True, False, or None to share layers only for images"
     ),
-    "use_lstm": Option("rl_module", False, FLAG, "True or False"),
+    "use_lstm": Option("rl_module", False, _is_bool, "True or False"),
     "rl_module_spec": Option(
         "rl_module", None, _or_none(callable), "a torch.nn.Module subclass, or a function that returns a module"
     ),
@@ -199,22 +203,22 @@ TORCH = {  # model options that require torch
 PPO = {
     **COMMON,
     **TORCH,
-    "gamma": replace(COMMON["gamma"], default=0.999),  # with 0.99 the lander hovers, rather than lands
-    "minibatch_size": Option("training", 256, _count(1), "a positive integer number of steps"),
-    "num_epochs": Option("training", 10, _count(1), "a positive integer"),
+    "gamma": replace(COMMON["gamma"], default=0.999),  # with 0.99, LunarLander hovers instead of landing
+    "minibatch_size": Option("training", 256, _integer(1), "a positive integer number of steps"),
+    "num_epochs": Option("training", 10, _integer(1), "a positive integer"),
     "lambda_": Option("training", 0.95, _number(0, 1), "a number between 0 and 1"),
     "clip_param": Option("training", 0.2, _is_limit, "a positive number, or inf"),
     "vf_loss_coeff": Option("training", 0.5, _number(0), "a non-negative number"),
     "vf_clip_param": Option("training", inf, _is_limit, "a positive number, or inf"),
     "entropy_coeff": Option("training", 0.0, _number(0), "a non-negative number"),
-    "use_kl_loss": Option("training", False, FLAG, "True or False"),
+    "use_kl_loss": Option("training", False, _is_bool, "True or False"),
     "kl_coeff": Option("training", 0.2, _number(0), "a non-negative number"),
     "kl_target": Option("training", 0.01, _positive, "a positive number"),
 }
 APPO = PPO | {
-    "vtrace": Option("training", True, FLAG, "True or False"),
+    "vtrace": Option("training", True, _is_bool, "True or False"),
     "vtrace_clip_rho_threshold": Option("training", 1.0, _positive, "a positive number"),
-    "max_lag": Option("training", 4, _count(1), "a positive integer number of updates"),
+    "max_lag": Option("training", 4, _integer(1), "a positive integer number of updates"),
     "circular_buffer_num_batches": Option("training", 4, lambda value: True, "any value (it is ignored)"),
     "circular_buffer_iterations_per_batch": Option("training", 2, lambda value: True, "any value (it is ignored)"),
 }
@@ -222,7 +226,7 @@ IMPALA = APPO | {
     "clip_param": replace(PPO["clip_param"], default=inf),
     "num_epochs": replace(PPO["num_epochs"], default=1),
 }
-REPLAYED = {name: one for name, one in COMMON.items() if name != "observation_filter"} | {
+OFF_POLICY = {name: option for name, option in COMMON.items() if name != "observation_filter"} | {
     "train_batch_size_per_learner": replace(COMMON["train_batch_size_per_learner"], default=128),
     "num_envs_per_env_runner": replace(COMMON["num_envs_per_env_runner"], default=1),
     "tau": Option("training", 0.005, _number(0, 1), "a number between 0 and 1"),
@@ -230,7 +234,7 @@ REPLAYED = {name: one for name, one in COMMON.items() if name != "observation_fi
         "training", None, _or_none(_positive), "a positive number (how often each step is replayed), or None"
     ),
     "num_steps_sampled_before_learning_starts": Option(
-        "training", 500, _count(1), "a positive integer number of steps"
+        "training", 500, _integer(1), "a positive integer number of steps"
     ),
     "replay_buffer_config": Option(
         "training",
@@ -242,7 +246,7 @@ REPLAYED = {name: one for name, one in COMMON.items() if name != "observation_fi
         "training", None, _one_of(True, False, None), "True, False, or None to store a buffer of up to 256 MB"
     ),
 }
-SAC = REPLAYED | {
+SAC = OFF_POLICY | {
     "grad_clip": replace(COMMON["grad_clip"], default=None),
     **{
         name: Option("training", None, _or_none(_is_schedule), "a number or a schedule as for lr, or None to use lr")
@@ -253,26 +257,26 @@ SAC = REPLAYED | {
         "training", "auto", lambda value: value == "auto" or _is_number(value), 'a number, or "auto"'
     ),
 }
-DQN = REPLAYED | {
-    **{name: one for name, one in TORCH.items() if name != "use_lstm"},
+DQN = OFF_POLICY | {
+    **{name: option for name, option in TORCH.items() if name != "use_lstm"},
     "grad_clip": replace(COMMON["grad_clip"], default=10.0),
     "train_batch_size_per_learner": replace(COMMON["train_batch_size_per_learner"], default=256),
     "num_envs_per_env_runner": replace(COMMON["num_envs_per_env_runner"], default=4),
     "fcnet_activation": replace(COMMON["fcnet_activation"], default="relu"),
-    "n_step": Option("training", 3, _count(1), "a positive integer"),
-    "double_q": Option("training", True, FLAG, "True or False"),
-    "dueling": Option("training", True, FLAG, "True or False"),
+    "n_step": Option("training", 3, _integer(1), "a positive integer"),
+    "double_q": Option("training", True, _is_bool, "True or False"),
+    "dueling": Option("training", True, _is_bool, "True or False"),
     "epsilon": Option(
         "training",
         ((0, 1.0), (10_000, 0.02)),
         lambda value: _number(0, 1)(value) or _is_schedule(value),
         "a number between 0 and 1, or [[0, number], [step, number], ...]",
     ),
-    "target_network_update_freq": Option("training", 1, _count(1), "a positive integer number of steps"),
+    "target_network_update_freq": Option("training", 1, _integer(1), "a positive integer number of steps"),
 }
 
 ALIASES = {"train_batch_size": "train_batch_size_per_learner"}
-INSTEAD = {  # {unsupported name: what to use instead}
+REPLACEMENTS = {  # {unsupported name: what to use instead}
     **dict.fromkeys(("num_workers", "num_rollout_workers"), "num_env_runners"),
     "num_envs_per_worker": "num_envs_per_env_runner",
     "num_sgd_iter": "num_epochs",
@@ -289,7 +293,7 @@ INSTEAD = {  # {unsupported name: what to use instead}
 }
 
 
-def name_of(given: str, options: Iterable[str]) -> str:
+def resolve_name(given: str, options: Iterable[str]) -> str:
     """Resolve an option name or alias.
 
     Raises:
@@ -298,14 +302,14 @@ def name_of(given: str, options: Iterable[str]) -> str:
     name = ALIASES.get(given, given)
     if name in options:
         return name
-    if given in INSTEAD:
-        raise ConfigError(f"{given!r} is not supported; use {INSTEAD[given]}")
+    if given in REPLACEMENTS:
+        raise ConfigError(f"{given!r} is not supported; use {REPLACEMENTS[given]}")
     close = difflib.get_close_matches(given, options, 1)
     hint = f"; did you mean {close[0]!r}?" if close else f"; valid options are {', '.join(options)}"
     raise ConfigError(f"unknown option {given!r}{hint}")
 
 
-def is_searched(value: Any) -> bool:
+def is_search_space(value: Any) -> bool:
     """Return whether a value is or contains a Tune search space."""
     return next(parts(value), None) is not None
 
@@ -316,7 +320,7 @@ def check(name: str, value: Any, options: Mapping[str, Option]) -> None:
     Raises:
         ConfigError: The value is invalid.
     """
-    if is_searched(value):
+    if is_search_space(value):
         return
     try:
         is_valid = options[name].check(value)
@@ -327,7 +331,7 @@ def check(name: str, value: Any, options: Mapping[str, Option]) -> None:
 
 
 def defaults(known: Mapping[str, Option], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the default of each option. Two follow RLlib's if an option that depends on them was given."""
+    """Return the default of each option. `use_kl_loss` and `tau` take RLlib's defaults if a related option is given."""
     values = {name: copy(option.default) for name, option in known.items()}
     if given.keys() & {"kl_coeff", "kl_target"}:
         values["use_kl_loss"] = True
@@ -346,7 +350,8 @@ def merged(base: Any, changes: Any) -> Any:
 def learner_resources(options: Mapping[str, Any]) -> tuple[float, float]:
     """Return the CPUs and GPUs of a learner actor.
 
-    By default, one with a GPU reserves no CPU, as in RLlib. Nor does a single learner, since the driver waits for it.
+    By default, a learner with a GPU reserves no CPU, as in RLlib. Neither does a single learner, because the driver is
+    idle while it works.
     """
     cpus, gpus = options["num_cpus_per_learner"], options["num_gpus_per_learner"] or 0
     return (0 if gpus or options["num_learners"] == 1 else 1) if cpus == "auto" else cpus, gpus
@@ -356,10 +361,10 @@ def at_step(schedule: Any, step: int) -> float:
     """Return the value of a schedule at a step, interpolating linearly between its points."""
     if not isinstance(schedule, list | tuple):
         return float(schedule)
-    before = schedule[0]
+    previous = schedule[0]
     for point in schedule[1:]:
         if step < point[0]:
-            part = (step - before[0]) / (point[0] - before[0])
-            return float(before[1] + part * (point[1] - before[1]))
-        before = point
-    return float(before[1])
+            fraction = (step - previous[0]) / (point[0] - previous[0])
+            return float(previous[1] + fraction * (point[1] - previous[1]))
+        previous = point
+    return float(previous[1])

@@ -1,4 +1,4 @@
-"""Keeps actors off hosts of other releases, whose runners and learners have other code."""
+"""Places runners and learners on hosts that run this zmesh release, because other releases may behave differently."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ from zmesh.util.placement_group import get_current_placement_group
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
-def release_options(count: int, gpus: float, is_portable: bool = False) -> list[dict[str, Any]]:
+def same_release_options(count: int, gpus: float, is_portable: bool = False) -> list[dict[str, Any]]:
     """Return options that bind each of `count` actors to a host of this release, or [] to leave them unbound.
 
     Bound actors reserve no CPUs, because they could not move to another host if theirs had none left.
@@ -24,10 +24,10 @@ def release_options(count: int, gpus: float, is_portable: bool = False) -> list[
     """
     members = [member for member in cluster._members() if member["state"] in ("alive", "suspect")]
     current = [member for member in members if member.get("version", __version__) == __version__]
-    if len(current) == len(members) or (gpus and get_current_placement_group()):  # the group holds the GPUs
+    if len(current) == len(members) or (gpus and get_current_placement_group()):  # the GPUs are already reserved
         return []
     resource = "GPU" if gpus else "CPU"
-    slots = sorted(  # (the host's load with this actor, the host)
+    slots = sorted(  # (actors per CPU or GPU on the host after adding this one, node ID)
         (number / total, member["node"])
         for member in current
         if (total := member["total"].get(resource, 0))
@@ -35,8 +35,8 @@ def release_options(count: int, gpus: float, is_portable: bool = False) -> list[
         if number * gpus <= total
     )
     if len(slots) >= count:
-        places = (NodeAffinitySchedulingStrategy(node, soft=False) for _, node in slots[:count])
-        return [{"num_cpus": 0, "scheduling_strategy": place} for place in places]
+        strategies = (NodeAffinitySchedulingStrategy(node, soft=False) for _, node in slots[:count])
+        return [{"num_cpus": 0, "scheduling_strategy": strategy} for strategy in strategies]
     if is_portable:
         return []
     raise ConfigError(f"the hosts with zmesh {__version__} have too few {resource}s for this algorithm; upgrade more")

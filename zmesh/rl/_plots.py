@@ -12,9 +12,9 @@ from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.fragment import MAX_EPISODE_STEPS, Episode
 
 WINDOW = 100  # episodes in the moving average
-PALE, DEEP, GRID = "#9db7d5", "#1f5fa8", "#eceff2"
+EPISODE_COLOR, MEAN_COLOR, GRID_COLOR = "#9db7d5", "#1f5fa8", "#eceff2"
 FRAME_S = 0.08  # duration of a video frame; browsers slow down shorter frames
-PIXELS_MAX = 300  # maximum video width
+VIDEO_WIDTH_MAX = 300  # in pixels
 
 
 def plot(episodes: Sequence[Episode], threshold: float | None, path: Any) -> None:
@@ -25,20 +25,20 @@ def plot(episodes: Sequence[Episode], threshold: float | None, path: Any) -> Non
         raise missing_package("plot()", "matplotlib") from None
     if not episodes:
         raise ConfigError("there is nothing to plot because no episode has finished yet. Train for more steps")
-    steps, totals = np.array([one.step for one in episodes]), np.array([one.total for one in episodes])
+    steps, totals = np.array([episode.step for episode in episodes]), np.array([episode.total for episode in episodes])
     figure = Figure(figsize=(7, 3.5), layout="constrained")
     axes = figure.add_subplot()
-    axes.plot(steps, totals, ".", color=PALE, markersize=3, markeredgewidth=0, label="an episode")
+    axes.plot(steps, totals, ".", color=EPISODE_COLOR, markersize=3, markeredgewidth=0, label="an episode")
     width = min(WINDOW, len(totals))
     means = np.convolve(totals, np.ones(width) / width, "valid")
-    axes.plot(steps[width - 1 :], means, color=DEEP, linewidth=2, label=f"mean of {width}")
+    axes.plot(steps[width - 1 :], means, color=MEAN_COLOR, linewidth=2, label=f"mean of {width}")
     if threshold is not None:
         axes.axhline(threshold, color="black", linewidth=0.8, linestyle=":", label="solved")
     axes.set(xlabel="steps", ylabel="return", xlim=(0, None))
     if totals.min() >= 0:
         axes.set_ylim(0, None)
     axes.xaxis.set_major_formatter("{x:,.0f}")
-    axes.grid(color=GRID)
+    axes.grid(color=GRID_COLOR)
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
     figure.savefig(path, dpi=110)
@@ -61,34 +61,34 @@ def record(env: Any, act: Any, path: Any) -> float:
         from PIL import Image
     except ImportError:
         raise missing_package("record()", "Pillow") from None
-    every = max(1, round(FRAME_S * (env.metadata.get("render_fps") or 30)))
+    steps_per_frame = max(1, round(FRAME_S * (env.metadata.get("render_fps") or 30)))
     frames, total, steps, has_ended = [], 0.0, 0, False
     observation, _ = env.reset(seed=0)
     while not has_ended and steps < MAX_EPISODE_STEPS:
-        if steps % every == 0:
+        if steps % steps_per_frame == 0:
             picture = Image.fromarray(_rendered(env))
-            scale = min(1, PIXELS_MAX / picture.width)
+            scale = min(1, VIDEO_WIDTH_MAX / picture.width)
             frames.append(picture.resize((round(picture.width * scale), round(picture.height * scale))).quantize(16))
-        observation, reward, is_over, is_cut, _ = env.step(act(observation))
-        total, steps, has_ended = total + float(reward), steps + 1, is_over or is_cut
+        observation, reward, terminated, truncated, _ = env.step(act(observation))
+        total, steps, has_ended = total + float(reward), steps + 1, terminated or truncated
     frames[0].save(Path(path), save_all=True, append_images=frames[1:], duration=round(1000 * FRAME_S), loop=0)
     return total
 
 
 def _rendered(env: Any) -> Any:
     try:
-        found = env.render()
+        frame = env.render()
     except NotImplementedError:  # raised by gymnasium.Env without a message
-        found = None
-    if getattr(found, "dtype", None) != np.uint8:
+        frame = None
+    if getattr(frame, "dtype", None) != np.uint8:
         raise ConfigError(
             "record() requires render() to return a uint8 array of shape (height, width, 3) for "
-            f'render_mode="rgb_array"; got {found!r}'
+            f'render_mode="rgb_array"; got {frame!r}'
         )
-    return found
+    return frame
 
 
-def without_screen() -> None:
+def allow_headless_rendering() -> None:
     """Make pygame render off-screen if there is no display."""
     if not {"DISPLAY", "WAYLAND_DISPLAY"} & os.environ.keys():
         os.environ.setdefault("SDL_VIDEODRIVER", "dummy")

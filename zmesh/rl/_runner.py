@@ -22,15 +22,15 @@ from zmesh.rl._seeding import GlobalGenerators
 from zmesh.rl.envs import EnvFactory, Spaces
 from zmesh.rl.module import RLModule
 
-PLAYED_STEPS = 32  # steps per fragment during evaluation
+EVALUATION_FRAGMENT_STEPS = 32  # steps per fragment during evaluation
 
 _log = logging.getLogger("zmesh.rl")
 
-OLD_STEP = (
+OLD_STEP_API_MESSAGE = (
     "step() returned 4 values, as in the old Gym API. It must return 5: "
     "`return observation, reward, terminated, truncated, info`"
 )
-OLD_RESET = (
+OLD_RESET_API_MESSAGE = (
     "reset() must take a seed and return two values: `def reset(self, *, seed=None, options=None)` "
     "and `return observation, info`"
 )
@@ -84,15 +84,15 @@ class EnvRunner:
     ) -> None:
         self._factory, self._runner_config, self._number = factory, runner_config, number
         self.worker_index = 0 if number is None else number + 1
-        own, *self._seeds = seed.spawn(width + 1)
-        self._reseed(own)
+        runner_seed, *self._seeds = seed.spawn(width + 1)
+        self._reseed(runner_seed)
         self._callbacks = runner_config.callbacks
         self._running: list[Any] = [None] * width  # each environment's episode, as callbacks see it
         self._loggers = [MetricsLogger() for _ in range(width)]
-        self._envs: list[Any] = []  # created by the first call, which can raise their errors to the caller
-        self._steps = 0  # of each environment
-        self._is_checked = False
-        self._was_interrupted = False  # by an exception in `sample`
+        self._envs: list[Any] = []  # created by the first method call, so that errors reach the caller
+        self._steps = 0  # the number of steps taken by each environment
+        self._is_checked = False  # whether the results of a first step have been fully validated
+        self._was_interrupted = False  # whether the last call of `sample` raised an exception
         self._totals, self._lengths = [0.0] * width, [0] * width
         self._has_ended = [False] * width
 
@@ -101,65 +101,66 @@ class EnvRunner:
         self._rng, self._id_rng = np.random.default_rng(seed), np.random.default_rng(ids)
         self._generators = GlobalGenerators(generators if self._runner_config.is_seeded else None)
 
-    def _make(self) -> None:
+    def _create_envs(self) -> None:
         factory = replace(self._factory, worker_index=self.worker_index)
         self._envs = [
-            replace(factory, vector_index=at).make(None if at else self._runner_config.render_mode)
-            for at in range(len(self._seeds))
+            replace(factory, vector_index=env_index).make(None if env_index else self._runner_config.render_mode)
+            for env_index in range(len(self._seeds))
         ]
         self._read_spaces()
 
     def _read_spaces(self) -> None:
         self._spaces = Spaces(self._envs[0], self._factory)
+        # The current observation of each environment.
         self._present = np.empty((len(self._envs), self._spaces.inputs), self._spaces.dtype)
 
-    def _begin(self, seeds: list[np.random.SeedSequence]) -> None:
+    def _reset_all(self, seeds: list[np.random.SeedSequence]) -> None:
         self._memory = np.zeros((len(seeds), 0), np.float32)
-        for at, one in enumerate(seeds):
-            self._present[at] = self._reset(at, int(one.generate_state(1)[0]) >> 1)
-            self._totals[at], self._lengths[at], self._has_ended[at] = 0.0, 0, False
+        for env_index, seed in enumerate(seeds):
+            self._present[env_index] = self._reset(env_index, int(seed.generate_state(1)[0]) >> 1)
+            self._totals[env_index], self._lengths[env_index], self._has_ended[env_index] = 0.0, 0, False
 
-    def _location(self, at: int) -> str:
+    def _location(self, env_index: int) -> str:
         runner = "" if self._number is None else f"runner {self._number}, "
-        return f"{self._factory.name} ({runner}env {at}, step {self._steps})"
+        return f"{self._factory.name} ({runner}env {env_index}, step {self._steps})"
 
-    def _row(self, observation: Any, is_first: bool) -> Any:
+    def _flatten(self, observation: Any, is_first: bool) -> Any:
         """Flatten an observation. Only the first ones get the full, slower validation."""
         if is_first:
             self._spaces.check(observation)
         return self._spaces.row(observation)
 
-    def _reset(self, at: int, seed: int | None = None) -> Any:
+    def _reset(self, env_index: int, seed: int | None = None) -> Any:
         """Start an episode and return the flattened observation."""
         try:
-            found = self._envs[at].reset() if seed is None else self._envs[at].reset(seed=seed)
-            if not isinstance(found, tuple) or len(found) != 2:
-                raise EnvError(OLD_RESET)
-            row = self._row(found[0], is_first=seed is not None)
+            result = self._envs[env_index].reset() if seed is None else self._envs[env_index].reset(seed=seed)
+            if not isinstance(result, tuple) or len(result) != 2:
+                raise EnvError(OLD_RESET_API_MESSAGE)
+            row = self._flatten(result[0], is_first=seed is not None)
         except EnvError as error:
-            raise EnvError(f"{self._location(at)}: {error}") from None
+            raise EnvError(f"{self._location(env_index)}: {error}") from None
         except Exception as error:
             if seed is not None and isinstance(error, TypeError) and "'seed'" in str(error):
-                raise EnvError(f"{self._location(at)}: {OLD_RESET}") from None
-            error.add_note(f"raised by reset() of {self._location(at)}")
+                raise EnvError(f"{self._location(env_index)}: {OLD_RESET_API_MESSAGE}") from None
+            error.add_note(f"raised by reset() of {self._location(env_index)}")
             raise
-        self._on_reset(at, *found)
+        self._on_reset(env_index, *result)
         return row
 
-    def _on_reset(self, at: int, observation: Any, info: Any) -> None:
+    def _on_reset(self, env_index: int, observation: Any, info: Any) -> None:
         if self._callbacks is not None:
-            self._running[at] = SingleAgentEpisode(episode_id(self._id_rng))
-            self._running[at].add_observation(observation, info)
-            self._notify("on_episode_start", at)
+            self._running[env_index] = SingleAgentEpisode(episode_id(self._id_rng))
+            self._running[env_index].add_observation(observation, info)
+            self._notify("on_episode_start", env_index)
 
-    def _notify(self, event: str, at: int) -> None:
+    def _notify(self, event: str, env_index: int) -> None:
         if self._callbacks is not None:
             self._callbacks.call(
                 event,
-                episode=self._running[at],
-                metrics_logger=self._loggers[at],
-                env=self._envs[at],
-                env_index=at,
+                episode=self._running[env_index],
+                metrics_logger=self._loggers[env_index],
+                env=self._envs[env_index],
+                env_index=env_index,
                 env_runner=self,
                 rl_module=self._module(),
             )
@@ -167,18 +168,18 @@ class EnvRunner:
     def _module(self) -> Any:
         return RLModule(self._policy, self._spaces)
 
-    def _step(self, at: int, action: Any) -> tuple[Any, ...]:
+    def _step(self, env_index: int, action: Any) -> tuple[Any, ...]:
         """Step one environment, and return the flattened observation and the result of `step`."""
         try:
-            found = self._envs[at].step(action)
-            if not self._is_checked and (not isinstance(found, tuple) or len(found) != 5):
-                is_old = isinstance(found, tuple) and len(found) == 4
-                raise EnvError(OLD_STEP if is_old else f"step() must return 5 values; got {found!r}")
-            return self._row(found[0], is_first=not self._is_checked), found
+            result = self._envs[env_index].step(action)
+            if not self._is_checked and (not isinstance(result, tuple) or len(result) != 5):
+                is_old_api = isinstance(result, tuple) and len(result) == 4
+                raise EnvError(OLD_STEP_API_MESSAGE if is_old_api else f"step() must return 5 values; got {result!r}")
+            return self._flatten(result[0], is_first=not self._is_checked), result
         except EnvError as error:
-            raise EnvError(f"{self._location(at)}: {error}") from None
+            raise EnvError(f"{self._location(env_index)}: {error}") from None
         except Exception as error:
-            error.add_note(f"raised by step() of {self._location(at)}")
+            error.add_note(f"raised by step() of {self._location(env_index)}")
             raise
 
     def sample(self, policy: Policy, steps: int) -> Any:
@@ -193,11 +194,11 @@ class EnvRunner:
         self._policy = policy
         with self._generators, one_thread():
             if not self._envs:
-                self._make()
+                self._create_envs()
                 self._was_interrupted = True
-                self._begin(self._seeds)
+                self._reset_all(self._seeds)
             elif self._was_interrupted:  # the episodes are in an unknown state
-                self._begin([seed.spawn(1)[0] for seed in self._seeds])
+                self._reset_all([seed.spawn(1)[0] for seed in self._seeds])
             self._was_interrupted = True
             fragment = self._sample(policy, steps)
             self._was_interrupted = False
@@ -207,9 +208,14 @@ class EnvRunner:
 
     def _sample(self, policy: Policy, steps: int) -> Fragment:
         spaces = self._spaces
-        found = Fragment.empty(steps, len(self._envs), spaces, policy.memory)
-        observations, actions, log_probs, memory = found.observations, found.actions, found.log_probs, found.memory
-        rewards, terminated, ended, real = found.rewards, found.terminated, found.ended, found.real
+        fragment = Fragment.empty(steps, len(self._envs), spaces, policy.memory)
+        observations, actions, log_probs, memory = (
+            fragment.observations,
+            fragment.actions,
+            fragment.log_probs,
+            fragment.memory,
+        )
+        rewards, terminated, ended, real = fragment.rewards, fragment.terminated, fragment.ended, fragment.real
         observations[0] = self._present
         if self._memory.shape == memory[0].shape:
             memory[0] = self._memory
@@ -218,38 +224,44 @@ class EnvRunner:
             memory[step + 1] = memory[step]
             actions[step], log_probs[step] = policy.sample(observations[step], self._rng, explores, memory[step + 1])
             row = observations[step + 1]
-            for at, action in enumerate(spaces.actions(actions[step])):
-                if self._has_ended[at]:
-                    row[at] = self._reset(at)
-                    self._has_ended[at] = real[step, at] = False
-                    memory[step + 1, at] = 0
+            for env_index, action in enumerate(spaces.actions(actions[step])):
+                if self._has_ended[env_index]:
+                    row[env_index] = self._reset(env_index)
+                    self._has_ended[env_index] = real[step, env_index] = False
+                    memory[step + 1, env_index] = 0
                     continue
-                row[at], (observation, reward, is_over, is_cut, info) = self._step(at, action)
+                row[env_index], (observation, reward, is_terminated, is_truncated, info) = self._step(env_index, action)
                 try:
-                    rewards[step, at] = reward
-                    self._totals[at] += reward
+                    rewards[step, env_index] = reward
+                    self._totals[env_index] += reward
                 except (TypeError, ValueError):
-                    raise EnvError(f"{self._location(at)}: reward must be a number; got {reward!r}") from None
-                self._lengths[at] += 1
+                    raise EnvError(f"{self._location(env_index)}: reward must be a number; got {reward!r}") from None
+                self._lengths[env_index] += 1
                 if self._callbacks is not None:
-                    self._running[at].add_step(action, observation, reward, is_over, is_cut, info)
-                    self._notify("on_episode_step", at)
-                if is_over or is_cut:
-                    terminated[step, at], ended[step, at], self._has_ended[at] = is_over, True, True
-                    found.episodes.append(self._episode(at, step))
+                    self._running[env_index].add_step(action, observation, reward, is_terminated, is_truncated, info)
+                    self._notify("on_episode_step", env_index)
+                if is_terminated or is_truncated:
+                    terminated[step, env_index], ended[step, env_index], self._has_ended[env_index] = (
+                        is_terminated,
+                        True,
+                        True,
+                    )
+                    fragment.episodes.append(self._finish_episode(env_index, step))
             self._is_checked = True
             self._steps += 1
         self._present, self._memory = observations[steps], memory[steps]
         self._check_finite({"reward": rewards, "observation": observations, "action": actions}, steps)
-        found.rewards = self._clipped(rewards)
-        return found
+        fragment.rewards = self._clipped(rewards)
+        return fragment
 
-    def _episode(self, at: int, step: int) -> Episode:
+    def _finish_episode(self, env_index: int, step: int) -> Episode:
         """Finish and return an environment's current episode."""
-        self._notify("on_episode_end", at)
-        found = Episode(step, float(self._totals[at]), self._lengths[at], metrics=self._loggers[at].take())
-        self._totals[at], self._lengths[at] = 0.0, 0
-        return found
+        self._notify("on_episode_end", env_index)
+        episode = Episode(
+            step, float(self._totals[env_index]), self._lengths[env_index], metrics=self._loggers[env_index].take()
+        )
+        self._totals[env_index], self._lengths[env_index] = 0.0, 0
+        return episode
 
     def _clipped(self, rewards: Array) -> Array:
         limit = self._runner_config.clip_rewards
@@ -265,19 +277,23 @@ class EnvRunner:
         """
         self._begin_evaluation(policy, seed)
         width = len(self._envs)
-        left = [episodes // width + (at < episodes % width) for at in range(width)]
-        found: list[Episode] = []
-        while any(left):
+        remaining = [episodes // width + (env_index < episodes % width) for env_index in range(width)]
+        finished: list[Episode] = []
+        while any(remaining):
             with self._generators, one_thread():
-                fragment = self._sample(policy, PLAYED_STEPS)
-            for one, (_, at) in zip(fragment.episodes, np.argwhere(fragment.ended), strict=True):
-                if left[at]:
-                    left[at] -= 1
-                    found.append(one)
-            endless = [at for at in range(width) if left[at] and self._lengths[at] >= self._limit(at)]
-            for at in endless:
-                left[at] = 0
-                found.append(self._episode(at, MAX_EPISODE_STEPS))
+                fragment = self._sample(policy, EVALUATION_FRAGMENT_STEPS)
+            for episode, (_, env_index) in zip(fragment.episodes, np.argwhere(fragment.ended), strict=True):
+                if remaining[env_index]:
+                    remaining[env_index] -= 1
+                    finished.append(episode)
+            endless = [
+                env_index
+                for env_index in range(width)
+                if remaining[env_index] and self._lengths[env_index] >= self._step_limit(env_index)
+            ]
+            for env_index in endless:
+                remaining[env_index] = 0
+                finished.append(self._finish_episode(env_index, MAX_EPISODE_STEPS))
             if endless:
                 _log.warning(
                     "%d episodes of %s did not finish within %d steps and were truncated. Set a limit with "
@@ -286,11 +302,11 @@ class EnvRunner:
                     self._factory.name,
                     MAX_EPISODE_STEPS,
                 )
-        return found
+        return finished
 
-    def _limit(self, at: int) -> int:
+    def _step_limit(self, env_index: int) -> int:
         """Return the environment's episode step limit, or MAX_EPISODE_STEPS if it has none."""
-        return getattr(getattr(self._envs[at], "spec", None), "max_episode_steps", None) or MAX_EPISODE_STEPS
+        return getattr(getattr(self._envs[env_index], "spec", None), "max_episode_steps", None) or MAX_EPISODE_STEPS
 
     def play_steps(self, policy: Policy, seed: np.random.SeedSequence, steps: int) -> list[Episode]:
         """Run `steps` steps in total over all environments, and return the episodes that finished."""
@@ -307,12 +323,12 @@ class EnvRunner:
         """Start new episodes that do not depend on earlier evaluations."""
         if not self._envs:
             with self._generators:
-                self._make()
-        *seeds, own = seed.spawn(len(self._envs) + 1)
-        self._reseed(own)
+                self._create_envs()
+        *seeds, runner_seed = seed.spawn(len(self._envs) + 1)
+        self._reseed(runner_seed)
         self._policy, self._loggers = policy, [MetricsLogger() for _ in seeds]
         with self._generators:
-            self._begin(seeds)
+            self._reset_all(seeds)
 
     def _check_finite(self, arrays: dict[str, Array], steps: int) -> None:
         """Raise EnvError for the first non-finite value."""
@@ -320,10 +336,10 @@ class EnvRunner:
             if values.dtype.kind == "f" and not np.isfinite(values.sum()):
                 bad = np.argwhere(~np.isfinite(values))
                 if len(bad):
-                    step, at = int(bad[0][0]), int(bad[0][1])
-                    step -= step > 0 and len(values) > steps  # an observation is what the step before returned
+                    step, env_index = int(bad[0][0]), int(bad[0][1])
+                    step -= step > 0 and len(values) > steps  # observation n was returned by step n - 1
                     self._steps += step - steps
-                    raise EnvError(f"{self._location(at)}: {name} is {values[tuple(bad[0])]}")
+                    raise EnvError(f"{self._location(env_index)}: {name} is {values[tuple(bad[0])]}")
 
     def close(self) -> None:
         """Close the environments. Errors are only logged, so that the trained policy is not lost."""

@@ -13,13 +13,13 @@ from zmesh.actor import kill
 from zmesh.exceptions import ActorError, GetTimeoutError
 from zmesh.remote_function import remote
 from zmesh.rl._multi_agent.runner import MultiAgentEnvRunner
-from zmesh.rl._placement import release_options
+from zmesh.rl._placement import same_release_options
 from zmesh.rl._runner import EnvRunner, RunnerConfig, TorchEnvRunner
 from zmesh.rl.envs import EnvFactory
 
-TRIES_MAX = 5  # attempts per call; after that, another restart is unlikely to help
+ATTEMPTS_MAX = 5  # attempts per call; after that, another restart is unlikely to help
 SLOW_RUNNER_S = 30.0  # warn about a runner that takes longer than this
-CLOSE_S = 30.0  # time for a runner to finish its fragment and close its environments
+CLOSE_TIMEOUT_S = 30.0  # time for a runner to finish its fragment and close its environments
 
 _log = logging.getLogger("zmesh.rl")
 
@@ -81,22 +81,22 @@ class EnvRunnerGroup:
         key = (*self._seed.spawn_key, number, self.restarts)
         seed = np.random.SeedSequence(self._seed.entropy, spawn_key=key)
         if self._count:
-            places = release_options(self._count, self._gpus, self._is_portable)
-            placed = self._class.options(**places[number]) if places else self._class
-            return placed.remote(*self._make_arguments, seed, number)
+            pinned = same_release_options(self._count, self._gpus, self._is_portable)
+            actor_class = self._class.options(**pinned[number]) if pinned else self._class
+            return actor_class.remote(*self._make_arguments, seed, number)
         return self._kind(*self._make_arguments, seed)
 
-    def submit(self, method: str, *arguments: Any, each: list[tuple[Any, ...]] | None = None) -> None:
+    def submit(self, method: str, *arguments: Any, per_runner: list[tuple[Any, ...]] | None = None) -> None:
         """Submit a call to all runners. An in-process runner executes it when the result is collected.
 
         Args:
             method: The name of the method.
             arguments: Arguments for all runners. The first is put in the object store once.
-            each: Additional arguments for each runner.
+            per_runner: Additional arguments for each runner.
         """
         first = api.put(arguments[0]) if self._count else arguments[0]
-        more = each or [()] * len(self._runners)
-        self._calls = [(method, (first, *arguments[1:], *one)) for one in more]
+        extras = per_runner or [()] * len(self._runners)
+        self._calls = [(method, (first, *arguments[1:], *extra)) for extra in extras]
         if self._count:
             self._refs = [self._send(number) for number in range(self._count)]
 
@@ -113,9 +113,9 @@ class EnvRunnerGroup:
             GetTimeoutError: A runner exceeded the time limit.
             Exception: An environment raised an exception.
         """
-        found = [self._result(number) for number in range(len(self._runners))]
+        results = [self._result(number) for number in range(len(self._runners))]
         self._calls, self._refs = [], []
-        return found
+        return results
 
     def next_result(self, first: Any) -> tuple[int, Any]:
         """Return (runner index, result) for the next runner to finish, and resubmit that runner's call.
@@ -130,13 +130,13 @@ class EnvRunnerGroup:
                 self._warn_if_slow(number, wait_s=0)
             if ready := api.wait(refs, timeout=timeout)[0]:
                 number = self._refs.index(ready[0])
-        found = self._result(number)
+        result = self._result(number)
         method, arguments = self._calls[number]
         self._calls[number] = method, (first, *arguments[1:])
         self._refs[number] = self._send(number)
         self._order.remove(number)
         self._order.append(number)
-        return number, found
+        return number, result
 
     def _time_left(self, number: int) -> float | None:
         if self._timeout_s is None:
@@ -144,7 +144,7 @@ class EnvRunnerGroup:
         return max(0.0, self._sent_at[number] + self._timeout_s - time.monotonic())
 
     def _result(self, number: int) -> Any:
-        tries = 0
+        attempts = 0
         while True:
             try:
                 if self._count:
@@ -153,10 +153,10 @@ class EnvRunnerGroup:
                 method, arguments = self._calls[number]
                 return getattr(self._runners[number], method)(*arguments)
             except Exception as error:
-                tries += 1
+                attempts += 1
                 has_died = isinstance(error, ActorError) and not getattr(error, "actor_init_failed", False)
-                if tries == TRIES_MAX or not (has_died or self._replaces_failed):
-                    if type(error) is not GetTimeoutError:  # the call has failed for good, so the next one starts anew
+                if attempts == ATTEMPTS_MAX or not (has_died or self._replaces_failed):
+                    if type(error) is not GetTimeoutError:  # after a timeout, the caller can wait again
                         self._calls, self._refs = [], []
                     raise
                 self._replace(number, error)
@@ -166,8 +166,8 @@ class EnvRunnerGroup:
         if not self._has_warned and self._timeout_s is None:
             self._has_warned = not api.wait([self._refs[number]], timeout=wait_s)[0]
             if self._has_warned:
-                why = api.explain(self._refs[number])  # slow environments, or no CPU for the actor
-                _log.warning("runner %d has not responded for %.0f s: %s", number, SLOW_RUNNER_S, why)
+                reason = api.explain(self._refs[number])  # slow environments, or no CPU for the actor
+                _log.warning("runner %d has not responded for %.0f s: %s", number, SLOW_RUNNER_S, reason)
 
     def _replace(self, number: int, error: Exception) -> None:
         """Restart a runner and resubmit its call."""
@@ -185,13 +185,13 @@ class EnvRunnerGroup:
 
     def _close(self, runners: list[Any]) -> None:
         if self._count:
-            close_and_kill(runners, min(CLOSE_S, self._timeout_s or CLOSE_S))
+            close_and_kill(runners, min(CLOSE_TIMEOUT_S, self._timeout_s or CLOSE_TIMEOUT_S))
         else:
             for runner in runners:
                 runner.close()
 
 
-def close_and_kill(actors: list[Any], timeout_s: float = CLOSE_S) -> None:
+def close_and_kill(actors: list[Any], timeout_s: float = CLOSE_TIMEOUT_S) -> None:
     """Call `close` on actors that hold environments, and then kill them."""
     try:
         refs = [actor.close.remote() for actor in actors]

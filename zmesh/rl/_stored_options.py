@@ -91,7 +91,7 @@ def encode_or_absent(value: Any) -> Any:
 
 
 def store_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entry "options" of a checkpoint."""
+    """Return the options in the form in which a checkpoint stores them."""
     return {
         name: _checkpoint.as_json(value) if name == "rl_module_spec" else encode_or_absent(value)
         for name, value in options.items()
@@ -99,29 +99,29 @@ def store_options(options: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def load_options(facts: dict[str, Any], overrides: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
+def load_options(state: dict[str, Any], overrides: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
     """Return a checkpoint's options with the overrides, and the names of those that are still missing.
 
     Raises:
         ConfigError: The policy cannot be built without a missing option.
     """
-    stored = {name: value for name, value in facts["options"].items() if name not in overrides}
+    stored = {name: value for name, value in state["options"].items() if name not in overrides}
     missing = {name for name, value in stored.items() if value == _checkpoint.ABSENT}
     options = {name: value for name, value in stored.items() if name not in missing}
-    if facts["format"] > 1:
+    if state["format"] > 1:
         options = decode(options)
     if stored.get("rl_module_spec") is not None:
-        options["rl_module_spec"] = _checkpoint.module_of(stored["rl_module_spec"])
-    if isinstance(seats := facts.get("seats"), dict):
-        options["policies"] = list(seats)
+        options["rl_module_spec"] = _checkpoint.resolve_module(stored["rl_module_spec"])
+    if isinstance(policy_agents := state.get("seats"), dict):  # {policy: its agents}
+        options["policies"] = list(policy_agents)
         missing.discard("policies")
-        if "policy_mapping_fn" in missing and len(seats) > 1:
-            options["policy_mapping_fn"] = StoredMapping(seats)
-        agents = [str(agent) for assigned in seats.values() for agent in assigned]
-        if len(set(agents)) == len(agents) and all(seats.values()):  # the function has never varied
+        if "policy_mapping_fn" in missing and len(policy_agents) > 1:
+            options["policy_mapping_fn"] = StoredMapping(policy_agents)
+        agents = [str(agent) for assigned in policy_agents.values() for agent in assigned]
+        if len(set(agents)) == len(agents) and all(policy_agents.values()):  # no agent has ever changed its policy
             missing.discard("policy_mapping_fn")
-    if facts["format"] == 1:
-        # These defaults did not depend on other options then.
+    if state["format"] == 1:
+        # In the releases that wrote format 1, these defaults did not depend on other options.
         if options.keys() & {"kl_coeff", "kl_target"}:
             options.setdefault("use_kl_loss", False)
         if "target_network_update_freq" in options:

@@ -1,4 +1,4 @@
-"""Warnings for options that are valid, but have no effect, or an unexpected one, together with the others."""
+"""Warnings for valid options that have no effect, or a surprising one, in combination with other options."""
 
 import functools
 import logging
@@ -25,7 +25,7 @@ def warn_once(message: str) -> None:
 
 
 def check_implied(options: Mapping[str, Any], given: Collection[str]) -> None:
-    """Warn about each option whose default another one has changed. In zmesh 0.2, defaults were independent."""
+    """Warn if one option has changed the default of another. In zmesh 0.2, defaults were independent."""
     if options.get("use_kl_loss") and options["kl_coeff"] and "use_kl_loss" not in given:
         warn_once("kl_coeff or kl_target enables use_kl_loss, unlike in zmesh 0.2. Set use_kl_loss to confirm that")
     if options.get("tau") == 1 and "tau" not in given:
@@ -91,10 +91,10 @@ def check_unused(options: Mapping[str, Any], known: Mapping[str, Option]) -> Non
 
 
 def check_single_step(options: Mapping[str, Any], known: Mapping[str, Option], batch_size: int) -> None:
-    """Warn about limits on a policy's change if each batch gets one gradient step, before which it has not changed."""
+    """Warn that clipping and the KL loss have no effect if each batch gets only one gradient step."""
     if options.get("num_epochs") != 1 or round(batch_size / options["minibatch_size"]) > 1:
         return
-    if options.get("vtrace") or not options["num_env_runners"]:  # otherwise they compare it with an older policy
+    if options.get("vtrace") or not options["num_env_runners"]:  # otherwise the reference policy is one update old
         for name in ("clip_param", "use_kl_loss", "kl_coeff", "kl_target"):
             if options[name] != known[name].default:
                 warn_unused(name, "each batch gets a single gradient step. Raise num_epochs or lower minibatch_size")

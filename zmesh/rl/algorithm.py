@@ -30,16 +30,16 @@ from zmesh.exceptions import (
 from zmesh.rl import _checkpoint, _plots, _stored_options
 from zmesh.rl._callbacks import split_callbacks
 from zmesh.rl._learners import masks
-from zmesh.rl._learners.actor_critic import is_image_space
 from zmesh.rl._learners.appo import APPO
 from zmesh.rl._learners.dqn import DQN
 from zmesh.rl._learners.fragment import Episode, Fragment
+from zmesh.rl._learners.images import is_image_space
 from zmesh.rl._learners.ppo import PPO
 from zmesh.rl._learners.sac import SAC
 from zmesh.rl._learners.sharding import PeerLostError
 from zmesh.rl._metrics import Metrics, MetricsLogger
 from zmesh.rl._multi_agent.team import (
-    DEFAULT,
+    DEFAULT_POLICY,
     JointEnv,
     MultiAgentLearner,
     PolicyMapping,
@@ -50,7 +50,7 @@ from zmesh.rl._multi_agent.team import (
 )
 from zmesh.rl._options import learner_resources, merged
 from zmesh.rl._runner import RunnerConfig
-from zmesh.rl._runner_group import TRIES_MAX, EnvRunnerGroup
+from zmesh.rl._runner_group import ATTEMPTS_MAX, EnvRunnerGroup
 from zmesh.rl._seeding import GlobalGenerators
 from zmesh.rl._unused_options import check_implied, check_merge, check_single_step, check_unused, warn_once, warn_unused
 from zmesh.rl.config import AlgorithmConfig, config_of
@@ -62,13 +62,14 @@ if TYPE_CHECKING:
     from zmesh.rl._learner_group import LearnerGroup
     from zmesh.rl._types import CheckpointLike, EnvLike
 
-ENVS = 16  # the default total number of environments over all runners
-EVALUATED_ENVS = 10  # the maximum number of environments per evaluation runner
-REPLAYED_STEPS = 16  # steps sampled between updates by off-policy algorithms
-REPLAYED_MIN = 1000  # minimum steps per `train()` call for off-policy algorithms
+DEFAULT_TOTAL_ENVS = 16  # the default total number of environments over all runners
+EVALUATION_ENVS_MAX = 10  # the maximum number of environments per evaluation runner
+OFF_POLICY_FRAGMENT_STEPS = 16  # steps sampled between updates by off-policy algorithms
+OFF_POLICY_ITERATION_STEPS_MIN = 1000  # minimum steps per `train()` call for off-policy algorithms
 DIVERGED_MAX = 3  # consecutive updates with a non-finite loss before DivergedError
 STORED_REPLAY_BYTES = {True: inf, False: 0, None: 256e6}  # by the value of store_buffer_in_checkpoints
-NORM = "gradients_default_optimizer_global_norm"
+GRADIENT_NORM_KEY = "gradients_default_optimizer_global_norm"
+LEARNER_SEED, RUNNER_SEED, EVALUATION_SEED = range(3)  # the independent random streams of `Algorithm._seed`
 
 
 LEARNERS: dict[str, type[PPO | SAC | DQN]] = {"PPO": PPO, "SAC": SAC, "DQN": DQN, "APPO": APPO, "IMPALA": APPO}
@@ -100,12 +101,12 @@ class Algorithm:
             options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
         check_unused(options, config.known)
         check_implied(options, set(config))
-        if options["num_learners"] == 1 and _holds(*learner_resources(options)):
-            options["num_learners"] = 0  # an actor might wait forever for these very resources
+        if options["num_learners"] == 1 and _holds_resources(*learner_resources(options)):
+            options["num_learners"] = 0  # an actor might wait forever for the resources that this process holds
         if (
             options["num_learners"] == 1
             and not options["num_gpus_per_learner"]
-            and not _can_send(options.get("rl_module_spec"))
+            and not _is_serializable(options.get("rl_module_spec"))
         ):
             warn_once("learning in this process, because rl_module_spec cannot be pickled for a learner actor")
             options["num_learners"] = 0
@@ -116,7 +117,7 @@ class Algorithm:
         self._legacy_actions = False
         self._factory = self._factory_for(options["env_config"])
         with self._global_generators():
-            self._probe()
+            self._inspect_environment()
         self._build_learner()
         self._callbacks, self._runner_callbacks = split_callbacks(options)
         self._metrics = {"env_runners": Metrics(), "result": Metrics()}
@@ -126,28 +127,28 @@ class Algorithm:
         self.episodes: list[Episode] = []
         self.iteration = self._steps = 0
         self._seconds = 0.0
-        self._diverged = self._restarts = 0
+        self._diverged = self._restarts = 0  # consecutive non-finite updates, and restarts in stopped runner groups
         self._updates = self._dropped = 0  # calls of `learn`, and steps dropped as too stale
         self._asked_at: list[int] = []  # the update count at which each runner received its policy
         self._runners: EnvRunnerGroup | None = None
         self._evaluators: EnvRunnerGroup | None = None
 
     def _factory_for(self, env_config: dict[str, Any]) -> EnvFactory:
-        given = self._options
-        spaces = {name: given[name] for name in ("observation_space", "action_space")}
-        factory = env_factory(given["env"], env_config)
-        return replace(factory, **spaces, num_workers=given["num_env_runners"], legacy_actions=self._legacy_actions)
+        options = self._options
+        spaces = {name: options[name] for name in ("observation_space", "action_space")}
+        factory = env_factory(options["env"], env_config)
+        return replace(factory, **spaces, num_workers=options["num_env_runners"], legacy_actions=self._legacy_actions)
 
     def _global_generators(self) -> GlobalGenerators:
-        return GlobalGenerators(None if self._options["seed"] is None else self._seed(0))
+        return GlobalGenerators(None if self._options["seed"] is None else self._seed(LEARNER_SEED))
 
-    def _probe(self) -> None:
+    def _inspect_environment(self) -> None:
         """Find the policies and their spaces, with a temporary environment."""
         env = self._factory.make()
         try:
             self._policy_agents = assign_policies(env, self._options)
             self._spaces = (
-                {DEFAULT: Spaces(env, self._factory)}
+                {DEFAULT_POLICY: Spaces(env, self._factory)}
                 if self._policy_agents is None
                 else policy_spaces(env, self._factory, self._policy_agents)
             )
@@ -156,13 +157,15 @@ class Algorithm:
                 env.close()
         function = self._options["policy_mapping_fn"]
         has_actors = self._options["num_env_runners"] or self._options["evaluation_num_env_runners"]
-        if has_actors and self._policy_agents and is_fixed(self._policy_agents) and not _can_send(function):
+        if has_actors and self._policy_agents and is_fixed(self._policy_agents) and not _is_serializable(function):
             warn_once("each agent keeps its first policy, because policy_mapping_fn cannot be pickled for the runners")
             self._options["policy_mapping_fn"] = StoredMapping(self._policy_agents)
         if self._policy_agents is None and self._options["policies_to_train"] is not None:
             warn_unused("policies_to_train", "the environment has a single agent")
-        found = {name: masks.mask_columns(spaces.observation, spaces.action) for name, spaces in self._spaces.items()}
-        self._masks = {name: columns for name, columns in found.items() if columns is not None}
+        mask_columns = {
+            name: masks.mask_columns(spaces.observation, spaces.action) for name, spaces in self._spaces.items()
+        }
+        self._masks = {name: columns for name, columns in mask_columns.items() if columns is not None}
         for name, spaces in self._spaces.items():
             if self.config.name == "SAC" and is_image_space(spaces.observation):
                 raise ConfigError("SAC does not support image observations. Use PPO, or use vector observations")
@@ -178,7 +181,12 @@ class Algorithm:
         unneeded = ("on_", "env", "evaluation_", "policy_mapping_fn")
         options = {name: value for name, value in self._options.items() if not name.startswith(unneeded)}
         create = partial(
-            _create_learner, self.config.name, options, self._spaces, bool(self._policy_agents), self._seed(0)
+            _create_learner,
+            self.config.name,
+            options,
+            self._spaces,
+            bool(self._policy_agents),
+            self._seed(LEARNER_SEED),
         )
         with self._global_generators():
             self._learner: Any = create("cpu" if count else None)
@@ -194,9 +202,9 @@ class Algorithm:
                     "num_gpus_per_learner, or num_learners=0"
                 )
 
-    def _seed(self, purpose: int) -> np.random.SeedSequence:
-        """Return a seed for the current step count. `purpose` is 0 for the learner, 1 for runners, 2 for evaluation."""
-        return np.random.SeedSequence(self._entropy, spawn_key=(purpose, getattr(self, "_steps", 0)))
+    def _seed(self, stream: int) -> np.random.SeedSequence:
+        """Return the seed of a random stream for the current step count."""
+        return np.random.SeedSequence(self._entropy, spawn_key=(stream, getattr(self, "_steps", 0)))
 
     @classmethod
     def from_checkpoint(
@@ -219,28 +227,28 @@ class Algorithm:
         Raises:
             ConfigError: There is no checkpoint at `path`, or the environment must be passed explicitly.
         """
-        facts, arrays = _checkpoint.read(path)
-        found = _checkpoint.environment_of(facts["env"]) if env is None else env
-        if found is None or (env_config is None and facts["options"].get("env_config") == _checkpoint.ABSENT):
+        state, arrays = _checkpoint.read(path)
+        environment = _checkpoint.resolve_environment(state["env"]) if env is None else env
+        if environment is None or (env_config is None and state["options"].get("env_config") == _checkpoint.ABSENT):
             raise ConfigError(
-                f"cannot recreate the environment {facts['env_name']} from the checkpoint. Import its module first, "
+                f"cannot recreate the environment {state['env_name']} from the checkpoint. Import its module first, "
                 "or pass it: Algorithm.from_checkpoint(path, env=..., env_config=...)"
             )
         is_instance = hasattr(env, "step") and not isinstance(env, type) and getattr(env, "spec", None) is None
         if is_instance and env_config is None:
             env_config = {}  # the caller has configured it
-        named = {"env_config": env_config, "rl_module_spec": rl_module_spec}
-        options |= {name: value for name, value in named.items() if value is not None}
-        options, missing = _stored_options.load_options(facts, options)
-        made = cls(config_of(facts["algo"]).environment(found).set(**options))
-        made._missing, entropy = missing, made._entropy
-        if facts["format"] == 1 and options.get("rl_module_spec"):  # the original seed recreates its random buffers
-            made._entropy = facts["entropy"]
-            made._build_learner()
-        made._restore(facts, arrays)
-        if options.get("seed") != facts["options"].get("seed"):
-            made._entropy = entropy
-        return made
+        overrides = {"env_config": env_config, "rl_module_spec": rl_module_spec}
+        options |= {name: value for name, value in overrides.items() if value is not None}
+        options, missing = _stored_options.load_options(state, options)
+        algorithm = cls(config_of(state["algo"]).environment(environment).set(**options))
+        algorithm._missing, entropy = missing, algorithm._entropy
+        if state["format"] == 1 and options.get("rl_module_spec"):  # the original seed recreates its random buffers
+            algorithm._entropy = state["entropy"]
+            algorithm._build_learner()
+        algorithm._restore(state, arrays)
+        if options.get("seed") != state["options"].get("seed"):
+            algorithm._entropy = entropy
+        return algorithm
 
     @property
     def threshold(self) -> float | None:
@@ -263,35 +271,38 @@ class Algorithm:
             Exception: An environment raised an exception. A note identifies the environment and the step.
         """
         self._check_trainable()
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         if self._learner_group is not None:
-            self._with_learners(lambda group: None)  # before the runners, which might take the CPUs of a GPU's host
-        every = self._options["evaluation_interval"]
-        evaluates = bool(every) and (self.iteration + 1) % every == 0
-        evaluates_beside = evaluates and self._options["evaluation_parallel_to_training"]
-        if evaluates_beside:
-            self._ask_evaluators()
+            # Start the learners first, because runners might take all CPUs of the host that has the GPU.
+            self._with_learners(lambda group: None)
+        interval = self._options["evaluation_interval"]
+        evaluates = bool(interval) and (self.iteration + 1) % interval == 0
+        evaluates_in_parallel = evaluates and self._options["evaluation_parallel_to_training"]
+        if evaluates_in_parallel:
+            self._start_evaluation()
         steps_before = self._steps
-        before, timers = len(self.episodes), {"sample_s": 0.0, "learn_s": 0.0}
-        learned: dict[str, dict[str, float]] = {}
+        episodes_before, timers = len(self.episodes), {"sample_s": 0.0, "learn_s": 0.0}
+        learner_metrics: dict[str, dict[str, float]] = {}
         while True:
-            learned |= {name: stats or learned.get(name, {}) for name, stats in self._train_once(timers).items()}
-            has_enough = not self._is_off_policy or self._steps - steps_before >= REPLAYED_MIN
-            if has_enough and time.perf_counter() - begun >= (self._options["min_time_s_per_iteration"] or 0):
+            learner_metrics |= {
+                name: stats or learner_metrics.get(name, {}) for name, stats in self._train_once(timers).items()
+            }
+            has_enough = not self._is_off_policy or self._steps - steps_before >= OFF_POLICY_ITERATION_STEPS_MIN
+            if has_enough and time.perf_counter() - started_at >= (self._options["min_time_s_per_iteration"] or 0):
                 break
         self.iteration += 1
         result: dict[str, Any] = {"training_iteration": self.iteration, "num_env_steps_sampled_lifetime": self._steps}
         if evaluates:
-            result["evaluation"] = self._take_evaluation() if evaluates_beside else self.evaluate()
-        took = time.perf_counter() - begun
-        self._seconds += took
+            result["evaluation"] = self._finish_evaluation() if evaluates_in_parallel else self.evaluate()
+        duration_s = time.perf_counter() - started_at
+        self._seconds += duration_s
         window = self.episodes[-self._options["metrics_num_episodes_for_smoothing"] :]
         result |= {
-            "time_this_iter_s": took,
+            "time_this_iter_s": duration_s,
             "time_total_s": self._seconds,
             "env_runners": _episode_metrics(window)
-            | {"num_episodes": len(self.episodes) - before, "num_episodes_lifetime": len(self.episodes)},
-            "learners": learned,
+            | {"num_episodes": len(self.episodes) - episodes_before, "num_episodes_lifetime": len(self.episodes)},
+            "learners": learner_metrics,
             "num_runner_restarts": self._runner_restarts,
             "num_learner_restarts": self._learner_restarts,
             "num_env_steps_dropped_lifetime": self._dropped,
@@ -305,7 +316,7 @@ class Algorithm:
         return result
 
     def _check_trainable(self) -> None:
-        """Reject what prevents training. The policy of such a checkpoint can still be loaded and used."""
+        """Raise if training needs an option that the checkpoint could not store. Inference works without it."""
         callbacks = {name for name in self._missing if name.startswith("on_")}
         _stored_options.require(self._missing - callbacks - {"evaluation_config"})
         for name in sorted(callbacks):
@@ -321,7 +332,7 @@ class Algorithm:
 
     def _with_learners(self, call: Callable[["LearnerGroup"], Any]) -> Any:
         """Call a function with the running learner actors. If one dies, restart them and try again."""
-        group, tries = self._learner_group, 0
+        group, attempts = self._learner_group, 0
         assert group is not None
         while True:
             try:
@@ -330,8 +341,8 @@ class Algorithm:
                 return call(group)
             except BaseException as error:
                 group.stop()  # some actors may be in the middle of the update
-                tries += 1
-                if tries == TRIES_MAX or not isinstance(error, ActorError | PeerLostError):
+                attempts += 1
+                if attempts == ATTEMPTS_MAX or not isinstance(error, ActorError | PeerLostError):
                     raise
                 self._learner_restarts += 1
                 _log.warning("restarting the learners: %s", str(error).partition("\n")[0])
@@ -354,25 +365,25 @@ class Algorithm:
 
     def _train_once(self, timers: dict[str, float]) -> dict[str, dict[str, float]]:
         """Sample and learn once, and return the learner metrics of each policy."""
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         fragments = self._sample()
-        sampled = time.perf_counter()
+        sampled_at = time.perf_counter()
         if not self._updates:
-            parts = [getattr(fragment, "parts", {DEFAULT: fragment}) for fragment in fragments]
+            parts = [getattr(fragment, "parts", {DEFAULT_POLICY: fragment}) for fragment in fragments]
             size = max(sum(part[name].size for part in parts) for name in self._spaces)
             check_single_step(self._options, self.config.known, size)
         self._check_masks(fragments)
         if self._learner_group is None:
-            learned = self._learner.learn(fragments, self._steps)
+            learner_metrics = self._learner.learn(fragments, self._steps)
         else:
-            learned = self._with_learners(lambda group: group.learn(fragments, self._steps))
+            learner_metrics = self._with_learners(lambda group: group.learn(fragments, self._steps))
         self._updates += 1
-        learned = {DEFAULT: learned} if self._policy_agents is None else learned
-        if updated := [stats for stats in learned.values() if stats]:
-            self._check(updated)
-        timers["sample_s"] += sampled - begun
-        timers["learn_s"] += time.perf_counter() - sampled
-        return learned
+        learner_metrics = {DEFAULT_POLICY: learner_metrics} if self._policy_agents is None else learner_metrics
+        if updated := [stats for stats in learner_metrics.values() if stats]:
+            self._check_divergence(updated)
+        timers["sample_s"] += sampled_at - started_at
+        timers["learn_s"] += time.perf_counter() - sampled_at
+        return learner_metrics
 
     def _check_masks(self, fragments: list[Any]) -> None:
         """Warn if an action was chosen although the mask allowed none."""
@@ -389,51 +400,51 @@ class Algorithm:
         old, regardless of timing, and the same seed gives the same run.
         """
         actors = self._options["num_env_runners"]
-        width = self._options["num_envs_per_env_runner"] or max(1, ENVS // max(1, actors))
+        width = self._options["num_envs_per_env_runner"] or max(1, DEFAULT_TOTAL_ENVS // max(1, actors))
         if self._runners is None:
             runner_config = RunnerConfig(
                 self._options["explore"],
                 self._options["clip_rewards"],
                 "human" if self._options["render_env"] else None,
-                **self._needs(),
+                **self._shared_runner_config(),
             )
             self._runners = self._create_runners(
-                self._factory, actors, width, runner_config, self._seed(1), self._cpus()
+                self._factory, actors, width, runner_config, self._seed(RUNNER_SEED), self._cpus_per_runner()
             )
-        batch = REPLAYED_STEPS if self._is_off_policy else self._options["train_batch_size"]
-        steps = -(-batch // (width * max(1, actors)))
+        batch_size = OFF_POLICY_FRAGMENT_STEPS if self._is_off_policy else self._options["train_batch_size"]
+        steps = -(-batch_size // (width * max(1, actors)))
         if self._options["rollout_fragment_length"] != "auto":
-            piece = self._options["rollout_fragment_length"]
-            steps = -(-steps // piece) * piece
+            fragment_length = self._options["rollout_fragment_length"]
+            steps = -(-steps // fragment_length) * fragment_length
         if not self._runners.has_pending:
             self._runners.submit("sample", self._learner.policy(), steps)
             self._asked_at = [self._updates] * actors
         if actors and "max_lag" in self._options:
-            return self._first_fragments(batch)
+            return self._collect_async(batch_size)
         samples = self._runners.results()
         if actors:
             self._runners.submit("sample", self._learner.policy(), steps)
-        return [self._note_sample(sample) for sample in samples]
+        return [self._record_sample(sample) for sample in samples]
 
-    def _first_fragments(self, batch: int) -> list[Fragment]:
-        """Collect fragments as they arrive until they total `batch` steps, dropping those from stale policies.
+    def _collect_async(self, batch_size: int) -> list[Fragment]:
+        """Collect fragments as they arrive until they total `batch_size` steps, dropping those from stale policies.
 
         Runners do not wait for each other: each continues immediately with the current policy.
         """
         assert self._runners is not None
         policy = api.put(self._learner.policy())
-        found: list[Fragment] = []
-        while sum(one.real.size for one in found) < batch:
+        fragments: list[Fragment] = []
+        while sum(collected.real.size for collected in fragments) < batch_size:
             number, sample = self._runners.next_result(policy)
-            fragment = self._note_sample(sample)
+            fragment = self._record_sample(sample)
             if self._updates - self._asked_at[number] <= self._options["max_lag"]:
-                found.append(fragment)
+                fragments.append(fragment)
             else:
                 self._dropped += fragment.size
             self._asked_at[number] = self._updates
-        return found
+        return fragments
 
-    def _needs(self) -> dict[str, Any]:
+    def _shared_runner_config(self) -> dict[str, Any]:
         """Return the `RunnerConfig` fields that training and evaluation share."""
         policy = self._learner.policy()
         return {
@@ -458,112 +469,125 @@ class Algorithm:
         seed: np.random.SeedSequence,
         cpus: float,
     ) -> EnvRunnerGroup:
-        given = self._options
-        resources = {"num_cpus": cpus, "num_gpus": given["num_gpus_per_env_runner"]}
-        restarts = given["restart_failed_env_runners"]
+        options = self._options
+        resources = {"num_cpus": cpus, "num_gpus": options["num_gpus_per_env_runner"]}
+        restarts = options["restart_failed_env_runners"]
         is_portable = not (runner_config.policy_agents or runner_config.callbacks) and all(
             map(_is_portable, self._spaces.values())
         )
         return EnvRunnerGroup(
-            factory, count, width, runner_config, seed, resources, given["sample_timeout_s"], restarts, is_portable
+            factory, count, width, runner_config, seed, resources, options["sample_timeout_s"], restarts, is_portable
         )
 
     def _cpu_share(self) -> float:
         """Return the fraction of its CPUs that each actor reserves: less than 1 if not all would fit otherwise."""
-        given = self._options
-        beside = given["evaluation_num_env_runners"] if given["evaluation_parallel_to_training"] else 0
-        needed = (given["num_env_runners"] + beside) * given["num_cpus_per_env_runner"]
-        needed += given["num_learners"] * learner_resources(given)[0]
-        there = float(cluster.cluster_resources().get("CPU", 0)) if needed else 0.0
-        if not there or needed <= there:
+        options = self._options
+        parallel_evaluators = options["evaluation_num_env_runners"] if options["evaluation_parallel_to_training"] else 0
+        needed = (options["num_env_runners"] + parallel_evaluators) * options["num_cpus_per_env_runner"]
+        needed += options["num_learners"] * learner_resources(options)[0]
+        total_cpus = float(cluster.cluster_resources().get("CPU", 0)) if needed else 0.0
+        if not total_cpus or needed <= total_cpus:
             return 1.0
         if not self._has_warned:
             self._has_warned = True
-            _log.warning("actors that need %g CPUs are sharing %g; fewer actors would be just as fast", needed, there)
-        share: float = floor(1000 / ceil(needed / there)) / 1000  # rounding up could leave no room for the last actor
+            _log.warning(
+                "actors that need %g CPUs are sharing %g; fewer actors would be just as fast", needed, total_cpus
+            )
+        share: float = floor(1000 / ceil(needed / total_cpus)) / 1000  # if rounded up, the last actor might not fit
         return share
 
-    def _cpus(self) -> float:
+    def _cpus_per_runner(self) -> float:
         """Return the CPUs to reserve per runner actor."""
         return float(self._options["num_cpus_per_env_runner"] * self._cpu_share())
 
-    def _note_sample(self, sample: Any) -> Any:
+    def _record_sample(self, sample: Any) -> Any:
         """Record the episodes and metrics of a runner's result, and return its fragment."""
         fragment, entries = sample if self._runner_callbacks else (sample, ())
-        taken = np.cumsum(fragment.real.sum(1))  # by all environments of the runner, after each of its steps
+        cumulative_steps = np.cumsum(fragment.real.sum(1))  # summed over the runner's environments
         metrics, logger = self._metrics["env_runners"], MetricsLogger()
-        for one in fragment.episodes:
-            self.episodes.append(Episode(self._steps + int(taken[one.step]), one.total, one.length, one.agents))
-            metrics.add(one.metrics)
-            if one.policies:
-                self._note_policies(one, logger, self._options["metrics_num_episodes_for_smoothing"])
+        for episode in fragment.episodes:
+            self.episodes.append(
+                Episode(
+                    self._steps + int(cumulative_steps[episode.step]), episode.total, episode.length, episode.agents
+                )
+            )
+            metrics.add(episode.metrics)
+            if episode.policies:
+                self._record_policies(episode, logger, self._options["metrics_num_episodes_for_smoothing"])
             self._callbacks.call("on_episode_end", episode=self.episodes[-1], algorithm=self, metrics_logger=logger)
         metrics.add([*entries, *logger.take()])
         self._steps += fragment.size
         return fragment
 
-    def _note_policies(self, episode: Episode, logger: MetricsLogger, window: int | None) -> None:
-        """Log the return of each policy, and remember its agents, which tells whether the mapping varies."""
+    def _record_policies(self, episode: Episode, logger: MetricsLogger, window: int | None) -> None:
+        """Log the return of each policy, and record its agents so that checkpoints show whether the mapping varies."""
         for agent, name in (episode.policies or {}).items():
             if self._policy_agents and agent not in self._policy_agents[name]:
                 self._policy_agents[name] += (agent,)
             if episode.agents and agent in episode.agents:
                 logger.log_value(("module_episode_returns_mean", name), episode.agents[agent], window=window)
 
-    def _check(self, learned: list[dict[str, float]]) -> None:
-        is_finite = all(isfinite(value) for one in learned for value in one.values())
+    def _check_divergence(self, learner_metrics: list[dict[str, float]]) -> None:
+        is_finite = all(isfinite(value) for metrics in learner_metrics for value in metrics.values())
         self._diverged = 0 if is_finite else self._diverged + 1
         if self._diverged:
             _log.warning("the loss is not finite after %d steps; the latest updates were skipped", self._steps)
         if self._diverged == DIVERGED_MAX:
             raise DivergedError(
                 f"the loss was not finite in {DIVERGED_MAX} consecutive updates (last gradient norm "
-                f"{learned[0][NORM]}, lr={self._options['lr']}). Try a smaller lr, or scale the rewards closer to 1. "
-                "The weights from before these updates are intact, and save_to_path() can save them"
+                f"{learner_metrics[0][GRADIENT_NORM_KEY]}, lr={self._options['lr']}). Try a smaller lr, or scale the "
+                "rewards closer to 1. The weights from before these updates are intact, and save_to_path() can save "
+                "them"
             )
 
     def evaluate(self) -> dict[str, Any]:
         """Run evaluation episodes with the most likely actions, and return `{"env_runners": ...}` as in `train`."""
-        self._ask_evaluators()
-        return self._take_evaluation()
+        self._start_evaluation()
+        return self._finish_evaluation()
 
-    def _ask_evaluators(self) -> None:
+    def _start_evaluation(self) -> None:
         _stored_options.require(self._missing & {"evaluation_config"})
-        given, changes = self._options, self._options["evaluation_config"] or {}
-        actors, count = given["evaluation_num_env_runners"], given["evaluation_duration"]
+        options, changes = self._options, self._options["evaluation_config"] or {}
+        actors, count = options["evaluation_num_env_runners"], options["evaluation_duration"]
         runners = max(1, actors)
         if self._evaluators is None:
-            by_steps = given["evaluation_duration_unit"] == "timesteps"  # of one environment: more would end less often
-            width = 1 if by_steps else min(EVALUATED_ENVS, -(-count // runners))
-            runner_config = RunnerConfig(changes.get("explore", False), **self._needs())
+            # A budget of steps goes to a single environment, because several would finish fewer episodes with it.
+            by_steps = options["evaluation_duration_unit"] == "timesteps"
+            width = 1 if by_steps else min(EVALUATION_ENVS_MAX, -(-count // runners))
+            runner_config = RunnerConfig(changes.get("explore", False), **self._shared_runner_config())
             for key, value in changes.get("env_config", {}).items():
                 check_merge(
-                    f"env_config[{key!r}]", given["env_config"].get(key), value, "Set them in evaluation_config"
+                    f"env_config[{key!r}]", options["env_config"].get(key), value, "Set them in evaluation_config"
                 )
             factory = (
-                self._factory_for(merged(given["env_config"], changes["env_config"]))
+                self._factory_for(merged(options["env_config"], changes["env_config"]))
                 if "env_config" in changes
                 else self._factory
             )
-            cpus = self._cpus() if given["evaluation_parallel_to_training"] else 0  # else the others rest meanwhile
-            self._evaluators = self._create_runners(factory, actors, width, runner_config, self._seed(2), cpus)
+            # Sequential evaluation reserves no CPUs, because the training runners are mostly idle during it.
+            cpus = self._cpus_per_runner() if options["evaluation_parallel_to_training"] else 0
+            self._evaluators = self._create_runners(
+                factory, actors, width, runner_config, self._seed(EVALUATION_SEED), cpus
+            )
         shares = [count // runners + (number < count % runners) for number in range(runners)]
-        each = [(seed, share) for seed, share in zip(self._seed(2).spawn(runners), shares, strict=True)]
-        method = "play" if given["evaluation_duration_unit"] == "episodes" else "play_steps"
-        self._evaluators.submit(method, self._learner.policy(), each=each)
+        per_runner = [
+            (seed, share) for seed, share in zip(self._seed(EVALUATION_SEED).spawn(runners), shares, strict=True)
+        ]
+        method = "play" if options["evaluation_duration_unit"] == "episodes" else "play_steps"
+        self._evaluators.submit(method, self._learner.policy(), per_runner=per_runner)
 
-    def _take_evaluation(self) -> dict[str, Any]:
+    def _finish_evaluation(self) -> dict[str, Any]:
         assert self._evaluators is not None
-        episodes = [one for part in self._evaluators.results() for one in part]
+        episodes = [episode for batch in self._evaluators.results() for episode in batch]
         result = _episode_metrics(episodes) | {"num_episodes": len(episodes)}
         metrics, logger = Metrics(), MetricsLogger()
         for episode in episodes:
-            self._note_policies(episode, logger, None)
+            self._record_policies(episode, logger, None)
             metrics.add([*episode.metrics, *logger.take()])
         metrics.report(result)
         return {"env_runners": result}
 
-    def get_module(self, module_id: str = DEFAULT) -> RLModule:
+    def get_module(self, module_id: str = DEFAULT_POLICY) -> RLModule:
         """Return a snapshot of the current policy, or of the policy named `module_id`.
 
         Raises:
@@ -588,15 +612,17 @@ class Algorithm:
         Raises:
             ConfigError: Pillow is not installed.
         """
-        _plots.without_screen()
+        _plots.allow_headless_rendering()
         env = self._factory.make("rgb_array")
         modules = {name: self.get_module(name) for name in self._spaces}
         try:
             if self._policy_agents is not None:
                 joint = JointEnv(env, modules, self._mapping() or StoredMapping(self._policy_agents))
                 return _plots.record(joint, joint.act, path)
-            remembered = modules[DEFAULT].get_initial_state()
-            return _plots.record(env, lambda observation: modules[DEFAULT].action(observation, remembered), path)
+            recurrent_state = modules[DEFAULT_POLICY].get_initial_state()
+            return _plots.record(
+                env, lambda observation: modules[DEFAULT_POLICY].action(observation, recurrent_state), path
+            )
         finally:
             if hasattr(env, "close"):
                 env.close()
@@ -619,17 +645,19 @@ class Algorithm:
             )
         target = plain_path(path or tempfile.mkdtemp(prefix="zmesh-algorithm-"))
         options = _stored_options.store_options(self.config)
-        if self.config._is_batch_total and "train_batch_size_per_learner" in options:  # num_learners may change
+        if (
+            self.config._is_batch_total and "train_batch_size_per_learner" in options
+        ):  # it may be loaded with other num_learners
             options["train_batch_size"] = options.pop("train_batch_size_per_learner")
         learner, arrays = self._learner.state(STORED_REPLAY_BYTES[self._options.get("store_buffer_in_checkpoints")])
-        seats = {name: list(map(str, agents)) for name, agents in (self._policy_agents or {}).items()}
-        recent = self.episodes[-self._options["metrics_num_episodes_for_smoothing"] :] if seats else []
-        facts = {
+        policy_agents = {name: list(map(str, agents)) for name, agents in (self._policy_agents or {}).items()}
+        recent = self.episodes[-self._options["metrics_num_episodes_for_smoothing"] :] if policy_agents else []
+        state = {
             "algo": self.config.name,
             "env": _checkpoint.as_json(self.config.env),
             "env_name": self._factory.name,
             "options": options | dict.fromkeys(self._missing, _checkpoint.ABSENT),
-            "seats": seats or None,
+            "seats": policy_agents or None,
             "legacy_actions": self._legacy_actions,
             "counters": [self._dropped, self._runner_restarts, self._learner_restarts],
             "metrics": {name: metrics.state() for name, metrics in self._metrics.items()},
@@ -640,8 +668,10 @@ class Algorithm:
             "seconds": self._seconds,
             "learner": learner,
         }
-        episodes = np.array([(one.step, one.total, one.length) for one in self.episodes], np.float64).reshape(-1, 3)
-        _checkpoint.write(target, facts, {**arrays, "history": {"episodes": episodes}})
+        episodes = np.array(
+            [(episode.step, episode.total, episode.length) for episode in self.episodes], np.float64
+        ).reshape(-1, 3)
+        _checkpoint.write(target, state, {**arrays, "history": {"episodes": episodes}})
         return target
 
     def restore_from_path(self, path: "CheckpointLike") -> None:
@@ -650,35 +680,35 @@ class Algorithm:
         Raises:
             ConfigError: There is no checkpoint at `path`, or it is for a different algorithm or network shape.
         """
-        facts, arrays = _checkpoint.read(path)
-        if facts["algo"] != self.config.name:
-            raise ConfigError(f"the checkpoint in {path} is for {facts['algo']}, not {self.config.name}")
-        self._restore(facts, arrays)
+        state, arrays = _checkpoint.read(path)
+        if state["algo"] != self.config.name:
+            raise ConfigError(f"the checkpoint in {path} is for {state['algo']}, not {self.config.name}")
+        self._restore(state, arrays)
 
-    def _restore(self, facts: dict[str, Any], arrays: _checkpoint.Arrays) -> None:
-        if bool(facts.get("seats")) != bool(self._policy_agents):
+    def _restore(self, state: dict[str, Any], arrays: _checkpoint.Arrays) -> None:
+        if bool(state.get("seats")) != bool(self._policy_agents):
             raise ConfigError(
-                f"the checkpoint is for a {'multi' if facts.get('seats') else 'single'}-agent environment"
+                f"the checkpoint is for a {'multi' if state.get('seats') else 'single'}-agent environment"
             )
         self.stop()
-        self._learner.load(facts["learner"], arrays)
+        self._learner.load(state["learner"], arrays)
         for name in self._options.keys() & {"fcnet_activation", "observation_filter"}:
-            if (stored := facts["options"].get(name, self.config.known[name].default)) != self._options[name]:
+            if (stored := state["options"].get(name, self.config.known[name].default)) != self._options[name]:
                 _log.warning("the checkpoint was trained with %s=%r, not %r", name, stored, self._options[name])
-        self._legacy_actions = facts.get("legacy_actions", True)
+        self._legacy_actions = state.get("legacy_actions", True)
         self._factory = replace(self._factory, legacy_actions=self._legacy_actions)
         for name, spaces in self._spaces.items():
             env = SimpleNamespace(observation_space=spaces.observation, action_space=spaces.action)
             self._spaces[name] = Spaces(env, self._factory)
-        self._entropy, self.iteration = facts["entropy"], facts["iteration"]
-        self._steps, self._seconds = facts["steps"], facts["seconds"]
-        self._dropped, self._restarts, self._learner_restarts = facts.get("counters", (0, 0, 0))
+        self._entropy, self.iteration = state["entropy"], state["iteration"]
+        self._steps, self._seconds = state["steps"], state["seconds"]
+        self._dropped, self._restarts, self._learner_restarts = state.get("counters", (0, 0, 0))
         self._diverged = 0
-        self._metrics = {name: Metrics(facts.get("metrics", {}).get(name, ())) for name in self._metrics}
+        self._metrics = {name: Metrics(state.get("metrics", {}).get(name, ())) for name in self._metrics}
         self.episodes = [
             Episode(int(step), total, int(length)) for step, total, length in arrays["history"]["episodes"].tolist()
         ]
-        if isinstance(returns := facts.get("agent_returns"), list):
+        if isinstance(returns := state.get("agent_returns"), list):
             for index, agents in enumerate(_stored_options.decode(returns), -len(returns)):
                 self.episodes[index] = replace(self.episodes[index], agents=agents)
 
@@ -705,13 +735,13 @@ class Algorithm:
         self.stop()
 
 
-def _holds(cpus: float, gpus: float) -> bool:
+def _holds_resources(cpus: float, gpus: float) -> bool:
     """Return whether this is a task or actor, such as a trial, that has reserved a learner's resources."""
     held = get_runtime_context().get_assigned_resources() if api.is_initialized() else {}
     return bool(held) and (held.get("GPU", 0) > 0 if gpus else held.get("CPU", 0) >= cpus)
 
 
-def _can_send(value: object) -> bool:
+def _is_serializable(value: object) -> bool:
     try:
         if value is not None:
             internal.serialize(value, "an option")
@@ -742,26 +772,28 @@ def _create_learner(
     """Create the learner of all policies. If `device` is None, `num_gpus_per_learner` selects it."""
 
     def create(spaces: Spaces, seed: np.random.SeedSequence) -> Any:
-        given = options | {"observation_space": spaces.observation, "action_space": spaces.action, "device": device}
-        return LEARNERS[algo](given, spaces.inputs, spaces.outputs, spaces.is_discrete, seed)
+        config = options | {"observation_space": spaces.observation, "action_space": spaces.action, "device": device}
+        return LEARNERS[algo](config, spaces.inputs, spaces.outputs, spaces.is_discrete, seed)
 
     if is_multi_agent:
         return MultiAgentLearner(create, spaces, options["policies_to_train"], seed)
-    return create(spaces[DEFAULT], seed)
+    return create(spaces[DEFAULT_POLICY], seed)
 
 
 def _episode_metrics(episodes: list[Episode]) -> dict[str, Any]:
     """Return the result metrics for some episodes. They are NaN if there are no episodes."""
-    totals, lengths = [one.total for one in episodes], [one.length for one in episodes]
-    found: dict[str, Any] = {
+    totals, lengths = [episode.total for episode in episodes], [episode.length for episode in episodes]
+    metrics: dict[str, Any] = {
         "episode_return_mean": float(np.mean(totals)) if totals else nan,
         "episode_return_min": min(totals, default=nan),
         "episode_return_max": max(totals, default=nan),
         "episode_len_mean": float(np.mean(lengths)) if lengths else nan,
     }
-    each = [one.agents for one in episodes if one.agents is not None]
-    if each:
-        names = dict.fromkeys(agent for one in each for agent in one)
-        means = {name: float(np.mean([one[name] for one in each if name in one])) for name in names}
-        found["agent_episode_returns_mean"] = means
-    return found
+    agent_returns = [episode.agents for episode in episodes if episode.agents is not None]
+    if agent_returns:
+        names = dict.fromkeys(agent for returns in agent_returns for agent in returns)
+        means = {
+            name: float(np.mean([returns[name] for returns in agent_returns if name in returns])) for name in names
+        }
+        metrics["agent_episode_returns_mean"] = means
+    return metrics

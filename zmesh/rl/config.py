@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar, Unpack,
 
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _options
-from zmesh.rl._callbacks import RLlibCallback, methods_of
+from zmesh.rl._callbacks import RLlibCallback, callback_methods
 from zmesh.rl._options import Option
 from zmesh.rl._unused_options import check_merge, warn_unused
 from zmesh.rl.envs import portable_env
@@ -76,19 +76,19 @@ class AlgorithmConfig(Mapping[str, Any]):
         self._given: dict[str, Any] = {}
 
     def _set(self, method: str, given: Mapping[str, Any]) -> Self:
-        mine = [name for name, option in self.known.items() if option.method == method]
+        accepted = [name for name, option in self.known.items() if option.method == method]
         for name, value in given.items():
-            self._name_of(name, mine)
+            self._resolve_name(name, accepted)
             is_merged = name in ("env_config", "evaluation_config", "replay_buffer_config")
             if is_merged:
                 check_merge(name, self._given.get(name), value, f"To replace it, assign to config.{name}")
             self.set(**{name: _options.merged(self._given.get(name), value) if is_merged else value})
         return self
 
-    def _name_of(self, given: str, among: Iterable[str]) -> str:
-        if given in _options.TORCH and given not in self.known:
-            raise ConfigError(f"{given} is supported by PPO but not by {self.name}")
-        return _options.name_of(given, among)
+    def _resolve_name(self, name: str, accepted: Iterable[str]) -> str:
+        if name in _options.TORCH and name not in self.known:
+            raise ConfigError(f"{name} is supported by PPO but not by {self.name}")
+        return _options.resolve_name(name, accepted)
 
     def set(self, **given: Any) -> Self:
         """Set options that belong to any of the builder methods.
@@ -100,14 +100,14 @@ class AlgorithmConfig(Mapping[str, Any]):
             if name == "model_config":
                 self.rl_module(value)
                 continue
-            known = self._name_of(name, self.known)
-            plain = value.item() if getattr(value, "ndim", None) == 0 else value  # of a number of NumPy
+            canonical = self._resolve_name(name, self.known)
+            plain = value.item() if getattr(value, "ndim", None) == 0 else value  # converts a NumPy scalar
             if isinstance(plain, KeysView | Iterator):  # such as policy names; an iterator could be read only once
                 plain = list(plain)
-            _options.check(known, plain, self.known)
-            self._given[known] = plain
-            if known == "train_batch_size_per_learner":
-                self._is_batch_total = name != known
+            _options.check(canonical, plain, self.known)
+            self._given[canonical] = plain
+            if canonical == "train_batch_size_per_learner":
+                self._is_batch_total = name != canonical
         return self
 
     def environment(self, env: "_types.EnvLike | None" = None, **given: "Unpack[_types.EnvironmentOptions]") -> Self:
@@ -166,11 +166,11 @@ class AlgorithmConfig(Mapping[str, Any]):
                 the action distribution's inputs (n, actions) and the values (n,).
         """
         if isinstance(model_config, DefaultModelConfig):
-            standard = vars(DefaultModelConfig())
+            defaults = vars(DefaultModelConfig())
             model_config = {
                 name: value
                 for name, value in vars(model_config).items()
-                if value != standard[name] or (name in self._given and name != "fcnet_activation")
+                if value != defaults[name] or (name in self._given and name != "fcnet_activation")
             }
             if "fcnet_activation" not in model_config and self.fcnet_activation != "tanh":
                 warn_unused(
@@ -178,15 +178,15 @@ class AlgorithmConfig(Mapping[str, Any]):
                     f"it is that class's default, and {self.name} keeps {self.fcnet_activation!r}. Pass model_config "
                     "as a dict instead",
                 )
-        given = dict(model_config or {})
-        return self._set("rl_module", given | ({"rl_module_spec": rl_module_spec} if rl_module_spec else {}))
+        options = dict(model_config or {})
+        return self._set("rl_module", options | ({"rl_module_spec": rl_module_spec} if rl_module_spec else {}))
 
     def multi_agent(self, **given: "Unpack[_types.MultiAgentOptions]") -> Self:
         """Assign policies to the agents of a `MultiAgentEnv` or a PettingZoo environment.
 
         `policies` lists the policy names, `policy_mapping_fn(agent, episode)` returns an agent's policy, and
         `policies_to_train` lists the policies to update. The mapping function is called once per agent and episode, in
-        the env runners. Building the algorithm also calls it with trial episodes, to find each policy's spaces.
+        the env runners. Building the algorithm also calls it with empty episodes, to find each policy's spaces.
         """
         if isinstance(policies := given.get("policies"), Mapping):
             if any(policies.values()):
@@ -223,7 +223,7 @@ class AlgorithmConfig(Mapping[str, Any]):
         """
         if callbacks_class is not None and not callable(callbacks_class):
             raise ConfigError(f"callbacks() takes a single class; got {callbacks_class!r}")
-        methods = methods_of(None if callbacks_class is None else callbacks_class())
+        methods = callback_methods(None if callbacks_class is None else callbacks_class())
         for name in sorted(methods.keys() & given.keys()):
             warn_unused(f"the method {name}", "the argument of the same name replaces it")
         for name, earlier in self._given.items() if callbacks_class is not None else ():
@@ -259,10 +259,10 @@ class AlgorithmConfig(Mapping[str, Any]):
 
     def copy(self, copy_frozen: bool = False) -> Self:
         """Return a copy that can be modified independently."""
-        made = type(self)()
-        made._env, made._is_batch_total = self._env, self._is_batch_total
-        made._given = {name: dict(value) if type(value) is dict else value for name, value in self._given.items()}
-        return made
+        duplicate = type(self)()
+        duplicate._env, duplicate._is_batch_total = self._env, self._is_batch_total
+        duplicate._given = {name: dict(value) if type(value) is dict else value for name, value in self._given.items()}
+        return duplicate
 
     def to_dict(self) -> dict[str, Any]:
         """Return `env` and all options, including defaults."""
@@ -281,7 +281,7 @@ class AlgorithmConfig(Mapping[str, Any]):
             ConfigError: The environment cannot be created, or the algorithm does not support it.
         """
         for name in self:
-            if _options.is_searched(self[name]):
+            if _options.is_search_space(self[name]):
                 raise ConfigError(
                     f"{name} is a search space. Pass this config to tune.Tuner as param_space instead of building it"
                 )
@@ -294,15 +294,15 @@ class AlgorithmConfig(Mapping[str, Any]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        known = _options.ALIASES.get(name, name)
-        if known == "env":
+        canonical = _options.ALIASES.get(name, name)
+        if canonical == "env":
             return self._env
-        if known not in self.known:
+        if canonical not in self.known:
             raise AttributeError(f"{type(self).__name__} has no option {name!r}")
-        default = _options.defaults(self.known, self._given)[known]
+        default = _options.defaults(self.known, self._given)[canonical]
         if isinstance(default, dict):  # so that `config.env_config[key] = value` changes this config, and no other
-            return self._given.setdefault(known, default)
-        return self._given.get(known, default)
+            return self._given.setdefault(canonical, default)
+        return self._given.get(canonical, default)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("_"):
@@ -387,7 +387,7 @@ class DQNConfig(AlgorithmConfig):
 
 
 CONFIGS: dict[str, type[AlgorithmConfig]] = {
-    one.name: one for one in (PPOConfig, DQNConfig, SACConfig, APPOConfig, IMPALAConfig)
+    config.name: config for config in (PPOConfig, DQNConfig, SACConfig, APPOConfig, IMPALAConfig)
 }
 for _config in CONFIGS.values():
     register_trainable(_config.name, _config.algo_class)

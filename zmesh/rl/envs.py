@@ -18,10 +18,10 @@ from zmesh.rl._multi_agent.adapters import TurnBasedEnv, is_multi_agent
 from zmesh.rl._pickling import extensible
 from zmesh.rl._unused_options import warn_unused
 
-COMBINATIONS_MAX = 4096  # the most action combinations of a MultiDiscrete or MultiBinary space
+COMBINATIONS_MAX = 4096  # the maximum number of action combinations in a MultiDiscrete or MultiBinary space
 CONFIG_NAMES = ("config", "env_config", "ctx")  # a parameter with one of these names receives env_config as a dict
 
-_registered: dict[str, Callable[..., Any]] = {}  # {name: makes an environment}
+_registered: dict[str, Callable[..., Any]] = {}  # {name: the function that creates the environment}
 
 
 def register_env(name: str, creator: Callable[[dict[str, Any]], Any]) -> None:
@@ -49,6 +49,7 @@ def portable_env(env: Any) -> Any:
 
 
 def _arrived(name: str, creator: Callable[..., Any]) -> Registered:
+    """Unpickle a `Registered` name."""
     register_env(name, creator)
     return Registered(name)
 
@@ -99,40 +100,44 @@ class EnvFactory:
         Raises:
             ConfigError: The source does not produce a valid environment.
         """
-        shown = {} if render_mode is None else {"render_mode": render_mode}
-        # Some environments take options out of their config.
-        given = {name: copy.copy(one) if isinstance(one, dict) else one for name, one in self.arguments.items()}
+        render_arguments = {} if render_mode is None else {"render_mode": render_mode}
+        # Dicts are copied, because some environments pop options from their config.
+        arguments = {
+            name: copy.copy(value) if isinstance(value, dict) else value for name, value in self.arguments.items()
+        }
         if self.config_name is not None:
-            context = given[self.config_name] = _EnvContext(given[self.config_name])
+            context = arguments[self.config_name] = _EnvContext(arguments[self.config_name])
             context.worker_index, context.vector_index = self.worker_index, self.vector_index
             context.num_workers = self.num_workers
         if hasattr(self.source, "entry_point"):
-            made = self.source.make(disable_env_checker=True, **given, **shown)
+            env = self.source.make(disable_env_checker=True, **arguments, **render_arguments)
         elif callable(self.source):
-            made = self.source(**given, **(shown if _takes(self.source, "render_mode") else {}))
+            env = self.source(
+                **arguments, **(render_arguments if _accepts_argument(self.source, "render_mode") else {})
+            )
         else:
             try:
-                made = copy.deepcopy(self.source)
+                env = copy.deepcopy(self.source)
             except TypeError as error:
                 raise ConfigError(
                     f"cannot copy the environment {self.name}: {error}. Pass its class or a function instead"
                 ) from None
         for name in ("observation_space", "action_space"):
             if getattr(self, name) is not None:
-                setattr(made, name, getattr(self, name))
-                if is_multi_agent(made) and (per_agent := getattr(made, f"{name}s", None)):
-                    setattr(made, f"{name}s", dict.fromkeys(per_agent, getattr(self, name)))
-        if isinstance(made, type):
+                setattr(env, name, getattr(self, name))
+                if is_multi_agent(env) and (per_agent := getattr(env, f"{name}s", None)):
+                    setattr(env, f"{name}s", dict.fromkeys(per_agent, getattr(self, name)))
+        if isinstance(env, type):
             raise ConfigError(
-                f"{self.name} returned the class {made.__name__} instead of an instance. Return {made.__name__}()"
+                f"{self.name} returned the class {env.__name__} instead of an instance. Return {env.__name__}()"
             )
-        spaces = () if is_multi_agent(made) else ("observation_space", "action_space")
-        missing = [name for name in (*spaces, "reset", "step") if not hasattr(made, name)]
+        spaces = () if is_multi_agent(env) else ("observation_space", "action_space")
+        missing = [name for name in (*spaces, "reset", "step") if not hasattr(env, name)]
         if missing:
             raise ConfigError(
                 f"{self.name} has no attribute {missing[0]}. An environment must implement the gymnasium.Env interface"
             )
-        return TurnBasedEnv(made) if hasattr(made, "agent_iter") else made
+        return TurnBasedEnv(env) if hasattr(env, "agent_iter") else env
 
 
 def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFactory:
@@ -148,9 +153,9 @@ def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFac
     """
     import gymnasium
 
-    given = dict(env_config or {})
+    config = dict(env_config or {})
     if isinstance(env, str) and env in _registered:
-        return _of_function(env, _registered[env], given)
+        return _factory_from_function(env, _registered[env], config)
     if isinstance(env, str):
         try:
             spec = gymnasium.spec(env)
@@ -158,42 +163,48 @@ def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFac
             raise ConfigError(
                 f"unknown environment {env!r}. Pass a registered ID, a class or a function. {error}"
             ) from None
-        return _of_spec(spec, given)
+        return _factory_from_spec(spec, config)
     if isinstance(env, type) or (callable(env) and not hasattr(env, "step")):
-        return _of_function(getattr(env, "__name__", type(env).__name__), env, given)
+        return _factory_from_function(getattr(env, "__name__", type(env).__name__), env, config)
     if not hasattr(env, "step"):
         raise ConfigError(f'env must be an ID such as "CartPole-v1", a class or a function; got {env!r}')
     if hasattr(env, "num_envs"):
         raise ConfigError(f"{env} is a vector environment. Pass a single environment and set num_envs_per_env_runner")
     if getattr(env, "spec", None) is not None:
-        return _of_spec(env.spec, given)
-    if given:
+        return _factory_from_spec(env.spec, config)
+    if config:
         warn_unused("env_config", f"this {type(env).__name__} already exists. Pass its class or a function instead")
     return EnvFactory(type(env).__name__, env, {})
 
 
-def _of_spec(spec: Any, given: dict[str, Any]) -> EnvFactory:
+def _factory_from_spec(spec: Any, env_config: dict[str, Any]) -> EnvFactory:
     spec = copy.copy(spec)
-    spec.order_enforce = False  # the runner keeps the order, and each wrapper costs time in each step
-    return EnvFactory(spec.id, spec, given, spec.reward_threshold)
+    spec.order_enforce = False  # the runner always resets first, and this wrapper would slow down every step
+    return EnvFactory(spec.id, spec, env_config, spec.reward_threshold)
 
 
-def _of_function(name: str, function: Callable[..., Any], given: dict[str, Any]) -> EnvFactory:
+def _factory_from_function(name: str, function: Callable[..., Any], env_config: dict[str, Any]) -> EnvFactory:
     """Return a factory that passes env_config in the form that the function expects."""
     try:
         parameters = list(inspect.signature(function).parameters.values())
     except ValueError:  # some built-in functions have no signature
         parameters = []
-    named = [one for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
-    if named and (named[0].name in CONFIG_NAMES or (named[0].default is named[0].empty and named[0].name not in given)):
-        return EnvFactory(name, function, {named[0].name: given}, config_name=named[0].name)
-    return EnvFactory(name, function, given)
+    named = [
+        parameter
+        for parameter in parameters
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+    ]
+    if named and (
+        named[0].name in CONFIG_NAMES or (named[0].default is named[0].empty and named[0].name not in env_config)
+    ):
+        return EnvFactory(name, function, {named[0].name: env_config}, config_name=named[0].name)
+    return EnvFactory(name, function, env_config)
 
 
-def _takes(function: Callable[..., Any], name: str) -> bool:
+def _accepts_argument(function: Callable[..., Any], name: str) -> bool:
     try:
         parameters = inspect.signature(function).parameters
-        return name in parameters or any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+        return name in parameters or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     except ValueError:
         return False
 
@@ -289,10 +300,10 @@ class Spaces:
             EnvError: The observation does not match the space.
         """
         if self._is_box:
-            found = observation if isinstance(observation, np.ndarray) else np.asarray(observation)
-            if found.shape != self.observation.shape:
-                raise EnvError(f"observation has shape {found.shape}, but the space has shape {self.observation.shape}")
-            return found.reshape(-1)
+            array = observation if isinstance(observation, np.ndarray) else np.asarray(observation)
+            if array.shape != self.observation.shape:
+                raise EnvError(f"observation has shape {array.shape}, but the space has shape {self.observation.shape}")
+            return array.reshape(-1)
         from gymnasium.spaces import flatten
 
         if not _contains(self.observation, observation):
@@ -311,10 +322,12 @@ class Spaces:
         if not self._is_box:
             return
         low, high = self.observation.low.reshape(-1), self.observation.high.reshape(-1)
-        wrong = np.flatnonzero((row < low) | (row > high))
-        if len(wrong):
-            at = wrong[0]
-            raise EnvError(f"observation[{at}] is {row[at]}, outside the space's range of {low[at]} to {high[at]}")
+        out_of_bounds = np.flatnonzero((row < low) | (row > high))
+        if len(out_of_bounds):
+            index = out_of_bounds[0]
+            raise EnvError(
+                f"observation[{index}] is {row[index]}, outside the space's range of {low[index]} to {high[index]}"
+            )
 
     def actions(self, chosen: Array) -> Any:
         """Convert a policy's outputs to actions for the environments."""

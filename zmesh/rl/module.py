@@ -33,7 +33,8 @@ class RLModule:
         from zmesh.rl.algorithm import Algorithm
 
         folder, _, name = str(getattr(path, "path", path)).partition("/learner_group/learner/rl_module/")
-        algorithm = Algorithm.from_checkpoint(folder, num_learners=1)  # so the driver needs no GPU; none is started
+        # With a remote learner, this process needs no GPU. The actor is never started, because nothing is trained.
+        algorithm = Algorithm.from_checkpoint(folder, num_learners=1)
         return algorithm.get_module(name) if name else algorithm.get_module()
 
     def get_initial_state(self) -> Array:
@@ -63,27 +64,27 @@ class RLModule:
             means followed by log standard deviations for continuous actions; and, with `use_lstm`, `state_out`, which
             is the next `state_in`. The values are tensors if the observations are a tensor, otherwise arrays.
         """
-        given = batch["obs"]
-        is_tensor = hasattr(given, "detach")
-        observations = given.detach().cpu().numpy() if is_tensor else _rows(given) if isinstance(given, dict) else given
-        rows = np.stack([self._spaces.row(one) for one in observations]).astype(self._spaces.dtype)
+        obs = batch["obs"]
+        is_tensor = hasattr(obs, "detach")
+        observations = obs.detach().cpu().numpy() if is_tensor else _unbatch(obs) if isinstance(obs, dict) else obs
+        rows = np.stack([self._spaces.row(observation) for observation in observations]).astype(self._spaces.dtype)
         state = np.zeros((len(rows), self._policy.memory), np.float32)
         if "state_in" in batch:
             state[:] = batch["state_in"]
-        found = {
+        result = {
             "actions": np.asarray(self._spaces.actions(self._policy.best(rows, state.copy()))),
             "action_dist_inputs": self._policy.outputs(rows, state),
         }
         if self._policy.memory:
-            found["state_out"] = state
+            result["state_out"] = state
         if not is_tensor:
-            return found
+            return result
         import torch
 
-        return {name: torch.from_numpy(value).to(given.device) for name, value in found.items()}
+        return {name: torch.from_numpy(value).to(obs.device) for name, value in result.items()}
 
 
-def _rows(batch: dict[str, Any]) -> list[dict[str, Any]]:
+def _unbatch(batch: dict[str, Any]) -> list[dict[str, Any]]:
     """Split a dict of batched arrays, as returned by vector environments, into one dict per observation."""
-    parts = [_rows(one) if isinstance(one, dict) else np.asarray(one) for one in batch.values()]
+    parts = [_unbatch(values) if isinstance(values, dict) else np.asarray(values) for values in batch.values()]
     return [dict(zip(batch, row, strict=True)) for row in zip(*parts, strict=True)]

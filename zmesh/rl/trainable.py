@@ -17,26 +17,32 @@ class AlgorithmTrainable(Trainable):
         """Return a trial's resources: one CPU, plus the resources of its learners and runners."""
         from zmesh.rl.config import config_of
 
-        full = config_of(cls.algo).set(**{name: value for name, value in config.items() if name != "env"}).to_dict()
-        actor = {"CPU": full["num_cpus_per_env_runner"], "GPU": full["num_gpus_per_env_runner"]}
-        evaluator = actor if full["evaluation_parallel_to_training"] else actor | {"CPU": 0}
-        actors = [actor] * full["num_env_runners"] + [evaluator] * full["evaluation_num_env_runners"]
-        cpus, gpus = learner_resources(full)
-        count = full["num_learners"]
-        own = {"CPU": max(1.0, cpus) if count == 1 else 1.0}  # a single learner runs in the trial's process
+        options = config_of(cls.algo).set(**{name: value for name, value in config.items() if name != "env"}).to_dict()
+        actor = {"CPU": options["num_cpus_per_env_runner"], "GPU": options["num_gpus_per_env_runner"]}
+        evaluator = actor if options["evaluation_parallel_to_training"] else actor | {"CPU": 0}
+        actors = [actor] * options["num_env_runners"] + [evaluator] * options["evaluation_num_env_runners"]
+        cpus, gpus = learner_resources(options)
+        count = options["num_learners"]
+        trial_bundle = {"CPU": max(1.0, cpus) if count == 1 else 1.0}  # a single learner runs in the trial's process
         if count > 1:
             actors = [{"CPU": cpus, "GPU": gpus}] * count + actors  # in the order in which they start
         elif gpus:
-            own["GPU"] = gpus
-        booked = [{kind: number for kind, number in one.items() if number} for one in actors if any(one.values())]
-        return PlacementGroupFactory([own, *booked]) if booked else {kind.lower(): own[kind] for kind in own}
+            trial_bundle["GPU"] = gpus
+        actor_bundles = [
+            {kind: amount for kind, amount in bundle.items() if amount} for bundle in actors if any(bundle.values())
+        ]
+        return (
+            PlacementGroupFactory([trial_bundle, *actor_bundles])
+            if actor_bundles
+            else {kind.lower(): trial_bundle[kind] for kind in trial_bundle}
+        )
 
     def setup(self, config: dict[str, Any], *_: Any, **parameters: Any) -> None:
         """Build the algorithm."""
         from zmesh.rl.config import config_of
 
-        given = dict(config)
-        self._algorithm = config_of(self.algo).environment(given.pop("env", None)).set(**given).build_algo()
+        options = dict(config)
+        self._algorithm = config_of(self.algo).environment(options.pop("env", None)).set(**options).build_algo()
 
     def step(self) -> dict[str, Any]:
         """Train for one iteration."""

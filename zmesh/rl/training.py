@@ -12,8 +12,8 @@ from zmesh.rl.config import config_of
 if TYPE_CHECKING:
     from zmesh.rl._types import EnvLike, TrainOptions
 
-STEPS = 1_000_000  # the default limit for environments without a reward threshold
-EPISODES = 100  # episodes averaged to decide whether an environment is solved, as in Gymnasium
+DEFAULT_STEPS_MAX = 1_000_000  # the default limit for environments without a reward threshold
+SOLVED_WINDOW = 100  # episodes averaged to decide whether an environment is solved, as in Gymnasium
 LIVE_S = 0.5  # refresh interval of the status line in a terminal
 LOG_INTERVAL_S = 30.0  # interval between status lines elsewhere, such as in log files
 
@@ -54,23 +54,25 @@ def train(
     if steps is not None and (not isinstance(steps, int | float) or steps < 1 or steps % 1):  # floats such as 1e6 pass
         raise ConfigError(f"steps must be a positive integer; got {steps!r}")
     config = config_of(algo).environment(env).set(seed=seed, num_env_runners=workers or 0, **options)
-    made = config.build_algo()
-    goal = inf if made.threshold is None else made.threshold
-    limit = steps or (STEPS if goal == inf else inf)
+    algorithm = config.build_algo()
+    goal = inf if algorithm.threshold is None else algorithm.threshold
+    limit = steps or (DEFAULT_STEPS_MAX if goal == inf else inf)
     line = _ProgressLine()
     try:
         while True:
-            result = made.train()
+            result = algorithm.train()
             line.show(result)
-            is_solved = result["env_runners"]["episode_return_mean"] >= goal and len(made.episodes) >= EPISODES
+            is_solved = (
+                result["env_runners"]["episode_return_mean"] >= goal and len(algorithm.episodes) >= SOLVED_WINDOW
+            )
             if is_solved or result["num_env_steps_sampled_lifetime"] >= limit:
                 break
     except KeyboardInterrupt:
         pass
     finally:
-        made.stop()
+        algorithm.stop()
         line.end()
-    return made
+    return algorithm
 
 
 class _ProgressLine:
@@ -78,15 +80,15 @@ class _ProgressLine:
 
     def __init__(self) -> None:
         self._status = StatusLine()
-        self._begun = time.monotonic()
-        self._shown_at = -inf if self._status.is_live else self._begun
+        self._started_at = time.monotonic()
+        self._shown_at = -inf if self._status.is_live else self._started_at
         self._text = ""
         self._best = -inf
 
     def show(self, result: dict[str, Any]) -> None:
         """Record a result, and update the line if an update is due."""
         now = time.monotonic()
-        steps, seconds = result["num_env_steps_sampled_lifetime"], now - self._begun
+        steps, seconds = result["num_env_steps_sampled_lifetime"], now - self._started_at
         mean = result["env_runners"]["episode_return_mean"]
         self._text = f"{steps:,} steps  {steps / max(seconds, 1e-9):,.0f}/s"
         if isfinite(mean):

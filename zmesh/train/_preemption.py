@@ -1,4 +1,4 @@
-"""Tells the ranks that one of their hosts is about to leave, and keeps it long enough for a checkpoint."""
+"""Notifies the ranks that a host is draining, and delays its shutdown so that they can save a checkpoint."""
 
 import time
 from dataclasses import dataclass
@@ -39,7 +39,7 @@ class PreemptionInfo:
 
 
 class DrainDelay:
-    """An actor for which a draining node waits. A rank cannot do this itself, because it is not an async actor."""
+    """Delays the shutdown of a draining node until its deadline. That takes an async actor, which a rank is not."""
 
     async def ping(self) -> None:
         """Return once the actor has started."""
@@ -64,13 +64,13 @@ def get_preemption_info() -> PreemptionInfo | None:
     if not isinstance(session, _ActorSession):
         return None
     context = get_runtime_context()
-    node, seconds = context.get_node_id(), context.leaving_in()
-    if session.drain_delay is None and session.rank_info.local_rank == 0 and seconds is None:
-        here = NodeAffinitySchedulingStrategy(node, soft=False)
-        actor: Any = remote(DrainDelay).options(num_cpus=0, scheduling_strategy=here).remote()
+    node, seconds_left = context.get_node_id(), context.leaving_in()
+    if session.drain_delay is None and session.rank_info.local_rank == 0 and seconds_left is None:
+        on_this_node = NodeAffinitySchedulingStrategy(node, soft=False)
+        actor: Any = remote(DrainDelay).options(num_cpus=0, scheduling_strategy=on_this_node).remote()
         session.drain_delay = actor
         api.wait([actor.ping.remote()], timeout=START_TIMEOUT_S)
-    notices = session.collective_call(PREEMPTION, None if seconds is None else (node, time.time() + seconds))
+    notices = session.collective_call(PREEMPTION, None if seconds_left is None else (node, time.time() + seconds_left))
     ranks: dict[str, list[int]] = {}
     for rank, notice in enumerate(notices):
         if notice:

@@ -9,7 +9,7 @@ import torch
 
 
 class ShardedSampler(torch.utils.data.DistributedSampler):  # type: ignore[misc]  # torch may be absent, and is Any
-    """Draws the same indices on every rank, and yields this rank's share. It draws others in each epoch.
+    """Draws the same indices on every rank, and yields this rank's share. Each epoch draws new indices.
 
     As in the base class, the first indices are repeated so that all shares have the same length.
     """

@@ -69,9 +69,9 @@ class TrainSession:
         name: The name of the run.
         checkpoint: The checkpoint to resume from, and later the last reported one, with the files of all ranks.
         replicas: The number of hosts that hold a copy of each checkpoint.
-        lend_dir: The directory for lent checkpoints if the driver and all ranks are on this host, otherwise "".
+        lend_dir: The directory for passing checkpoints as files if the driver and all ranks share a host, otherwise "".
         shards: This rank's shard of each dataset, by name.
-        shared_resources: What rank 0 keeps until all ranks have returned.
+        shared_resources: Resources of rank 0, such as the rendezvous store, that stay open until all ranks return.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class TrainSession:
         self.replicas, self.lend_dir = replicas, lend_dir
         self.shared_resources = ExitStack()
 
-    def collective_call(self, call: str, given: Any) -> Any:
+    def collective_call(self, call: str, argument: Any) -> Any:
         """Block until all ranks have made the same call. For a report, return the merged checkpoint or None."""
         raise NotImplementedError
 
@@ -101,25 +101,25 @@ class _ThreadState(threading.local):
 
 
 _thread_state = _ThreadState()
-# for other threads that the function starts; several ranks share a process in tests only
-_latest: list[TrainSession] = []
+# Threads that the training function starts use the last of these. Only in tests does a process have more than one.
+_active_sessions: list[TrainSession] = []
 
 
 def enter_session(session: TrainSession) -> None:
     """Make `session` the one that the functions in this module refer to."""
     _thread_state.session = session
-    _latest.append(session)
+    _active_sessions.append(session)
 
 
 def leave_session(session: TrainSession) -> None:
     """Undo `enter_session`."""
     _thread_state.session = None
-    _latest.remove(session)
+    _active_sessions.remove(session)
 
 
 def current() -> TrainSession | None:
     """Return the session of the rank running here, or None outside a training run."""
-    return _thread_state.session or (_latest[-1] if _latest else None)
+    return _thread_state.session or (_active_sessions[-1] if _active_sessions else None)
 
 
 def report(
@@ -156,7 +156,8 @@ def report(
         raise ArgumentError(
             f"checkpoint must be a Checkpoint, such as Checkpoint.from_directory(path); got {checkpoint!r}"
         )
-    names = () if checkpoint_dir_name is None else (checkpoint_dir_name,)  # earlier controllers accept only a pair
+    # The name is sent only if there is one, because controllers of earlier releases expect (metrics, checkpoint).
+    names = () if checkpoint_dir_name is None else (checkpoint_dir_name,)
     if names:
         check_name(checkpoint_dir_name)
     session = current()
@@ -166,7 +167,7 @@ def report(
         reporting.report(metrics, checkpoint)
         return
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
-        checkpoint = None  # all ranks name a directory, and only the first writes
+        checkpoint = None  # commonly, every rank passes a directory but only rank 0 writes to it
     if checkpoint is not None:
         if checkpoint.has_values and session.rank_info.rank == 1:
             warnings.warn(

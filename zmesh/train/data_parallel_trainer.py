@@ -16,7 +16,7 @@ from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh._runs.types import RunCallback
 from zmesh.exceptions import ConfigError, WorkerGroupError
 from zmesh.train._execution.controller import TrainController, describe_error
-from zmesh.train._execution.gang import FAILED, Gang, GangConfig
+from zmesh.train._execution.gang import Gang, GangConfig, GangStatus
 from zmesh.train._execution.inline import OnReport, run_inline
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import TRIAL_SCRATCH, Result, RunRecorder
@@ -60,6 +60,8 @@ class DataParallelTrainer:
         {'sum': 1}
     """
 
+    # Tune pickles trainers, both for workers of other releases and into stored experiments. Keep the names of the
+    # instance attributes and of `_for_trial`.
     def __init__(
         self,
         train_loop_per_worker: TrainingFunction,
@@ -79,7 +81,7 @@ class DataParallelTrainer:
             raise ConfigError(
                 f"scaling_config must be a ScalingConfig, such as ScalingConfig(num_workers=2); got {scaling_config!r}"
             )
-        _check_run(self._run)
+        _check_run_config(self._run)
         if not isinstance(resume_from_checkpoint, Checkpoint | None):
             raise ConfigError(
                 f"resume_from_checkpoint must be a Checkpoint, such as Checkpoint(path); got {resume_from_checkpoint!r}"
@@ -114,14 +116,14 @@ class DataParallelTrainer:
             OSError: At the end, checkpoints could not be written or uploaded.
         """
         name = TrainableSpec(self._function).__name__
-        # under torchrun, only rank 0 writes results
+        # Under torchrun, only rank 0 writes results.
         if self._scaling.least == 0 and RankInfo.from_environment().rank > 0:
             return Result({}, return_value=self._fit_inline(name, self._first, lambda *report: None))
         self._run.check_storage()
         run = RunRecorder(self._run, name, self._first)
         try:
             run.record_config(self._arguments[0] if self._arguments else {})
-            gang = Gang(self._rules(), run.trial)
+            gang = Gang(self._gang_config(), run.trial)
             if self._scaling.least == 0:
                 gang.on_started(1, 1, time.monotonic())
                 value = self._fit_inline(run.name, run.trial.checkpoint, partial(_report_inline, gang, run))
@@ -144,7 +146,7 @@ class DataParallelTrainer:
 
         def train(config: dict[str, Any]) -> None:
             folder = os.path.join(get_context().get_trial_dir() or "", TRIAL_SCRATCH)
-            shutil.rmtree(folder, ignore_errors=True)  # of a process that was killed
+            shutil.rmtree(folder, ignore_errors=True)  # left behind if an earlier attempt was killed
             try:
                 self._for_trial(folder, **config).fit()
             finally:
@@ -153,31 +155,31 @@ class DataParallelTrainer:
         train.__name__ = type(self).__name__
         keys = "train_loop_config", "scaling_config"
         trainable = TrainableSpec(train, run_config=replace(self._run, callbacks=()), keys=keys)
-        ranks = self._scaling.least
-        if not ranks:  # it trains in the process of the trial
+        min_ranks = self._scaling.least
+        if not min_ranks:  # with num_workers=0, the function runs in the trial's process
             return trainable
-        needs = {name: ranks * amount for name, amount in self._scaling.bundle.items()}
+        needs = {name: min_ranks * amount for name, amount in self._scaling.bundle.items()}
         return replace(trainable, resources={"num_cpus": 0}, needs=needs)
 
     def _for_trial(
         self, folder: str, train_loop_config: Mapping[str, Any] | None = None, scaling_config: Any = None
     ) -> "DataParallelTrainer":
         """Return a copy of the trainer for one trial. `folder` is temporary, because Tune stores the results too."""
-        made = copy(self)
-        own = self._arguments[0] if self._arguments else {}
-        made._arguments = _arguments(self._function, merged(dict(own), dict(train_loop_config or {})))
-        is_drawn = isinstance(scaling_config, Mapping)  # a ScalingConfig takes no `tune.choice`
-        made._scaling = ScalingConfig(**scaling_config) if is_drawn else scaling_config or self._scaling
+        trainer = copy(self)
+        base_config = self._arguments[0] if self._arguments else {}
+        trainer._arguments = _arguments(self._function, merged(dict(base_config), dict(train_loop_config or {})))
+        is_dict = isinstance(scaling_config, Mapping)  # unlike a ScalingConfig, a dict can hold a search space
+        trainer._scaling = ScalingConfig(**scaling_config) if is_dict else scaling_config or self._scaling
         callbacks: list[RunCallback] = [*self._run.callbacks, _TuneReporter()]
-        made._run = RunConfig(
+        trainer._run = RunConfig(
             storage_path=folder,
             checkpoint_config=CheckpointConfig(num_to_keep=1),
             callbacks=callbacks,
             failure_config=FailureConfig(max_preemption_failures=self._run.failure_config.max_preemption_failures),
         )
-        return made
+        return trainer
 
-    def _rules(self) -> GangConfig:
+    def _gang_config(self) -> GangConfig:
         run, scaling = self._run, self._scaling
         return GangConfig(
             scaling.least,
@@ -187,14 +189,14 @@ class DataParallelTrainer:
             run.failure_config.max_preemption_failures,
         )
 
-    def _fit_inline(self, name: str, checkpoint: Checkpoint | None, report: OnReport) -> Any:
+    def _fit_inline(self, name: str, checkpoint: Checkpoint | None, on_report: OnReport) -> Any:
         """Run the function in this process."""
         setup = self._setup()
         if setup is not None:
             setup()
         rank_info = RankInfo.from_environment()
         shards = self._datasets.shards(rank_info.world_size, per_process=True)[rank_info.rank]
-        return run_inline(self._function, self._arguments, name, checkpoint, shards, report)
+        return run_inline(self._function, self._arguments, name, checkpoint, shards, on_report)
 
     def _fit_distributed(self, gang: Gang, run: RunRecorder) -> Any:
         """Run the function in rank actors, and return the value from rank 0."""
@@ -207,12 +209,12 @@ class DataParallelTrainer:
             connects_ranks = self._connects_ranks
             __preload__ = self._modules
 
-        Rank.__name__ = Rank.__qualname__ = TrainableSpec(self._function).__name__  # the prefix of its output
+        Rank.__name__ = Rank.__qualname__ = TrainableSpec(self._function).__name__  # prefixes the ranks' output
         is_trial = get_context().get_trial_id() is not None  # Tune shows the progress of its trials
         progress = Progress(gang, is_enabled=bool(self._run.verbose) and not is_trial)
         TrainController(gang, Rank, self._arguments, self._scaling, run, self._datasets, progress).run()
-        if gang.status == FAILED:
-            raise _error(gang, run)
+        if gang.status == GangStatus.FAILED:
+            raise _worker_group_error(gang, run)
         return gang.returned[0]
 
 
@@ -223,7 +225,7 @@ class _TuneReporter:
         report(metrics[0], checkpoint)
 
 
-def _check_run(config: RunConfig) -> None:
+def _check_run_config(config: RunConfig) -> None:
     """Raise ConfigError unless `config` is a RunConfig that is valid for a training run."""
     if not isinstance(config, RunConfig):
         raise ConfigError(f'run_config must be a RunConfig, such as RunConfig(name="..."); got {config!r}')
@@ -249,15 +251,21 @@ def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
     if config is not None and not isinstance(config, Mapping):
         raise ConfigError(f"train_loop_config must be a dict; got {config!r}")
     parameters = inspect.signature(function).parameters.values()
-    rest = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    needed = [one.name for one in parameters if one.default is one.empty and one.kind not in rest]
+    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    required = [
+        parameter.name
+        for parameter in parameters
+        if parameter.default is parameter.empty and parameter.kind not in variadic
+    ]
     name = getattr(function, "__name__", repr(function))
     if inspect.isgeneratorfunction(function) or inspect.iscoroutinefunction(function):
         raise TypeError(
             f"{name}() must not be a generator or coroutine function. Call train.report(metrics) to report results"
         )
-    if len(needed) > 1:
-        raise TypeError(f"{name}() must take either no arguments or only the config, but it takes {', '.join(needed)}")
+    if len(required) > 1:
+        raise TypeError(
+            f"{name}() must take either no arguments or only the config, but it takes {', '.join(required)}"
+        )
     if parameters:
         return (config or {},)
     if config:
@@ -269,16 +277,16 @@ def _report_inline(
     gang: Gang, run: RunRecorder, metrics: dict[str, Any], checkpoint: Checkpoint | None, *names: str
 ) -> None:
     gang.report(metrics, [checkpoint], time.monotonic(), time.time())
-    run.reported([metrics], names)
+    run.on_report([metrics], names)
 
 
-def _error(gang: Gang, run: RunRecorder) -> WorkerGroupError:
+def _worker_group_error(gang: Gang, run: RunRecorder) -> WorkerGroupError:
     """Return the exception for a failed run, with the first rank failure as its cause."""
     rank, cause = next(iter(gang.errors.items()))
-    often = f" {gang.trial.failures} times, most recently" if gang.trial.failures > 1 else ""
-    can_go_on = gang.trial.kept and get_context().get_trial_id() is None  # Tune resumes trials itself
-    advice = f"To resume from the latest checkpoint, run it again with the name {run.name!r}" if can_go_on else ""
-    text = f"training failed{often} on rank {rank} of {gang.size}: {describe_error(cause)}. {advice}"
+    repetitions = f" {gang.trial.failures} times, most recently" if gang.trial.failures > 1 else ""
+    is_resumable = gang.trial.kept and get_context().get_trial_id() is None  # Tune resumes trials itself
+    advice = f"To resume from the latest checkpoint, run it again with the name {run.name!r}" if is_resumable else ""
+    text = f"training failed{repetitions} on rank {rank} of {gang.size}: {describe_error(cause)}. {advice}"
     error = WorkerGroupError(text.rstrip())
     error.worker_failures = dict(gang.errors)
     error.__cause__ = cause

@@ -43,32 +43,33 @@ class Datasets:
     """The validated `datasets=` argument of a trainer.
 
     Args:
-        given: {name: dataset, or a function that returns one}. Functions are called when the ranks start.
+        datasets: {name: dataset, or a function that returns one}. Functions are called when the ranks start.
         config: Which datasets to split.
 
     Raises:
         ConfigError: A dataset cannot be split, or the config names an unknown dataset.
     """
 
-    def __init__(self, given: Mapping[str, Any], config: DataConfig) -> None:
-        self._given = dict(given)
-        self._split = set(given) if config.datasets_to_split == "all" else set(config.datasets_to_split)
-        missing = ", ".join(sorted(self._split - set(given)))
-        if missing:
+    def __init__(self, datasets: Mapping[str, Any], config: DataConfig) -> None:
+        self._given = dict(datasets)
+        self._split = set(datasets) if config.datasets_to_split == "all" else set(config.datasets_to_split)
+        unknown = ", ".join(sorted(self._split - set(datasets)))
+        if unknown:
             raise ConfigError(
-                f"datasets_to_split has unknown names: {missing}; the trainer's datasets are: "
-                f"{', '.join(given) or 'none'}"
+                f"datasets_to_split has unknown names: {unknown}; the trainer's datasets are: "
+                f"{', '.join(datasets) or 'none'}"
             )
-        for name, dataset in given.items():
+        for name, dataset in datasets.items():
             if not _is_function(dataset):
-                _check(name, dataset)
+                _check_dataset(name, dataset)
 
     @cached_property
     def _made(self) -> dict[str, Any]:
-        made = {name: dataset() if _is_function(dataset) else dataset for name, dataset in self._given.items()}
-        for name, dataset in made.items():
-            _check(name, dataset)
-        return made
+        """The datasets by name, with each function replaced by its result."""
+        datasets = {name: dataset() if _is_function(dataset) else dataset for name, dataset in self._given.items()}
+        for name, dataset in datasets.items():
+            _check_dataset(name, dataset)
+        return datasets
 
     def shards(self, size: int, *, per_process: bool = False) -> list[dict[str, Any]]:
         """Return {name: shard} for each rank. The shards of a dataset have equal length.
@@ -77,26 +78,26 @@ class Datasets:
             size: The number of ranks.
             per_process: Whether each rank calls this method separately and uses only its own shard.
         """
-        parts = {name: self._parts(name, dataset, size, per_process) for name, dataset in self._made.items()}
+        parts = {name: self._split_dataset(name, dataset, size, per_process) for name, dataset in self._made.items()}
         return [{name: split[rank] for name, split in parts.items()} for rank in range(size)]
 
-    def _parts(self, name: str, dataset: Any, size: int, per_process: bool) -> Sequence[Any]:
-        shares_itself = hasattr(dataset, "streaming_split")
+    def _split_dataset(self, name: str, dataset: Any, size: int, per_process: bool) -> Sequence[Any]:
+        splits_itself = hasattr(dataset, "streaming_split")
         if name not in self._split:
-            return [dataset.streaming_split(1, equal=True)[0] if shares_itself else dataset for _ in range(size)]
-        if shares_itself:
-            # What nobody reads of a streaming_split would wait in the store.
+            return [dataset.streaming_split(1, equal=True)[0] if splits_itself else dataset for _ in range(size)]
+        if splits_itself:
+            # If each process split the stream, the other ranks' shards would stay unread in the object store.
             split = dataset.split if per_process and size > 1 else dataset.streaming_split
             parts: Sequence[Any] = split(size, equal=True)
             return parts
-        return [_part(dataset, rank, size, name) for rank in range(size)]
+        return [_shard(dataset, rank, size, name) for rank in range(size)]
 
 
 def _is_function(dataset: Any) -> bool:
     return callable(dataset) and not isinstance(dataset, Iterable)
 
 
-def _check(name: str, dataset: Any) -> None:
+def _check_dataset(name: str, dataset: Any) -> None:
     """Raise ConfigError if a dataset cannot be split."""
     if hasattr(dataset, "streaming_split"):
         return
@@ -104,7 +105,7 @@ def _check(name: str, dataset: Any) -> None:
         raise ConfigError(
             f"the dataset {name!r} is a {type(dataset).__name__}, which can be read only once. Pass a list instead"
         )
-    if isinstance(dataset, tuple) and dataset and all(getattr(one, "ndim", 0) for one in dataset):
+    if isinstance(dataset, tuple) and dataset and all(getattr(item, "ndim", 0) for item in dataset):
         raise ConfigError(
             f"the dataset {name!r} is a tuple of arrays. Pass list(zip(X, y)), or pass each array under its own name"
         )
@@ -116,7 +117,7 @@ def _check(name: str, dataset: Any) -> None:
         )
 
 
-def _part(dataset: Any, rank: int, size: int, name: str) -> Any:
+def _shard(dataset: Any, rank: int, size: int, name: str) -> Any:
     """Return every n-th item, of the same type if the dataset can be sliced."""
     if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
         return _EveryNth(dataset, rank, size, name)
@@ -133,14 +134,14 @@ def _part(dataset: Any, rank: int, size: int, name: str) -> Any:
 
 
 def _length(dataset: Any) -> int:
-    """Return the number of items. A sparse matrix refuses `len`."""
+    """Return the number of items. A sparse matrix does not support `len`."""
     return int(dataset.shape[0] if hasattr(dataset, "nnz") else len(dataset))
 
 
 class _EveryNth:
     """Every n-th item of an iterable, starting at index `rank`."""
 
-    _name: str | None = None  # None if the driver is of an earlier release, which accepts no fingerprints
+    _name: str | None = None  # None if the driver runs an earlier release, which does not accept fingerprints
     _has_warned = False
 
     def __init__(self, dataset: Any, rank: int, size: int, name: str | None = None) -> None:

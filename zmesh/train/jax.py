@@ -41,6 +41,6 @@ def _bind_cpu_collectives(address: str) -> None:
 
     It would use the address of the host name, which may be public on a private node, or loopback in a cluster.
     """
-    with contextlib.suppress(ImportError, AttributeError):  # another version of JAX keeps its default
+    with contextlib.suppress(ImportError, AttributeError):  # private API; other JAX versions use their default
         native: Any = importlib.import_module("jaxlib._jax")
         native.make_gloo_tcp_collectives = partial(native.make_gloo_tcp_collectives, hostname=address)

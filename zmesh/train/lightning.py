@@ -48,7 +48,7 @@ class RayLightningEnvironment(environments.LightningEnvironment):  # type: ignor
         """Do nothing, because the rank's process exits after the training function."""
 
 
-class _OwnDevice:
+class _RankDeviceMixin:
     """A mixin that makes a strategy use the rank's device."""
 
     @property
@@ -61,11 +61,11 @@ class _OwnDevice:
         return {"num_replicas": context.get_world_size(), "rank": context.get_world_rank()}
 
 
-class RayDDPStrategy(_OwnDevice, package.strategies.DDPStrategy):  # type: ignore[misc]
+class RayDDPStrategy(_RankDeviceMixin, package.strategies.DDPStrategy):  # type: ignore[misc]
     """DDP, in which each rank holds the whole model: `Trainer(strategy=RayDDPStrategy())`."""
 
 
-class RayFSDPStrategy(_OwnDevice, package.strategies.FSDPStrategy):  # type: ignore[misc]
+class RayFSDPStrategy(_RankDeviceMixin, package.strategies.FSDPStrategy):  # type: ignore[misc]
     """FSDP, in which each rank holds a shard of the model: `Trainer(strategy=RayFSDPStrategy())`."""
 
 
@@ -80,8 +80,8 @@ class RayTrainReportCallback(package.Callback):  # type: ignore[misc]
         metrics |= {"epoch": trainer.current_epoch, "step": trainer.global_step}
         with tempfile.TemporaryDirectory() as folder:
             trainer.save_checkpoint(os.path.join(folder, self.CHECKPOINT_NAME), weights_only=False)
-            is_first = get_context().get_world_rank() == 0  # with FSDP others have files, too
-            checkpoint = Checkpoint.from_directory(folder) if is_first or os.listdir(folder) else None
+            is_rank_zero = get_context().get_world_rank() == 0  # with FSDP, other ranks write files too
+            checkpoint = Checkpoint.from_directory(folder) if is_rank_zero or os.listdir(folder) else None
             report(metrics, checkpoint)
 
 
@@ -91,7 +91,7 @@ def prepare_trainer(trainer: Any) -> Any:
     Raises:
         RuntimeError: The Trainer uses another strategy, which would start its own processes.
     """
-    if not isinstance(trainer.strategy, _OwnDevice):
+    if not isinstance(trainer.strategy, _RankDeviceMixin):
         raise RuntimeError(
             "the Trainer's strategy must be RayDDPStrategy() or RayFSDPStrategy(); got "
             f"{type(trainer.strategy).__name__}"

@@ -40,9 +40,14 @@ class ScalingConfig:
     accelerator_type: str | None = None
 
     def __post_init__(self) -> None:
-        both = self.num_workers if isinstance(self.num_workers, tuple | list) else (self.num_workers,) * 2
+        bounds = self.num_workers if isinstance(self.num_workers, tuple | list) else (self.num_workers,) * 2
         is_range = isinstance(self.num_workers, tuple | list)
-        if len(both) != 2 or not all(is_integer(n, 0) for n in both) or both[0] > both[1] or (is_range and not both[0]):
+        if (
+            len(bounds) != 2
+            or not all(is_integer(n, 0) for n in bounds)
+            or bounds[0] > bounds[1]
+            or (is_range and not bounds[0])
+        ):
             raise ConfigError(
                 "num_workers must be a positive integer, 0 to train in this process, or a (min, max) pair such as "
                 f"(2, 8); got {self.num_workers!r}. To tune it, use {{'scaling_config': {{'num_workers': ...}}}}"
@@ -50,20 +55,20 @@ class ScalingConfig:
         if self.placement_strategy not in STRATEGIES:
             known = ", ".join(STRATEGIES)
             raise ConfigError(f"placement_strategy must be one of {known}; got {self.placement_strategy!r}")
-        given = self.resources_per_worker or {}
-        if not isinstance(given, Mapping):
-            raise ConfigError(f'resources_per_worker must be a dict such as {{"CPU": 2, "GPU": 1}}; got {given!r}')
-        for name, amount in given.items():
+        resources = self.resources_per_worker or {}
+        if not isinstance(resources, Mapping):
+            raise ConfigError(f'resources_per_worker must be a dict such as {{"CPU": 2, "GPU": 1}}; got {resources!r}')
+        for name, amount in resources.items():
             if name in ("cpu", "gpu", "cpus", "gpus"):
                 raise ConfigError(
                     f"invalid resource name {name!r} in resources_per_worker; did you mean {name[:3].upper()!r}?"
                 )
             if isinstance(amount, bool) or not isinstance(amount, int | float) or amount < 0:
                 raise ConfigError(f"{name} in resources_per_worker must be a non-negative number; got {amount!r}")
-        if self.use_gpu and given.get("GPU") == 0:
+        if self.use_gpu and resources.get("GPU") == 0:
             raise ConfigError('use_gpu=True conflicts with {"GPU": 0} in resources_per_worker. Remove one of them')
-        if given.get("GPU") and not self.use_gpu:
-            raise ConfigError(f"resources_per_worker requests {given['GPU']} GPUs, which requires use_gpu=True")
+        if resources.get("GPU") and not self.use_gpu:
+            raise ConfigError(f"resources_per_worker requests {resources['GPU']} GPUs, which requires use_gpu=True")
         if not self.bundle:
             raise ConfigError('each worker must reserve some resource, such as resources_per_worker={"CPU": 0.1}')
 
@@ -81,9 +86,9 @@ class ScalingConfig:
     def bundle(self) -> dict[str, float]:
         """The amount of each resource that one worker reserves."""
         default = {"GPU": 1.0} if self.use_gpu else {"CPU": 1.0}
-        given = default if self.resources_per_worker is None else dict(self.resources_per_worker)
+        resources = default if self.resources_per_worker is None else dict(self.resources_per_worker)
         if self.use_gpu:
-            given.setdefault("GPU", 1)
+            resources.setdefault("GPU", 1)
         if self.accelerator_type is not None:
-            given[f"{ACCELERATOR}{self.accelerator_type}"] = SHARE_OF_ACCELERATOR
-        return {name: float(amount) for name, amount in given.items() if amount}
+            resources[f"{ACCELERATOR}{self.accelerator_type}"] = SHARE_OF_ACCELERATOR
+        return {name: float(amount) for name, amount in resources.items() if amount}

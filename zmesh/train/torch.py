@@ -92,7 +92,7 @@ class TorchTrainer(DataParallelTrainer):
         )
         self._torch_config = torch_config or TorchConfig()
 
-    # DistributedDataParallel imports the second when it is first used, which takes as long as torch itself.
+    # DistributedDataParallel imports torch._dynamo on first use, which takes as long as importing torch.
     _modules = ("torch", "torch._dynamo")
     _shares_gpus = True  # NCCL needs that for direct transfers between GPUs
     _connects_ranks = True
@@ -118,7 +118,7 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
             join(store=distributed.HashStore(), rank=0, world_size=1)
     elif session is None:  # torchrun provides the store
         join()
-    elif info.local_world_size == info.world_size:  # unlike a port, a file is closed to other users
+    elif info.local_world_size == info.world_size:  # unlike a port, a file is inaccessible to other users
         folder = session.shared_resources.enter_context(scratch.folder()) if info.rank == 0 else None
         if info.rank == 0:
             session.shared_resources.enter_context(_store_for_user_code(int(os.environ["MASTER_PORT"])))
@@ -127,7 +127,8 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
         join(store=store, rank=info.rank, world_size=info.world_size)
     else:
         master = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-        _server = _start_store_server(*master) if info.rank == 0 else None  # must live until `join` shares it
+        # The variable keeps the server alive until `join` has attached the process group's own store to it.
+        _server = _start_store_server(*master) if info.rank == 0 else None
         join()
 
 
@@ -139,16 +140,16 @@ def _store_for_user_code(port: int) -> Iterator[None]:
     """
     from torch import distributed
 
-    original = distributed.TCPStore.__init__
+    original_init = distributed.TCPStore.__init__
 
     def init(store: Any, *args: Any, **kwargs: Any) -> None:
         names = "host_name", "port", "world_size", "is_master", "timeout", "wait_for_workers", "multi_tenant"
-        given = dict(zip(names, args, strict=False)) | kwargs
-        if given.get("port") == port and len(args) <= len(names):
-            args, kwargs = (), given | {"multi_tenant": True}
-        original(store, *args, **kwargs)
+        arguments = dict(zip(names, args, strict=False)) | kwargs
+        if arguments.get("port") == port and len(args) <= len(names):
+            args, kwargs = (), arguments | {"multi_tenant": True}
+        original_init(store, *args, **kwargs)
 
-    _server = None  # it stops with its last reference
+    _server = None  # keeps the server alive for the duration of the block
     try:
         _server = _start_store_server(LOOPBACK, port)
     except OSError as error:
@@ -157,7 +158,7 @@ def _store_for_user_code(port: int) -> Iterator[None]:
     try:
         yield
     finally:
-        distributed.TCPStore.__init__ = original
+        distributed.TCPStore.__init__ = original_init
 
 
 @contextlib.contextmanager
@@ -264,7 +265,7 @@ def prepare_data_loader(
         else data_loader
     )
     if add_dist_sampler and rank_info.world_size == 1 and not hasattr(loader.sampler, "set_epoch"):
-        with contextlib.suppress(AttributeError):  # it is a list
+        with contextlib.suppress(AttributeError):  # the sampler may be a plain list
             loader.sampler.set_epoch = _ignore_epoch
     return _MovingLoader(loader, get_device(), auto_transfer) if move_to_device else loader
 
@@ -277,19 +278,19 @@ def _with_distributed_sampler(loader: "DataLoader[Any]", rank_info: RankInfo) ->
     """Return a copy of the loader with a DistributedSampler, or the loader itself if it needs none."""
     from torch.utils import data
 
-    batches = loader.batch_sampler  # a batch_size has made one, too
-    sampler = getattr(batches, "sampler", loader.sampler)
-    is_shared = any(isinstance(one, data.DistributedSampler) for one in (sampler, batches))
-    if is_shared or isinstance(loader.dataset, data.IterableDataset):
+    batch_sampler = loader.batch_sampler  # also set if the loader was given a batch_size
+    sampler = getattr(batch_sampler, "sampler", loader.sampler)
+    is_distributed = any(isinstance(candidate, data.DistributedSampler) for candidate in (sampler, batch_sampler))
+    if is_distributed or isinstance(loader.dataset, data.IterableDataset):
         return loader
     names = "num_workers collate_fn pin_memory timeout worker_init_fn multiprocessing_context generator prefetch_factor"
     settings = {name: getattr(loader, name) for name in (*names.split(), "persistent_workers", "batch_size")}
-    if type(batches) is data.BatchSampler:
-        settings |= {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
-    elif batches is not None:
+    if type(batch_sampler) is data.BatchSampler:
+        settings |= {"batch_size": batch_sampler.batch_size, "drop_last": batch_sampler.drop_last}
+    elif batch_sampler is not None:
         raise ConfigError(
-            f"cannot split a loader with a {type(batches).__name__} as batch_sampler across ranks. Make it yield the "
-            "same number of distinct batches on each rank, and pass add_dist_sampler=False"
+            f"cannot split a loader with a {type(batch_sampler).__name__} as batch_sampler across ranks. Make it yield "
+            "the same number of distinct batches on each rank, and pass add_dist_sampler=False"
         )
     is_permutation = type(sampler) is data.RandomSampler and not sampler.replacement
     if type(sampler) in (data.RandomSampler, data.WeightedRandomSampler, data.SubsetRandomSampler) and not (
@@ -311,8 +312,8 @@ def _with_distributed_sampler(loader: "DataLoader[Any]", rank_info: RankInfo) ->
             type(sampler).__name__,
         )
     shuffle = not isinstance(sampler, data.SequentialSampler)
-    shared: Any = data.DistributedSampler(loader.dataset, rank_info.world_size, rank_info.rank, shuffle)
-    return data.DataLoader(loader.dataset, sampler=shared, **settings)
+    distributed_sampler: Any = data.DistributedSampler(loader.dataset, rank_info.world_size, rank_info.rank, shuffle)
+    return data.DataLoader(loader.dataset, sampler=distributed_sampler, **settings)
 
 
 class _MovingLoader:
@@ -322,7 +323,7 @@ class _MovingLoader:
         self._loader, self._device, self._non_blocking = loader, device, non_blocking
 
     def __iter__(self) -> Iterator[Any]:
-        return (_moved(batch, self._device, self._non_blocking) for batch in self._loader)
+        return (_to_device(batch, self._device, self._non_blocking) for batch in self._loader)
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -331,16 +332,16 @@ class _MovingLoader:
         return getattr(self._loader, name)
 
 
-def _moved(batch: Any, device: "torch.device", non_blocking: bool) -> Any:
+def _to_device(batch: Any, device: "torch.device", non_blocking: bool) -> Any:
     """Return a batch with all its tensors on a device."""
     if hasattr(batch, "to"):
         return batch.to(device, non_blocking=non_blocking)
     if isinstance(batch, Mapping):
-        return {name: _moved(part, device, non_blocking) for name, part in batch.items()}
+        return {name: _to_device(part, device, non_blocking) for name, part in batch.items()}
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
-        return type(batch)(*(_moved(part, device, non_blocking) for part in batch))
+        return type(batch)(*(_to_device(part, device, non_blocking) for part in batch))
     if isinstance(batch, list | tuple):
-        return type(batch)(_moved(part, device, non_blocking) for part in batch)
+        return type(batch)(_to_device(part, device, non_blocking) for part in batch)
     return batch
 
 

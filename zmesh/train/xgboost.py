@@ -43,16 +43,16 @@ def _connect() -> None:
         tracker = RabitTracker(size, host, int(port), sortby="task")
         tracker.start()
         threading.Thread(target=tracker.wait_for, name="xgboost-tracker", daemon=True).start()
-    earlier = _system.open_descriptors()
+    descriptors_before = _system.open_descriptors()
     collective.init(dmlc_tracker_uri=host, dmlc_tracker_port=int(port), dmlc_task_id=f"{rank:06}")
     if host == LOOPBACK:
-        for fd, kind in _system.open_descriptors().items() - earlier.items():
+        for fd, kind in _system.open_descriptors().items() - descriptors_before.items():
             if kind.startswith("socket:"):
                 _restrict_to_loopback(fd)
 
 
 def _restrict_to_loopback(fd: int) -> None:
-    """Close a socket on the wildcard address to other hosts. Before Linux 5.7, only root may do that.
+    """Restrict a socket on the wildcard address to the loopback interface. Before Linux 5.7, this requires root.
 
     Each rank of XGBoost listens for errors on every interface, and has no setting for the address.
     """

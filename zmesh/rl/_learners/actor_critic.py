@@ -6,6 +6,7 @@ import numpy as np
 
 from zmesh._base.extras import missing_package
 from zmesh.rl._learners.filter import Filter
+from zmesh.rl._learners.images import is_image_space
 from zmesh.rl._learners.networks import MLP, Array, Parameters, Weights
 from zmesh.rl._learners.policy import CATEGORICAL, GAUSSIAN, Policy
 
@@ -44,17 +45,8 @@ class ActorCritic(Weights, Protocol):
     def rescale(self, factor: float) -> None:
         """Multiply all value estimates by a factor."""
 
-    def policy(self, seen: Filter) -> Policy:
+    def policy(self, observation_filter: Filter) -> Policy:
         """Return a snapshot of the current policy that takes unnormalized observations."""
-
-
-MIN_IMAGE_SIZE = 32  # minimum height and width; game boards are smaller
-
-
-def is_image_space(space: Any) -> bool:
-    """Return whether observations are images, with channels first or last."""
-    shape = getattr(space, "shape", None) or ()
-    return len(shape) == 3 and sorted(shape)[1] >= MIN_IMAGE_SIZE
 
 
 def create_torch_networks(
@@ -65,8 +57,8 @@ def create_torch_networks(
     Raises:
         ConfigError: The config requires torch, which is not installed.
     """
-    named = ("conv_filters", "use_lstm", "vf_share_layers", "rl_module_spec", "num_gpus_per_learner")
-    reasons = [name for name in named if config.get(name)]
+    torch_options = ("conv_filters", "use_lstm", "vf_share_layers", "rl_module_spec", "num_gpus_per_learner")
+    reasons = [name for name in torch_options if config.get(name)]
     reasons += ["an image observation space"] * is_image_space(config["observation_space"])
     if not reasons:
         return None
@@ -92,12 +84,12 @@ class MLPActorCritic:
     ) -> None:
         hidden, self._activation = config["fcnet_hiddens"], config["fcnet_activation"]
         shapes = [inputs, *hidden, outputs], [inputs, *hidden, 1]
-        spread = 0 if is_discrete else outputs
+        log_std_size = 0 if is_discrete else outputs
         self._is_discrete, self.memory = is_discrete, 0
-        self._parameters = Parameters(sum(map(MLP.size, shapes)) + spread)
+        self._parameters = Parameters(sum(map(MLP.size, shapes)) + log_std_size)
         self._actor = MLP(shapes[0], self._parameters, self._activation, rng, gain=0.01)
         self.critic = MLP(shapes[1], self._parameters, self._activation, rng, gain=1.0)
-        self.log_std, self.log_std_gradient = self._parameters.take(spread)
+        self.log_std, self.log_std_gradient = self._parameters.take(log_std_size)
         self.gradient = self._parameters.gradient
         self.update, self.follow = self._parameters.update, self._parameters.follow
         self.state, self.load = self._parameters.state, self._parameters.load
@@ -117,11 +109,11 @@ class MLPActorCritic:
 
     def rescale(self, factor: float) -> None:
         """See ActorCritic."""
-        for part in self.critic.layers[-1]:
-            part *= np.float32(factor)
+        for parameter in self.critic.layers[-1]:
+            parameter *= np.float32(factor)
 
-    def policy(self, seen: Filter) -> Policy:
+    def policy(self, observation_filter: Filter) -> Policy:
         """See ActorCritic."""
         kind = CATEGORICAL if self._is_discrete else GAUSSIAN
         log_std = None if self._is_discrete else self.log_std.copy()
-        return Policy(kind, seen.folded(self._actor.layers), self._activation, log_std)
+        return Policy(kind, observation_filter.folded(self._actor.layers), self._activation, log_std)

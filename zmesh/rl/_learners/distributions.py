@@ -33,11 +33,11 @@ class Categorical:
 
     def grad(self, weights: Array, entropy_weight: float) -> Array:
         """Return the gradient of `-sum(weights * log_probs) - entropy_weight * sum(entropies)` for the logits."""
-        found: Array = self._probabilities * weights[:, None]
-        found[self._chosen] -= weights
+        gradient: Array = self._probabilities * weights[:, None]
+        gradient[self._chosen] -= weights
         if entropy_weight:
-            found += np.float32(entropy_weight) * self._probabilities * (self._logs + self._entropies)
-        return found
+            gradient += np.float32(entropy_weight) * self._probabilities * (self._logs + self._entropies)
+        return gradient
 
 
 class Gaussian:
@@ -64,5 +64,5 @@ class Gaussian:
         """Return the gradient for the means, and store the gradient for `log_std`. See `Categorical.grad`."""
         column = weights[:, None]
         self._gradient[:] = -(column * (self._distances**2 - 1)).sum(0) - entropy_weight * len(weights)
-        found: Array = -column * self._distances * self._inverse
-        return found
+        gradient: Array = -column * self._distances * self._inverse
+        return gradient

@@ -19,7 +19,7 @@ from zmesh.rl._learners.sharding import Peers, ShardedNetwork
 from zmesh.rl._learners.values import create_q_network
 from zmesh.rl._options import at_step
 
-REWARD = 0.1  # rewards are scaled to this root mean square; networks learn values near 1 fastest
+REWARD_RMS = 0.1  # rewards are scaled to this root mean square; networks learn values near 1 fastest
 
 
 class DQN(OffPolicyLearner):
@@ -53,25 +53,25 @@ class DQN(OffPolicyLearner):
     def policy(self) -> Policy:
         """Return the policy of the target network, whose weights are a moving average.
 
-        The online network sometimes regresses: with its policy, 1 of 3 runs fell back from the best return.
+        The online network is less stable: with its policy, 1 of 3 runs regressed after reaching the best return.
         """
         epsilon = at_step(self._config["epsilon"], self._steps)
         return with_mask(replace(self._target.policy(), epsilon=epsilon), self._mask)
 
     def _update(self) -> tuple[float, float, float]:
         config = self._config
-        now, actions, returns, later, counts = self._replay.sample(
+        observations, actions, returns, next_observations, discounts = self._replay.sample(
             config["train_batch_size"], self._rng, config["gamma"], config["n_step"]
         )
         rows = np.arange(len(actions))
-        scale = REWARD / max(math.sqrt(self._squares / self._steps), 1e-6)
-        worth = self._target.forward(later)
-        ranked = self._net.forward(later) if config["double_q"] else worth
-        best = masked(ranked, blocked_actions(later, self._mask)).argmax(1)
-        values = self._net.forward(now)
-        errors = values[rows, actions] - returns * np.float32(scale) - counts * worth[rows, best]
+        scale = REWARD_RMS / max(math.sqrt(self._squares / self._steps), 1e-6)
+        target_values = self._target.forward(next_observations)
+        selection_values = self._net.forward(next_observations) if config["double_q"] else target_values
+        next_actions = masked(selection_values, blocked_actions(next_observations, self._mask)).argmax(1)
+        values = self._net.forward(observations)
+        errors = values[rows, actions] - returns * np.float32(scale) - discounts * target_values[rows, next_actions]
         grad = np.zeros_like(values)
-        grad[rows, actions] = self._replay.weights * np.clip(errors, -1, 1) / len(rows)  # of Huber's loss
+        grad[rows, actions] = self._replay.weights * np.clip(errors, -1, 1) / len(rows)  # Huber loss
         self._replay.report_errors(errors)
         self._net.backward(grad)
         norm = self._net.weights.update(at_step(config["lr"], self._steps), config["grad_clip"])
@@ -79,8 +79,8 @@ class DQN(OffPolicyLearner):
         if self._uncopied >= config["target_network_update_freq"]:
             self._uncopied = 0.0
             self._target.weights.follow(self._net.weights.state()[0]["values"], config["tau"])
-        mean = float(values.mean(where=~(values <= IMPOSSIBLE)))
-        return float(0.5 * errors @ errors / len(rows)), mean / scale, norm
+        q_mean = float(values.mean(where=~(values <= IMPOSSIBLE)))
+        return float(0.5 * errors @ errors / len(rows)), q_mean / scale, norm
 
-    def _numbers(self) -> dict[str, Weights]:
+    def _named_weights(self) -> dict[str, Weights]:
         return {"net": self._net.weights, "target": self._target.weights}

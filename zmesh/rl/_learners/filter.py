@@ -19,7 +19,7 @@ class Filter:
     def __init__(self, size: int, is_on: bool, divisors: Array | None = None) -> None:
         self._is_on, self._divisors = is_on, divisors
         self._count, self._mean = 0.0, np.zeros(size)
-        self._squares = np.zeros(size)  # of distances from the mean, summed
+        self._squares = np.zeros(size)  # the sum of squared deviations from the mean
 
     @property
     def standardized(self) -> int:
@@ -31,8 +31,8 @@ class Filter:
         if not self._is_on:
             return observations
         mean, inverse = self._scales()
-        found: Array = (observations - mean) * inverse
-        return found
+        normalized: Array = (observations - mean) * inverse
+        return normalized
 
     def _scales(self) -> tuple[Array, Array]:
         deviation = np.sqrt(self._squares / max(self._count, 1) + 1e-8) if self._count else np.ones_like(self._mean)
@@ -47,13 +47,14 @@ class Filter:
         """
         if not self._is_on or not len(observations):
             return
-        new = observations.astype(np.float64)
-        count, mean = len(new), new.mean(0)
-        total, distance = self._count + count, mean - self._mean
-        self._squares += ((new - mean) ** 2).sum(0) + distance**2 * self._count * count / total
-        self._mean += distance * count / total
+        batch = observations.astype(np.float64)
+        count, mean = len(batch), batch.mean(0)
+        total, delta = self._count + count, mean - self._mean
+        self._squares += ((batch - mean) ** 2).sum(0) + delta**2 * self._count * count / total
+        self._mean += delta * count / total
         self._count = total
-        if self._divisors is not None:  # with these statistics, earlier releases compute the same values
+        # Earlier releases know nothing of divisors, so store statistics from which they compute the same scaling.
+        if self._divisors is not None:
             fixed = self._divisors > 0
             self._mean[fixed], self._squares[fixed] = 0, total * self._divisors[fixed] ** 2
 
@@ -72,7 +73,7 @@ class Filter:
         return state if self._divisors is None else state | {"seen_divisors": self._divisors}
 
     def load(self, arrays: dict[str, Array], is_on: bool) -> None:
-        """Restore the state returned by `state`. `is_on` applies only if that does not show the filter to be on."""
+        """Restore the state returned by `state`. The filter is on if that state has used it, or if `is_on`."""
         self._count, self._divisors = float(arrays["seen"]), arrays.get("seen_divisors")
         self._is_on = is_on or self._count > 0 or self._divisors is not None
         self._mean, self._squares = arrays["seen_mean"].copy(), arrays["seen_squares"].copy()

@@ -51,7 +51,10 @@ class Spaces(Protocol):
 
 @dataclass(slots=True)
 class Fragment:
-    """Steps of environments that run in lockstep. The step after an episode ends only resets, and is not "real".
+    """Steps of environments that run in lockstep.
+
+    As with Gymnasium's next-step autoreset, the step after the end of an episode only resets the environment. All other
+    steps are called *real*, and only those are learned from.
 
     Attributes:
         observations: (steps + 1, environments, size) float32: before each step, and after the last.
@@ -77,7 +80,7 @@ class Fragment:
 
     @classmethod
     def empty(cls, steps: int, width: int, spaces: Spaces, memory: int) -> "Fragment":
-        """Allocate a fragment for a policy with a recurrent state of size `memory`. All steps start as real."""
+        """Allocate a fragment for `width` environments and a recurrent state of size `memory`, with all steps real."""
         shape = (steps, width)
         return cls(
             observations=np.empty((steps + 1, width, spaces.inputs), spaces.dtype),

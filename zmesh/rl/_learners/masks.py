@@ -38,5 +38,5 @@ def blocked_actions(observations: Array, columns: slice | None) -> Array:
 
 
 def masked(outputs: Array, blocked: Array) -> Array:
-    """Return logits or Q-values with IMPOSSIBLE for the result of `blocked_actions`."""
+    """Return logits or Q-values in which the blocked actions are set to IMPOSSIBLE."""
     return np.where(blocked, IMPOSSIBLE, outputs) if blocked.size else outputs

@@ -18,14 +18,14 @@ Array = np.ndarray[Any, Any]
 Layers = tuple[tuple[Array, Array], ...]  # ((weights, bias), ...)
 
 TANH, RELU = "tanh", "relu"
-ADAM_MEAN, ADAM_SQUARE, ADAM_EPSILON = 0.9, 0.999, 1e-5  # Source: CleanRL's ppo.py for the last
+ADAM_BETA1, ADAM_BETA2, ADAM_EPSILON = 0.9, 0.999, 1e-5  # the epsilon is that of CleanRL's ppo.py
 
 
 @functools.cache
 def _threadpools() -> Any:
     from threadpoolctl import ThreadpoolController
 
-    return ThreadpoolController()  # looks through all libraries of the process, which takes a while
+    return ThreadpoolController()  # slow, because it scans all loaded libraries
 
 
 def one_thread() -> AbstractContextManager[Any]:
@@ -40,8 +40,8 @@ def one_thread() -> AbstractContextManager[Any]:
 class Weights(Protocol):
     """Trainable parameters with their optimizer, in NumPy or torch."""
 
-    def follow(self, values: Array, part: float) -> None:
-        """Move the weights a fraction `part` of the way to `values` (a Polyak update)."""
+    def follow(self, values: Array, tau: float) -> None:
+        """Move the weights a fraction `tau` of the way to `values` (a Polyak update)."""
 
     def update(self, lr: float, grad_clip: float | None) -> float:
         """Take one Adam step and return the gradient norm before clipping. The gradient is overwritten."""
@@ -74,7 +74,7 @@ class Parameters:
     def take(self, *shape: int) -> tuple[Array, Array]:
         """Allocate the next block of parameters, and return views of its values and its gradient."""
         begin, self.taken = self.taken, self.taken + math.prod(shape)
-        return tuple(one[begin : self.taken].reshape(shape) for one in (self.values, self.gradient))  # type: ignore[return-value]
+        return tuple(vector[begin : self.taken].reshape(shape) for vector in (self.values, self.gradient))  # type: ignore[return-value]
 
     def state(self) -> tuple[dict[str, Array], dict[str, Array]]:
         """See Weights."""
@@ -87,9 +87,9 @@ class Parameters:
         self.values[:], self._mean[:], self._square[:] = weights["values"], optimizer["mean"], optimizer["square"]
         self._updates = int(optimizer["updates"])
 
-    def follow(self, values: Array, part: float) -> None:
+    def follow(self, values: Array, tau: float) -> None:
         """See Weights."""
-        self.values += np.float32(part) * (values - self.values)
+        self.values += np.float32(tau) * (values - self.values)
 
     def update(self, lr: float, grad_clip: float | None) -> float:
         """See Weights."""
@@ -100,39 +100,39 @@ class Parameters:
         if grad_clip is not None and norm > grad_clip:
             gradient *= grad_clip / norm
         self._updates += 1
-        mean *= ADAM_MEAN
-        mean += np.multiply(gradient, 1 - ADAM_MEAN, out=scratch)
-        square *= ADAM_SQUARE
+        mean *= ADAM_BETA1
+        mean += np.multiply(gradient, 1 - ADAM_BETA1, out=scratch)
+        square *= ADAM_BETA2
         np.multiply(gradient, gradient, out=gradient)
-        gradient *= 1 - ADAM_SQUARE
+        gradient *= 1 - ADAM_BETA2
         square += gradient
         np.sqrt(square, out=scratch)
-        scratch *= 1 / math.sqrt(1 - ADAM_SQUARE**self._updates)
+        scratch *= 1 / math.sqrt(1 - ADAM_BETA2**self._updates)
         scratch += ADAM_EPSILON
         np.divide(mean, scratch, out=scratch)
-        scratch *= lr / (1 - ADAM_MEAN**self._updates)
+        scratch *= lr / (1 - ADAM_BETA1**self._updates)
         self.values -= scratch
         return norm
 
 
-def weights_state(numbers: Mapping[str, Weights]) -> dict[str, dict[str, Array]]:
+def weights_state(named_weights: Mapping[str, Weights]) -> dict[str, dict[str, Array]]:
     """Return the checkpoint arrays of several sets of weights, grouped by file."""
     weights: dict[str, Array] = {}
     optimizer: dict[str, Array] = {}
-    for name, one in numbers.items():
-        values, more = one.state()
+    for name, parameters in named_weights.items():
+        values, optimizer_state = parameters.state()
         weights |= {name if key == "values" else f"{name}.{key}": value for key, value in values.items()}
-        optimizer |= {f"{name}_{key}": value for key, value in more.items()}
+        optimizer |= {f"{name}_{key}": value for key, value in optimizer_state.items()}
     return {"weights": weights, "optimizer": optimizer}
 
 
-def load_weights(numbers: Mapping[str, Weights], arrays: dict[str, dict[str, Array]]) -> None:
+def load_weights(named_weights: Mapping[str, Weights], arrays: dict[str, dict[str, Array]]) -> None:
     """Restore the arrays returned by `weights_state`."""
-    for name, one in numbers.items():
-        more = {key: arrays["optimizer"][f"{name}_{key}"] for key in ("mean", "square", "updates")}
+    for name, parameters in named_weights.items():
+        optimizer_state = {key: arrays["optimizer"][f"{name}_{key}"] for key in ("mean", "square", "updates")}
         weights, prefix = arrays["weights"], f"{name}."
         buffers = {key.removeprefix(prefix): value for key, value in weights.items() if key.startswith(prefix)}
-        one.load({"values": weights[name], **buffers}, more)
+        parameters.load({"values": weights[name], **buffers}, optimizer_state)
 
 
 def check_size(values: Array, size: int) -> None:
@@ -163,18 +163,18 @@ class MLP:
         self, sizes: Sequence[int], parameters: Parameters, activation: str, rng: np.random.Generator, gain: float
     ) -> None:
         self._is_tanh = activation == TANH
-        self._inputs: list[Array] = []  # of each layer, in the last `forward`
+        self._inputs: list[Array] = []  # each layer's input in the last `forward`
         self.gradient = parameters.gradient[parameters.taken :][: self.size(sizes)]
-        taken = [(parameters.take(rows, columns), parameters.take(columns)) for rows, columns in _pairs(sizes)]
-        self.layers: Layers = tuple((weights[0], bias[0]) for weights, bias in taken)
-        self._gradients: Layers = tuple((weights[1], bias[1]) for weights, bias in taken)
+        views = [(parameters.take(rows, columns), parameters.take(columns)) for rows, columns in _weight_shapes(sizes)]
+        self.layers: Layers = tuple((weights[0], bias[0]) for weights, bias in views)
+        self._gradients: Layers = tuple((weights[1], bias[1]) for weights, bias in views)
         for number, (weights, _) in enumerate(self.layers, 1):
             weights[:] = _orthogonal(weights.shape, rng) * (gain if number == len(self.layers) else math.sqrt(2))
 
     @staticmethod
     def size(sizes: Sequence[int]) -> int:
         """Return the number of parameters in a network with these layer sizes."""
-        return sum((rows + 1) * columns for rows, columns in _pairs(sizes))
+        return sum((rows + 1) * columns for rows, columns in _weight_shapes(sizes))
 
     def forward(self, x: Array) -> Array:
         """Return outputs (n, outputs) for inputs (n, inputs), and cache the activations for `backward`."""
@@ -184,8 +184,8 @@ class MLP:
             x = _activated(x @ weights, bias, self._is_tanh)
         self._inputs.append(x)
         weights, bias = self.layers[-1]
-        found: Array = x @ weights + bias
-        return found
+        outputs: Array = x @ weights + bias
+        return outputs
 
     def backward(self, grad: Array) -> None:
         """Compute the parameter gradient from the gradient of the last `forward`'s outputs."""
@@ -203,8 +203,8 @@ class MLP:
             x = self._inputs[number]
             grad = grad @ self.layers[number][0].T
             grad *= 1 - x * x if self._is_tanh else x > 0
-        found: Array = grad @ self.layers[0][0].T
-        return found
+        gradient: Array = grad @ self.layers[0][0].T
+        return gradient
 
 
 def mlp_forward(layers: Layers, activation: str, x: Array) -> Array:
@@ -213,8 +213,8 @@ def mlp_forward(layers: Layers, activation: str, x: Array) -> Array:
     for weights, bias in layers[:-1]:
         x = _activated(x @ weights, bias, is_tanh)
     weights, bias = layers[-1]
-    found: Array = x @ weights + bias
-    return found
+    outputs: Array = x @ weights + bias
+    return outputs
 
 
 def _activated(x: Array, bias: Array, is_tanh: bool) -> Array:
@@ -222,7 +222,7 @@ def _activated(x: Array, bias: Array, is_tanh: bool) -> Array:
     return np.tanh(x, out=x) if is_tanh else np.maximum(x, 0, out=x)
 
 
-def _pairs(sizes: Sequence[int]) -> list[tuple[int, int]]:
+def _weight_shapes(sizes: Sequence[int]) -> list[tuple[int, int]]:
     return list(itertools.pairwise(sizes))
 
 
@@ -230,6 +230,6 @@ def _orthogonal(shape: tuple[int, ...], rng: np.random.Generator) -> Array:
     """Return a random matrix with orthonormal rows or columns."""
     rows, columns = shape
     q, r = np.linalg.qr(rng.standard_normal((max(rows, columns), min(rows, columns))))
-    q *= np.sign(np.diag(r))  # without it the matrices would not be equally likely
-    found: Array = q if rows >= columns else q.T
-    return found
+    q *= np.sign(np.diag(r))  # makes the distribution uniform over orthogonal matrices
+    matrix: Array = q if rows >= columns else q.T
+    return matrix

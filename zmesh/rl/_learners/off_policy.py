@@ -36,51 +36,51 @@ class OffPolicyLearner:
         intensity = config["training_intensity"]
         self._rate = self.default_update_rate if intensity is None else intensity / config["train_batch_size"]
         self._steps = 0
-        self._due = 0.0  # updates that new steps allow
-        self._squares = 0.0  # of all rewards, summed
+        self._due = 0.0  # the number of updates still owed for the steps sampled so far
+        self._squares = 0.0  # the sum of all squared rewards
         self._uncopied = 0.0  # environment steps learned from since DQN's last target update
 
     def learn(self, fragments: list[Fragment], steps: int) -> dict[str, float]:
         """Store the steps and make the updates that are due. See `PPO.learn`."""
         self._steps = steps
         self._replay.add(fragments)
-        self._squares += sum(float(np.square(one.rewards, dtype=float).sum()) for one in fragments)
+        self._squares += sum(float(np.square(fragment.rewards, dtype=float).sum()) for fragment in fragments)
         warm_up = self._config["num_steps_sampled_before_learning_starts"]
         if steps < warm_up or not self._replay.has(min(warm_up, REFILL_STEPS)):
             return {}
-        self._due += sum(one.size for one in fragments) * self._rate
+        self._due += sum(fragment.size for fragment in fragments) * self._rate
         stats = []
         with one_thread():
             while self._due >= 1:
                 self._due -= 1
                 stats.append(self._update())
         means = [sum(column) / len(stats) for column in zip(*stats, strict=True)]
-        return dict(zip(self.metric_names, means, strict=False))  # none, if there was no update
+        return dict(zip(self.metric_names, means, strict=False))  # empty if there was no update
 
     def _update(self) -> tuple[float, ...]:
         """Learn from one batch."""
         raise NotImplementedError
 
-    def _numbers(self) -> Mapping[str, Weights]:
+    def _named_weights(self) -> Mapping[str, Weights]:
         """Return the weights by their names in checkpoints."""
         raise NotImplementedError
 
     def state(self, replay_bytes: float = 0) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
         """Return the state to save in a checkpoint, with the replay buffer unless it exceeds `replay_bytes`."""
-        facts = {"rng": self._rng.bit_generator.state, "steps": self._steps, "squares": self._squares}
+        scalars = {"rng": self._rng.bit_generator.state, "steps": self._steps, "squares": self._squares}
         replay = {"replay": self._replay.state()} if 0 < self._replay.nbytes <= replay_bytes else {}
-        return facts | {"due": self._due, "uncopied": self._uncopied}, weights_state(self._numbers()) | replay
+        return scalars | {"due": self._due, "uncopied": self._uncopied}, weights_state(self._named_weights()) | replay
 
-    def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
+    def load(self, scalars: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
         """Restore the state returned by `state`."""
-        self._load_without_replay(facts, arrays)
+        self._load_without_replay(scalars, arrays)
         self._replay.load(arrays.get("replay"))
 
-    def _load_without_replay(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
-        load_weights(self._numbers(), arrays)
-        self._rng.bit_generator.state = facts["rng"]
-        self._steps, self._squares = facts["steps"], facts["squares"]
-        self._due, self._uncopied = facts.get("due", 0.0), facts.get("uncopied", 0.0)
+    def _load_without_replay(self, scalars: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
+        load_weights(self._named_weights(), arrays)
+        self._rng.bit_generator.state = scalars["rng"]
+        self._steps, self._squares = scalars["steps"], scalars["squares"]
+        self._due, self._uncopied = scalars.get("due", 0.0), scalars.get("uncopied", 0.0)
 
     def changes(self) -> Any:
         """See `PPO.changes`."""

@@ -10,7 +10,7 @@ from zmesh.rl._learners.masks import IMPOSSIBLE, blocked_actions, masked
 from zmesh.rl._learners.networks import Array, Layers, mlp_forward
 
 CATEGORICAL, GAUSSIAN, SQUASHED, VALUES = "categorical", "gaussian", "squashed", "values"
-LOG_STD_MIN, LOG_STD_MAX = -5.0, 2.0  # of SQUASHED. Source: CleanRL's sac_continuous_action.py
+LOG_STD_MIN, LOG_STD_MAX = -5.0, 2.0  # limits for SQUASHED. Source: CleanRL's sac_continuous_action.py
 
 HALF_LOG_2_PI = 0.5 * math.log(2 * math.pi)
 
@@ -80,18 +80,18 @@ class Policy:
         if self.kind == VALUES:
             best = outputs.argmax(1)
             actions = best.copy()
-            strays = rng.random(len(actions)) < self.epsilon * explore
-            if strays.any():
-                allowed = outputs[strays] > IMPOSSIBLE
-                actions[strays] = (rng.random(allowed.shape) + allowed).argmax(1)
+            explores = rng.random(len(actions)) < self.epsilon * explore
+            if explores.any():
+                allowed = outputs[explores] > IMPOSSIBLE
+                actions[explores] = (rng.random(allowed.shape) + allowed).argmax(1)
             return actions, -(actions != best).astype(np.float32)
         if self.kind == CATEGORICAL:
             outputs = np.maximum(outputs, IMPOSSIBLE)
             outputs -= outputs.max(1, keepdims=True)
-            sums = np.exp(outputs).cumsum(1)
-            total = sums[:, -1]
-            drawn = (sums <= (rng.random(len(outputs)) * total)[:, None]).sum(1)
-            actions = drawn if explore else outputs.argmax(1)
+            cumulative = np.exp(outputs).cumsum(1)
+            total = cumulative[:, -1]
+            sampled = (cumulative <= (rng.random(len(outputs)) * total)[:, None]).sum(1)
+            actions = sampled if explore else outputs.argmax(1)
             return actions, outputs[np.arange(len(outputs)), actions] - np.log(total)
         assert self.log_std is not None
         noise = rng.standard_normal(outputs.shape, np.float32) * np.float32(explore)
@@ -103,13 +103,13 @@ class Policy:
         if self.is_random and explore:
             return rng.uniform(-1, 1, means.shape)
         noise = rng.standard_normal(means.shape, np.float32) * np.float32(explore)
-        drawn: Array = np.tanh(means + noise * np.exp(np.clip(log_std, LOG_STD_MIN, LOG_STD_MAX)))
-        return drawn
+        actions: Array = np.tanh(means + noise * np.exp(np.clip(log_std, LOG_STD_MIN, LOG_STD_MAX)))
+        return actions
 
 
 @dataclass(frozen=True, slots=True)
 class MaskedPolicy(Policy):
-    """A policy that takes only the actions that the columns `mask` of an observation allow."""
+    """A policy that obeys an action mask, which is in the columns `mask` of each observation."""
 
     mask: slice | None = None
 

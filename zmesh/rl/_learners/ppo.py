@@ -9,10 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_torch_networks, is_image_space
+from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_torch_networks
 from zmesh.rl._learners.distributions import Categorical, Gaussian
 from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.fragment import Fragment
+from zmesh.rl._learners.images import is_image_space
 from zmesh.rl._learners.masks import blocked_actions, mask_columns, masked
 from zmesh.rl._learners.networks import Array, one_thread
 from zmesh.rl._learners.policy import Policy, with_mask
@@ -21,7 +22,7 @@ from zmesh.rl._learners.sharding import Peers, ShardedActorCritic
 from zmesh.rl._options import at_step
 from zmesh.rl._unused_options import warn_once
 
-SCALE_MEMORY = 0.9  # per-batch decay of the running scale of returns
+SCALE_DECAY = 0.9  # per-batch decay of the running scale of returns
 SCALE_MIN = 1e-3
 SEQUENCE_MAX = 20  # steps of backpropagation through time. Source: RLlib's max_seq_len
 
@@ -44,9 +45,9 @@ class Batch:
     returns: Array
     blocked: Array
 
-    def rows(self, which: Array) -> "Batch":
-        """Return some of the steps."""
-        return Batch(*(getattr(self, name)[which] for name in self.__slots__))
+    def rows(self, indices: Array) -> "Batch":
+        """Return the steps at the given indices."""
+        return Batch(*(getattr(self, name)[indices] for name in self.__slots__))
 
 
 class PPO:
@@ -65,8 +66,8 @@ class PPO:
     ) -> None:
         self._config = config
         self._rng = np.random.default_rng(seed)
-        given = config, inputs, outputs, is_discrete, self._rng
-        self._nets: ActorCritic = create_torch_networks(*given) or MLPActorCritic(*given)
+        arguments = config, inputs, outputs, is_discrete, self._rng
+        self._nets: ActorCritic = create_torch_networks(*arguments) or MLPActorCritic(*arguments)
         self._is_discrete = is_discrete
         self._scale = 1.0  # the critic predicts returns divided by this scale
         self._square_sum = self._weight_sum = 0.0
@@ -114,54 +115,55 @@ class PPO:
         policy_loss, vf_loss, entropy, kl, norm = (sum(column) / len(stats) for column in zip(*stats, strict=True))
         if config["use_kl_loss"]:
             self._kl_coeff *= 1.5 if kl > 2 * config["kl_target"] else 0.5 if kl < 0.5 * config["kl_target"] else 1
-        left = batch.returns - self._nets.values(batch.observations, batch.memory)
+        residuals = batch.returns - self._nets.values(batch.observations, batch.memory)
         for fragment in fragments:
             self._filter.update(fragment.observations[:-1][fragment.real])
         if self._checks_scale:
             self._checks_scale = False
             self._check_scale(np.concatenate([fragment.observations[:-1][fragment.real] for fragment in fragments]))
-        values, spread = config["vf_loss_coeff"] * vf_loss, config["entropy_coeff"] * entropy
+        value_term, entropy_bonus = config["vf_loss_coeff"] * vf_loss, config["entropy_coeff"] * entropy
         return {
-            "total_loss": policy_loss + values - spread + self._kl_coeff * kl,
+            "total_loss": policy_loss + value_term - entropy_bonus + self._kl_coeff * kl,
             "policy_loss": policy_loss,
             "vf_loss": vf_loss,
             "entropy": entropy,
             "mean_kl_loss": kl,
-            "vf_explained_var": float(1 - left.var() / max(batch.returns.var(), 1e-8)),
+            "vf_explained_var": float(1 - residuals.var() / max(batch.returns.var(), 1e-8)),
             "gradients_default_optimizer_global_norm": norm,
         }
 
     def _minibatches(self, batch: Batch) -> list[Array]:
         """Return shuffled row indices for each minibatch. Recurrent networks get whole sequences."""
         count = len(batch.returns)
-        pieces = max(1, round(count / self._config["minibatch_size"]))
+        minibatch_count = max(1, round(count / self._config["minibatch_size"]))
         if not self._nets.memory:
-            return np.array_split(self._rng.permutation(count), pieces)
+            return np.array_split(self._rng.permutation(count), minibatch_count)
         sequences = np.split(np.arange(count), np.flatnonzero(batch.begins)[1:])
         order = self._rng.permutation(len(sequences))
-        parts = np.array_split(order, min(pieces, len(order)))
-        return [np.concatenate([sequences[one] for one in part]) for part in parts]
+        parts = np.array_split(order, min(minibatch_count, len(order)))
+        return [np.concatenate([sequences[index] for index in part]) for part in parts]
 
     def state(self, replay_bytes: float = 0) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
         """Return the state to save in a checkpoint: JSON values, and arrays grouped by file."""
         weights, optimizer = self._nets.state()
-        facts = {
+        scalars = {
             "rng": self._rng.bit_generator.state,
             "scale": [self._scale, self._square_sum, self._weight_sum],
             "kl_coeff": self._kl_coeff,
             "initial_kl_coeff": self._initial_kl_coeff,
         }
-        return facts, {"weights": weights | self._filter.state(), "optimizer": optimizer}
+        return scalars, {"weights": weights | self._filter.state(), "optimizer": optimizer}
 
-    def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
+    def load(self, scalars: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
         """Restore the state returned by `state`."""
         self._nets.load(arrays["weights"], arrays["optimizer"])
-        self._filter.load(arrays["weights"], self._starts_filter(facts))
-        self._rng.bit_generator.state = facts["rng"]
-        self._scale, self._square_sum, self._weight_sum = facts["scale"]
-        initial = self._initial_kl_coeff  # a changed option, as after a PBT mutation, replaces the adapted value
-        is_same = facts.get("initial_kl_coeff", initial if facts["kl_coeff"] else 0.0) == initial
-        self._kl_coeff = facts["kl_coeff"] if initial and is_same else initial
+        self._filter.load(arrays["weights"], self._should_enable_filter(scalars))
+        self._rng.bit_generator.state = scalars["rng"]
+        self._scale, self._square_sum, self._weight_sum = scalars["scale"]
+        # If kl_coeff differs from the checkpoint's option, as after a PBT mutation, it replaces the adapted value.
+        initial = self._initial_kl_coeff
+        is_option_unchanged = scalars.get("initial_kl_coeff", initial if scalars["kl_coeff"] else 0.0) == initial
+        self._kl_coeff = scalars["kl_coeff"] if initial and is_option_unchanged else initial
 
     def _check_scale(self, observations: Array) -> None:
         """Warn if a custom model may not expect its inputs. The probe cannot see every use of a feature."""
@@ -173,21 +175,22 @@ class PPO:
         if count < observations.shape[1] and not is_image_space(self._config["observation_space"]):
             self._custom.warn_if_unscaled(self._filter(observations))
 
-    def _starts_filter(self, facts: dict[str, Any]) -> bool:
+    def _should_enable_filter(self, scalars: dict[str, Any]) -> bool:
         """Return whether to standardize from now on, after loading a state that records no filter."""
-        config, (_, _, weight_sum) = self._config, facts["scale"]
+        config, (_, _, weight_sum) = self._config, scalars["scale"]
         if config["observation_filter"] != "auto":
             return bool(config["observation_filter"] == "MeanStdFilter")
-        # An untrained policy keeps the choice of its release. Only 0.2, which lacks this key, included custom models.
-        is_included = self._custom is None or "initial_kl_coeff" not in facts
-        return not weight_sum and is_included and is_plain_array(config["observation_space"])
+        # An untrained policy gets the filter that the release which saved it would have used. Only 0.2 standardized the
+        # inputs of custom models without recording it, and its checkpoints are the ones without "initial_kl_coeff".
+        model_qualifies = self._custom is None or "initial_kl_coeff" not in scalars
+        return not weight_sum and model_qualifies and is_plain_array(config["observation_space"])
 
     def _batch(self, fragments: list[Fragment]) -> Batch:
         """Return all real steps, with their advantages and scaled returns."""
         parts = [self._postprocess(fragment) for fragment in fragments]
         columns = [getattr(part, name) for name in Batch.__slots__ for part in parts]
         count = len(parts)
-        batch = Batch(*(np.concatenate(columns[at : at + count]) for at in range(0, len(columns), count)))
+        batch = Batch(*(np.concatenate(columns[start : start + count]) for start in range(0, len(columns), count)))
         self._rescale(batch.returns)
         batch.returns /= self._scale
         return batch
@@ -211,7 +214,7 @@ class PPO:
             returns,
             blocked_actions(fragment.observations[:-1], self._mask),
         )
-        return Batch(*(one.swapaxes(0, 1)[fragment.real.T] for one in columns))
+        return Batch(*(column.swapaxes(0, 1)[fragment.real.T] for column in columns))
 
     def _advantages(self, fragment: Fragment, observations: Array, values: Array) -> tuple[Array, Array, Array]:
         """Return the reference log-probabilities, GAE advantages and returns, each (steps, environments).
@@ -223,18 +226,18 @@ class PPO:
             observations: (rows, size), in time-major order.
             values: (steps + 1, environments).
         """
-        errors = self._errors(fragment, values)
-        keeps = np.float32(self._config["gamma"] * self._config["lambda_"]) * ~fragment.ended
-        advantages = discounted_sums(errors, keeps)
+        errors = self._td_errors(fragment, values)
+        discounts = np.float32(self._config["gamma"] * self._config["lambda_"]) * ~fragment.ended
+        advantages = discounted_sums(errors, discounts)
         return fragment.log_probs, advantages, advantages + values[:-1]
 
-    def _errors(self, fragment: Fragment, values: Array) -> Array:
+    def _td_errors(self, fragment: Fragment, values: Array) -> Array:
         """Return the temporal-difference error of each step."""
         gamma = np.float32(self._config["gamma"])
-        found: Array = fragment.rewards + gamma * values[1:] * ~fragment.terminated - values[:-1]
-        return found
+        errors: Array = fragment.rewards + gamma * values[1:] * ~fragment.terminated - values[:-1]
+        return errors
 
-    def _drawn(self, outputs: Array, actions: Array, blocked: Array) -> Categorical | Gaussian:
+    def _distribution(self, outputs: Array, actions: Array, blocked: Array) -> Categorical | Gaussian:
         if self._is_discrete:
             return Categorical(masked(outputs, blocked), actions)
         return Gaussian(outputs, actions, self._nets.log_std, self._nets.log_std_gradient)
@@ -244,8 +247,8 @@ class PPO:
 
         Without this, an environment with returns of 50 needed twice as many steps.
         """
-        self._square_sum = SCALE_MEMORY * self._square_sum + float(np.square(returns).mean())
-        self._weight_sum = SCALE_MEMORY * self._weight_sum + 1
+        self._square_sum = SCALE_DECAY * self._square_sum + float(np.square(returns).mean())
+        self._weight_sum = SCALE_DECAY * self._weight_sum + 1
         scale = max(SCALE_MIN, math.sqrt(self._square_sum / self._weight_sum))
         self._nets.rescale(self._scale / scale)
         self._scale = scale
@@ -260,31 +263,31 @@ class PPO:
         advantages = batch.advantages - batch.advantages.mean()
         advantages /= advantages.std() + 1e-8
         outputs, values = self._nets.forward(batch.observations, batch.memory, batch.begins)
-        drawn = self._drawn(outputs, batch.actions, batch.blocked)
-        changes = drawn.log_probs - batch.log_probs
-        ratios = np.exp(changes)
+        distribution = self._distribution(outputs, batch.actions, batch.blocked)
+        log_ratios = distribution.log_probs - batch.log_probs
+        ratios = np.exp(log_ratios)
         clip = config["clip_param"]
-        far = ((advantages > 0) & (ratios > 1 + clip)) | ((advantages < 0) & (ratios < 1 - clip))
-        gains = advantages * ratios
-        policy_loss = -np.where(far, advantages * np.clip(ratios, 1 - clip, 1 + clip), gains).mean()
-        gains[far] = 0
-        if self._kl_coeff:  # the gradient of the estimate below
-            gains -= np.float32(self._kl_coeff) * (ratios - 1)
+        is_clipped = ((advantages > 0) & (ratios > 1 + clip)) | ((advantages < 0) & (ratios < 1 - clip))
+        surrogate = advantages * ratios
+        policy_loss = -np.where(is_clipped, advantages * np.clip(ratios, 1 - clip, 1 + clip), surrogate).mean()
+        surrogate[is_clipped] = 0
+        if self._kl_coeff:  # the gradient of the KL estimate `divergence`
+            surrogate -= np.float32(self._kl_coeff) * (ratios - 1)
         errors = values - batch.returns
-        worth = np.float32(config["vf_clip_param"])
-        if worth < math.inf:  # as in RLlib, larger errors contribute no gradient
-            errors[np.square(errors * self._scale) > worth] = 0
-        grad = drawn.grad(gains / count, config["entropy_coeff"] / count)
+        vf_clip = np.float32(config["vf_clip_param"])
+        if vf_clip < math.inf:  # as in RLlib, larger errors contribute no gradient
+            errors[np.square(errors * self._scale) > vf_clip] = 0
+        grad = distribution.grad(surrogate / count, config["entropy_coeff"] / count)
         self._nets.backward(grad, errors * np.float32(config["vf_loss_coeff"] / count))
         norm = self._nets.update(lr, config["grad_clip"])
-        divergence = float((ratios - 1 - changes).mean())  # Source: http://joschu.net/blog/kl-approx.html
-        return float(policy_loss), float(0.5 * errors @ errors / count), drawn.entropy, divergence, norm
+        divergence = float((ratios - 1 - log_ratios).mean())  # Source: http://joschu.net/blog/kl-approx.html
+        return float(policy_loss), float(0.5 * errors @ errors / count), distribution.entropy, divergence, norm
 
 
-def discounted_sums(errors: Array, keeps: Array) -> Array:
-    """Return discounted sums computed backwards: `sums[t] = errors[t] + keeps[t] * sums[t + 1]`."""
-    found = np.empty_like(errors)
+def discounted_sums(errors: Array, discounts: Array) -> Array:
+    """Return discounted sums computed backwards: `sums[t] = errors[t] + discounts[t] * sums[t + 1]`."""
+    sums = np.empty_like(errors)
     last = np.zeros(errors.shape[1], np.float32)
     for step in range(len(errors) - 1, -1, -1):
-        last = found[step] = errors[step] + keeps[step] * last
-    return found
+        last = sums[step] = errors[step] + discounts[step] * last
+    return sums

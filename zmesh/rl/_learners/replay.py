@@ -7,8 +7,8 @@ from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.priorities import Priorities
 from zmesh.rl._learners.sharding import Peers
 
-SPARE = 1.25  # sample extra steps, because those that only reset are discarded
-PRIORITY_MIN = 1e-6  # so that a step without an error can still be replayed
+OVERSAMPLING = 1.25  # reset steps are discarded, so more steps are drawn than needed
+PRIORITY_MIN = 1e-6  # so that a step whose TD error is 0 can still be replayed
 COLUMNS = ("observations", "actions", "rewards", "terminated", "ended", "real", "log_probs")
 
 
@@ -17,7 +17,7 @@ class ReplayBuffer:
 
     Args:
         capacity: The number of steps, summed over all environments.
-        alpha: Steps are drawn in proportion to this power of their last error. 0 draws uniformly.
+        alpha: Steps are drawn in proportion to this power of their last TD error. 0 draws uniformly.
         beta: The exponent of the importance weights. 1 fully corrects the bias of prioritization.
 
     Attributes:
@@ -28,7 +28,7 @@ class ReplayBuffer:
 
     def __init__(self, capacity: int, alpha: float = 0.0, beta: float = 0.0) -> None:
         self._capacity, self._alpha, self._beta = capacity, alpha, beta
-        self._columns: dict[str, Array] = {}  # {name of Fragment's: (rows, environments, ...)}; made by the first `add`
+        self._columns: dict[str, Array] = {}  # Fragment's arrays as (rows, environments, ...), from the first `add` on
         self._rows = self._time = 0
         self._priorities, self._highest = Priorities(0), 1.0
         self.weights: Array | float = 1.0
@@ -52,31 +52,33 @@ class ReplayBuffer:
     def add(self, fragments: list[Fragment]) -> None:
         """Store one fragment per runner. The fragments must have equal length."""
         self.priority_updates = []
-        given = {name: np.concatenate([getattr(one, name) for one in fragments], axis=1) for name in COLUMNS}
-        steps, width = given["rewards"].shape
+        columns = {
+            name: np.concatenate([getattr(fragment, name) for fragment in fragments], axis=1) for name in COLUMNS
+        }
+        steps, width = columns["rewards"].shape
         if not steps:
             return
         rows = max(self._capacity // width, 4 * steps)
         if not self._columns:
-            self._allocate(given, rows)
+            self._allocate(columns, rows)
         elif width != self._columns["real"].shape[1] or steps >= self._rows:
-            self._rearrange(rows, width)
-        self._append(given)
+            self._reshape(rows, width)
+        self._append(columns)
 
-    def _allocate(self, like: dict[str, Array], rows: int) -> None:
+    def _allocate(self, template: dict[str, Array], rows: int) -> None:
         self._rows, self._time = rows, 0
-        self._columns = {name: np.zeros((rows, *like[name].shape[1:]), like[name].dtype) for name in COLUMNS}
+        self._columns = {name: np.zeros((rows, *template[name].shape[1:]), template[name].dtype) for name in COLUMNS}
         self._priorities = Priorities(self._columns["real"].size if self._alpha else 0)
 
-    def _append(self, given: dict[str, Array]) -> None:
+    def _append(self, columns: dict[str, Array]) -> None:
         real = self._columns["real"]
-        steps, width = given["real"].shape
+        steps, width = columns["real"].shape
         # A recreated environment does not continue from its last observation.
-        is_new = (self._columns["observations"][self._time % self._rows] != given["observations"][0]).any(1)
+        is_new = (self._columns["observations"][self._time % self._rows] != columns["observations"][0]).any(1)
         previous = (self._time - 1) % self._rows
         real[previous] &= ~is_new
         rows = np.arange(self._time, self._time + steps + 1) % self._rows
-        for name, column in given.items():
+        for name, column in columns.items():
             self._columns[name][rows[: len(column)]] = column
         real[rows[-1]] = False
         self._time += steps
@@ -84,21 +86,21 @@ class ReplayBuffer:
             self._priorities.set(previous * width + np.flatnonzero(is_new), 0.0)
             self._priorities.set((rows[:, None] * width + np.arange(width)).ravel(), real[rows].ravel() * self._highest)
 
-    def _rearrange(self, rows: int, width: int) -> None:
+    def _reshape(self, rows: int, width: int) -> None:
         """Change the buffer's shape, keeping the newest steps that fit. Their priorities are reset."""
         old_width = self._columns["real"].shape[1]
         kept = min(self._time + 1, self._rows, max(1, rows * width // old_width))
         order = np.arange(self._time + 1 - kept, self._time + 1) % self._rows
         length = min(rows, kept * old_width // width)
-        given = {}
+        columns = {}
         for name, column in self._columns.items():
             shape = column.shape[2:]
-            chained = column[order].swapaxes(0, 1).reshape(-1, *shape)  # each environment's last row is not real
+            chained = column[order].swapaxes(0, 1).reshape(-1, *shape)  # safe, since each one ends in a non-real step
             split = chained[: length * width].reshape(width, length, *shape).swapaxes(0, 1)
-            given[name] = split if name == "observations" else split[:-1]
-        self._allocate(given, rows)
+            columns[name] = split if name == "observations" else split[:-1]
+        self._allocate(columns, rows)
         if length:
-            self._append(given)
+            self._append(columns)
 
     def state(self) -> dict[str, Array]:
         """Return the arrays to save in a checkpoint. The buffer must not be empty."""
@@ -124,7 +126,7 @@ class ReplayBuffer:
             self._priorities.set(np.arange(len(priorities)), priorities)
         if capacity != self._capacity:
             width = arrays["real"].shape[1]
-            self._rearrange(max(self._capacity // width, 2), width)
+            self._reshape(max(self._capacity // width, 2), width)
 
     def report_errors(self, errors: Array) -> None:
         """Set the priorities of the last sample's steps from their temporal-difference errors."""
@@ -139,14 +141,14 @@ class ReplayBuffer:
 
     def _draw_uniformly(self, count: int, rng: np.random.Generator) -> tuple[Array, Array]:
         """Return the times and environments of `count` real steps."""
-        real, drawn = self._columns["real"], count
+        real, draws = self._columns["real"], count
         while True:
-            drawn = int(drawn * SPARE) + 1
-            times = rng.integers(max(0, self._time + 1 - self._rows), self._time, drawn)
-            places = rng.integers(0, real.shape[1], drawn)
-            kept = np.flatnonzero(real[times % self._rows, places])[:count]
+            draws = int(draws * OVERSAMPLING) + 1
+            times = rng.integers(max(0, self._time + 1 - self._rows), self._time, draws)
+            env_indices = rng.integers(0, real.shape[1], draws)
+            kept = np.flatnonzero(real[times % self._rows, env_indices])[:count]
             if len(kept) == count:
-                return times[kept], places[kept]
+                return times[kept], env_indices[kept]
 
     def _draw_by_priority(self, count: int, rng: np.random.Generator) -> tuple[Array, Array]:
         """Return the times and environments of `count` real steps, and set `weights`."""
@@ -156,32 +158,38 @@ class ReplayBuffer:
             self.peers.sum(self._drawn)
         priorities = self._priorities.values[self._drawn]
         self.weights = ((priorities.min() / priorities) ** self._beta).astype(np.float32)
-        rows, places = np.divmod(self._drawn, self._columns["real"].shape[1])
-        return self._time - (self._time - rows) % self._rows, places
+        rows, env_indices = np.divmod(self._drawn, self._columns["real"].shape[1])
+        return self._time - (self._time - rows) % self._rows, env_indices
 
     def sample(
         self, count: int, rng: np.random.Generator, gamma: float, n_step: int = 1
     ) -> tuple[Array, Array, Array, Array, Array]:
         """Sample `count` transitions, each with a return over up to `n_step` steps.
 
-        A return is cut off before a non-greedy action, whose cost says nothing about the earlier step. Source: Watkins
-        1989, "Learning from delayed rewards".
+        A return is cut off before a non-greedy action, whose outcome says nothing about the greedy policy. Source:
+        Watkins 1989, "Learning from delayed rewards".
 
         Returns:
             Observations, actions, returns discounted by `gamma`, next observations, and the discount to apply to the
             next observations' values, which is 0 after a terminal state.
         """
         columns = self._columns
-        times, places = (self._draw_by_priority if self._alpha else self._draw_uniformly)(count, rng)
-        first = times % self._rows, places
-        returns, counts = columns["rewards"][first], np.full(len(times), gamma, np.float32)
+        times, env_indices = (self._draw_by_priority if self._alpha else self._draw_uniformly)(count, rng)
+        first = times % self._rows, env_indices
+        returns, discounts = columns["rewards"][first], np.full(len(times), gamma, np.float32)
         for _ in range(n_step - 1):
-            now, later = (times % self._rows, places), ((times + 1) % self._rows, places)
-            goes_on = ~columns["ended"][now] & (times + 1 < self._time) & columns["real"][later]
-            goes_on &= columns["log_probs"][later] == 0
-            returns += goes_on * counts * columns["rewards"][later]
-            counts[goes_on] *= np.float32(gamma)
-            times = times + goes_on
-        counts *= ~columns["terminated"][times % self._rows, places]
-        seen, actions = columns["observations"], columns["actions"]
-        return seen[first], actions[first], returns, seen[(times + 1) % self._rows, places], counts
+            current, following = (times % self._rows, env_indices), ((times + 1) % self._rows, env_indices)
+            continues = ~columns["ended"][current] & (times + 1 < self._time) & columns["real"][following]
+            continues &= columns["log_probs"][following] == 0
+            returns += continues * discounts * columns["rewards"][following]
+            discounts[continues] *= np.float32(gamma)
+            times = times + continues
+        discounts *= ~columns["terminated"][times % self._rows, env_indices]
+        observations, actions = columns["observations"], columns["actions"]
+        return (
+            observations[first],
+            actions[first],
+            returns,
+            observations[(times + 1) % self._rows, env_indices],
+            discounts,
+        )

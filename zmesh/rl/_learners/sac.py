@@ -30,19 +30,19 @@ class SquashedGaussian:
     def __init__(self, outputs: Array, rng: np.random.Generator) -> None:
         means, raw = np.split(outputs, 2, axis=1)
         log_std = np.clip(raw, LOG_STD_MIN, LOG_STD_MAX)
-        self._is_free = raw == log_std
+        self._is_unclipped = raw == log_std
         self._noise = rng.standard_normal(means.shape, np.float32)
         self._std = np.exp(log_std)
         self.actions = np.tanh(means + self._noise * self._std)
-        self._room = 1 - self.actions**2
-        parts = -0.5 * self._noise**2 - log_std - np.float32(HALF_LOG_2_PI) - np.log(self._room + 1e-6)
+        self._tanh_derivative = 1 - self.actions**2
+        parts = -0.5 * self._noise**2 - log_std - np.float32(HALF_LOG_2_PI) - np.log(self._tanh_derivative + 1e-6)
         self.log_probs: Array = parts.sum(1)
 
-    def grad(self, by_actions: Array, weight: float) -> Array:
+    def grad(self, action_grad: Array, weight: float) -> Array:
         """Return the gradient for the outputs of a loss plus `weight * log_probs`, given the loss's action gradient."""
-        by_means = by_actions * self._room + weight * 2 * self.actions
-        by_log_std = (by_means * self._noise * self._std - weight) * self._is_free
-        return np.concatenate([by_means, by_log_std], axis=1).astype(np.float32)
+        mean_grad = action_grad * self._tanh_derivative + weight * 2 * self.actions
+        log_std_grad = (mean_grad * self._noise * self._std - weight) * self._is_unclipped
+        return np.concatenate([mean_grad, log_std_grad], axis=1).astype(np.float32)
 
 
 class SAC(OffPolicyLearner):
@@ -71,14 +71,14 @@ class SAC(OffPolicyLearner):
         self._actor = mlp(shapes[0], self._actor_numbers, activation, self._rng, gain=0.01)
         self._critic_numbers, self._target_numbers = (parameters(2 * MLP.size(shapes[1])) for _ in range(2))
         self._critics, self._targets = (
-            [mlp(shapes[1], numbers, activation, self._rng, gain=1.0) for _ in range(2)]
-            for numbers in (self._critic_numbers, self._target_numbers)
+            [mlp(shapes[1], vector, activation, self._rng, gain=1.0) for _ in range(2)]
+            for vector in (self._critic_numbers, self._target_numbers)
         )
         self._target_numbers.values[:] = self._critic_numbers.values
         self._log_alpha = Parameters(1)
         self._log_alpha.values[0] = math.log(config["initial_alpha"])
-        given = config["target_entropy"]
-        self._entropy = float(-outputs if given == "auto" else given)
+        target_entropy = config["target_entropy"]
+        self._entropy = float(-outputs if target_entropy == "auto" else target_entropy)
         self._inputs = inputs
 
     def distribute(self, peers: Peers) -> None:
@@ -91,56 +91,63 @@ class SAC(OffPolicyLearner):
     def policy(self) -> Policy:
         """Return a snapshot of the current policy. Until learning starts, it samples uniformly."""
         layers = tuple((weights.copy(), bias.copy()) for weights, bias in self._actor.layers)
-        is_first = self._steps < self._config["num_steps_sampled_before_learning_starts"]
-        return Policy(SQUASHED, layers, self._config["fcnet_activation"], is_random=is_first)
+        is_warming_up = self._steps < self._config["num_steps_sampled_before_learning_starts"]
+        return Policy(SQUASHED, layers, self._config["fcnet_activation"], is_random=is_warming_up)
 
     def learn(self, fragments: list[Fragment], steps: int) -> dict[str, float]:
         """See `OffPolicyLearner.learn`."""
-        found = super().learn(fragments, steps)
-        return {"total_loss": found["qf_loss"] + found["policy_loss"], **found} if found else {}
+        metrics = super().learn(fragments, steps)
+        return {"total_loss": metrics["qf_loss"] + metrics["policy_loss"], **metrics} if metrics else {}
 
     def _update(self) -> tuple[float, ...]:
         """Take one gradient step for the critics, the policy and the temperature."""
         config, rng = self._config, self._rng
         alpha = math.exp(float(self._log_alpha.values[0]))
-        now, actions, rewards, later, counts = self._replay.sample(config["train_batch_size"], rng, config["gamma"])
-        scale = max(math.sqrt(self._squares / self._steps), 1e-6)  # so that the temperature fits any rewards
+        observations, actions, rewards, next_observations, discounts = self._replay.sample(
+            config["train_batch_size"], rng, config["gamma"]
+        )
+        scale = max(
+            math.sqrt(self._squares / self._steps), 1e-6
+        )  # makes the temperature independent of the reward scale
         count = len(rewards)
 
-        next_drawn = SquashedGaussian(self._actor.forward(later), rng)
-        seen = np.concatenate([later, next_drawn.actions], axis=1)
-        worth = np.minimum(*(one.forward(seen)[:, 0] for one in self._targets)) - alpha * next_drawn.log_probs
-        goals = rewards / np.float32(scale) + counts * worth
-        taken = np.concatenate([now, actions], axis=1)
+        next_distribution = SquashedGaussian(self._actor.forward(next_observations), rng)
+        critic_inputs = np.concatenate([next_observations, next_distribution.actions], axis=1)
+        next_values = (
+            np.minimum(*(target.forward(critic_inputs)[:, 0] for target in self._targets))
+            - alpha * next_distribution.log_probs
+        )
+        targets = rewards / np.float32(scale) + discounts * next_values
+        replayed_inputs = np.concatenate([observations, actions], axis=1)
         loss, mean_errors = 0.0, np.zeros(count)
         for critic in self._critics:
-            errors = critic.forward(taken)[:, 0] - goals
+            errors = critic.forward(replayed_inputs)[:, 0] - targets
             critic.backward((2 / count * self._replay.weights * errors)[:, None].astype(np.float32))
             loss += float(errors @ errors) / count
             mean_errors += np.abs(errors) / 2
         self._replay.report_errors(mean_errors)
         norm = self._critic_numbers.update(self._lr("critic_lr"), config["grad_clip"])
 
-        drawn = SquashedGaussian(self._actor.forward(now), rng)
-        seen = np.concatenate([now, drawn.actions], axis=1)
-        first, second = (critic.forward(seen)[:, 0] for critic in self._critics)
-        by_actions = np.zeros_like(drawn.actions)
-        for critic, is_lower in zip(self._critics, (first <= second, first > second), strict=True):
-            by_actions -= critic.input_grad((is_lower / count)[:, None].astype(np.float32))[:, self._inputs :]
-        self._actor.backward(drawn.grad(by_actions, alpha / count))
+        distribution = SquashedGaussian(self._actor.forward(observations), rng)
+        critic_inputs = np.concatenate([observations, distribution.actions], axis=1)
+        q1, q2 = (critic.forward(critic_inputs)[:, 0] for critic in self._critics)
+        action_grad = np.zeros_like(distribution.actions)
+        for critic, is_lower in zip(self._critics, (q1 <= q2, q1 > q2), strict=True):
+            action_grad -= critic.input_grad((is_lower / count)[:, None].astype(np.float32))[:, self._inputs :]
+        self._actor.backward(distribution.grad(action_grad, alpha / count))
         self._actor_numbers.update(self._lr("actor_lr"), config["grad_clip"])
 
-        entropy = -float(drawn.log_probs.mean())
+        entropy = -float(distribution.log_probs.mean())
         self._log_alpha.gradient[0] = entropy - self._entropy
         self._log_alpha.update(self._lr("alpha_lr"), None)
         self._target_numbers.follow(self._critic_numbers.values, config["tau"])
-        return loss, -float(np.minimum(first, second).mean()) - alpha * entropy, entropy, alpha, norm
+        return loss, -float(np.minimum(q1, q2).mean()) - alpha * entropy, entropy, alpha, norm
 
     def _lr(self, name: str) -> float:
-        given = self._config[name]
-        return at_step(self._config["lr"] if given is None else given, self._steps)
+        schedule = self._config[name]
+        return at_step(self._config["lr"] if schedule is None else schedule, self._steps)
 
-    def _numbers(self) -> dict[str, Parameters]:
+    def _named_weights(self) -> dict[str, Parameters]:
         return {
             "actor": self._actor_numbers,
             "critics": self._critic_numbers,

@@ -92,8 +92,10 @@ class ShardedActorCritic(_Sharded):
         """See ActorCritic."""
         self._shard = Shard(self._peers, begins if self._net.memory else np.ones_like(begins))
         rows = self._shard.rows
-        both = self._shard.gather(np.column_stack(self._net.forward(observations[rows], memory[rows], begins[rows])))
-        return both[:, :-1], both[:, -1]
+        combined = self._shard.gather(
+            np.column_stack(self._net.forward(observations[rows], memory[rows], begins[rows]))
+        )
+        return combined[:, :-1], combined[:, -1]
 
     def backward(self, grad: Array, value_grad: Array) -> None:
         """See ActorCritic."""

@@ -45,10 +45,10 @@ class MLPQNetwork:
     def __init__(self, config: dict[str, Any], inputs: int, outputs: int, rng: np.random.Generator) -> None:
         self._is_dueling, self._activation = config["dueling"], config["fcnet_activation"]
         shape = [inputs, *config["fcnet_hiddens"], outputs + self._is_dueling]
-        numbers = Parameters(MLP.size(shape))
-        self.weights: Weights = numbers
-        self._net = MLP(shape, numbers, self._activation, rng, gain=GAIN)
-        self.gradient = numbers.gradient
+        parameters = Parameters(MLP.size(shape))
+        self.weights: Weights = parameters
+        self._net = MLP(shape, parameters, self._activation, rng, gain=GAIN)
+        self.gradient = parameters.gradient
 
     def forward(self, observations: Array) -> Array:
         """See QNetwork."""
@@ -78,17 +78,19 @@ class TorchQNetwork:
 
     def forward(self, observations: Array) -> Array:
         """See QNetwork."""
-        outputs, common = self._nets.forward(observations, observations[:, :0], np.ones(len(observations), bool))
+        outputs, state_values = self._nets.forward(observations, observations[:, :0], np.ones(len(observations), bool))
         self._blocked = outputs <= IMPOSSIBLE  # masked by a custom module; they must not enter the dueling mean
         outputs[self._blocked] = 0
-        values = _dueling_q_values(np.concatenate([common[:, None], outputs], axis=1)) if self._is_dueling else outputs
+        values = (
+            _dueling_q_values(np.concatenate([state_values[:, None], outputs], axis=1)) if self._is_dueling else outputs
+        )
         return masked(values, self._blocked & ~self._blocked.all(1, keepdims=True))
 
     def backward(self, grad: Array) -> None:
         """See QNetwork."""
-        parts = _dueling_grad(grad)
-        parts[:, 1:][self._blocked] = 0
-        self._nets.backward(*((parts[:, 1:], parts[:, 0]) if self._is_dueling else (grad, 0 * parts[:, 0])))
+        head_grad = _dueling_grad(grad)
+        head_grad[:, 1:][self._blocked] = 0
+        self._nets.backward(*((head_grad[:, 1:], head_grad[:, 0]) if self._is_dueling else (grad, 0 * head_grad[:, 0])))
 
     def policy(self) -> Policy:
         """Return a snapshot of the greedy policy. It outputs advantages, which rank actions as Q-values do."""
@@ -97,9 +99,9 @@ class TorchQNetwork:
 
 def _dueling_q_values(outputs: Array) -> Array:
     """Combine a dueling head's outputs, the state value followed by the advantages, into Q-values."""
-    apart = outputs[..., 1:]
-    found: Array = apart + (outputs[..., :1] - apart.sum(-1, keepdims=True) / apart.shape[-1])
-    return found
+    advantages = outputs[..., 1:]
+    q_values: Array = advantages + (outputs[..., :1] - advantages.sum(-1, keepdims=True) / advantages.shape[-1])
+    return q_values
 
 
 def _dueling_grad(grad: Array) -> Array:

@@ -1,4 +1,4 @@
-"""One view of `MultiAgentEnv` and of PettingZoo's parallel and turn-based (AEC) environments."""
+"""A common interface to `MultiAgentEnv` and to PettingZoo's parallel and turn-based (AEC) environments."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -36,9 +36,9 @@ class MultiAgentEnvRunner(EnvRunner):
         self._policy_spaces = policy_spaces(env, self._factory, policy_agents)
         self._fitting: dict[Any, list[str]] = {}  # {agent: the policies that have its spaces}
         for agent in possible_agents(env):
-            own = agent_spaces(env, agent)
+            required = agent_spaces(env, agent)
             self._fitting[agent] = [
-                name for name, spaces in self._policy_spaces.items() if (spaces.observation, spaces.action) == own
+                name for name, spaces in self._policy_spaces.items() if (spaces.observation, spaces.action) == required
             ]
             if not self._fitting[agent]:
                 raise ConfigError(f"{self._factory.name}: no policy has the spaces of the agent {agent!r}")
@@ -46,26 +46,26 @@ class MultiAgentEnvRunner(EnvRunner):
     def _module(self) -> Any:
         return {name: RLModule(self._policy[name], spaces) for name, spaces in self._policy_spaces.items()}
 
-    def _begin(self, seeds: list[np.random.SeedSequence]) -> None:
+    def _reset_all(self, seeds: list[np.random.SeedSequence]) -> None:
         """Begin an episode in each environment."""
         self._turns: dict[int, Turns] = {}
         self._agents: dict[int, dict[Any, Trajectory]] = {}
         self._unsent: dict[str, list[Trajectory]] = {name: [] for name in self._policy_spaces}
-        for at, seed in enumerate(seeds):
-            self._begin_episode(at, int(seed.generate_state(1)[0]) >> 1)
+        for env_index, seed in enumerate(seeds):
+            self._begin_episode(env_index, int(seed.generate_state(1)[0]) >> 1)
 
-    def _begin_episode(self, at: int, seed: int | None = None) -> None:
-        rows = self._reset(at, seed)
-        self._turns[at], self._agents[at], self._lengths[at] = Turns(self._fitting, rows), {}, 0
-        self._observe(at, rows)
+    def _begin_episode(self, env_index: int, seed: int | None = None) -> None:
+        rows = self._reset(env_index, seed)
+        self._turns[env_index], self._agents[env_index], self._lengths[env_index] = Turns(self._fitting, rows), {}, 0
+        self._observe(env_index, rows)
 
-    def _on_reset(self, at: int, observation: Any, info: Any) -> None:
-        self._running[at] = MultiAgentEpisode(episode_id(self._id_rng), self._mapping)
+    def _on_reset(self, env_index: int, observation: Any, info: Any) -> None:
+        self._running[env_index] = MultiAgentEpisode(episode_id(self._id_rng), self._mapping)
         if self._callbacks is not None:
-            self._running[at].add_observation(observation, info)
-            self._notify("on_episode_start", at)
+            self._running[env_index].add_observation(observation, info)
+            self._notify("on_episode_start", env_index)
 
-    def _row(self, observation: Any, is_first: bool) -> dict[Any, Array]:
+    def _flatten(self, observation: Any, is_first: bool) -> dict[Any, Array]:
         """Return a flattened copy of each agent's observation."""
         if not isinstance(observation, dict):
             raise EnvError(f"observations must be a dict keyed by agent; got {observation!r}")
@@ -84,10 +84,10 @@ class MultiAgentEnvRunner(EnvRunner):
                 raise EnvError(f"observation for {agent!r} is {row[~np.isfinite(row)][0]}")
         return rows
 
-    def _observe(self, at: int, rows: dict[Any, Array]) -> None:
+    def _observe(self, env_index: int, rows: dict[Any, Array]) -> None:
         """Complete the last step of each observed agent, and start trajectories for new and respawned ones."""
-        agents, episode = self._agents[at], self._running[at]
-        for agent in self._turns[at].acting:
+        agents, episode = self._agents[env_index], self._running[env_index]
+        for agent in self._turns[env_index].acting:
             if agent not in agents or agents[agent].is_finished:
                 name = episode.module_for(agent)
                 if name not in self._fitting[agent]:
@@ -104,14 +104,14 @@ class MultiAgentEnvRunner(EnvRunner):
         shape = steps, len(self._envs)
         fragment = MultiAgentFragment({}, np.ones(shape, bool), np.zeros(shape, bool))
         for step in range(steps):
-            for at in range(len(self._envs)):
-                if self._turns[at].is_over:
-                    self._begin_episode(at)
-            for at, actions in enumerate(self._choose_actions()):
-                self._act(at, actions)
-                if self._turns[at].is_over:
-                    fragment.ended[step, at] = True
-                    fragment.episodes.append(self._episode(at, step))
+            for env_index in range(len(self._envs)):
+                if self._turns[env_index].is_over:
+                    self._begin_episode(env_index)
+            for env_index, actions in enumerate(self._choose_actions()):
+                self._act(env_index, actions)
+                if self._turns[env_index].is_over:
+                    fragment.ended[step, env_index] = True
+                    fragment.episodes.append(self._finish_episode(env_index, step))
             self._is_checked = True
             self._steps += 1
         for name, trajectories in self._unsent.items():
@@ -124,11 +124,11 @@ class MultiAgentEnvRunner(EnvRunner):
         """Return the actions for each environment, with one forward pass per policy."""
         chosen = [dict.fromkeys(turns.acting) for turns in self._turns.values()]
         acting: dict[str, list[tuple[int, Any]]] = {}
-        for at, agents in enumerate(chosen):
+        for env_index, agents in enumerate(chosen):
             for agent in agents:
-                acting.setdefault(self._agents[at][agent].policy, []).append((at, agent))
-        for name, places in acting.items():
-            trajectories = [self._agents[at][agent] for at, agent in places]
+                acting.setdefault(self._agents[env_index][agent].policy, []).append((env_index, agent))
+        for name, members in acting.items():
+            trajectories = [self._agents[env_index][agent] for env_index, agent in members]
             rows = np.array([trajectory.observation for trajectory in trajectories])
             memory = np.array([trajectory.memory for trajectory in trajectories])
             actions, log_probs = self._policy[name].sample(rows, self._rng, self._runner_config.explore, memory)
@@ -137,48 +137,50 @@ class MultiAgentEnvRunner(EnvRunner):
             for trajectory, action, log_prob, state in zip(trajectories, actions, log_probs, memory, strict=True):
                 trajectory.steps.append(Step(trajectory.observation, trajectory.memory, action, log_prob))
                 trajectory.memory, trajectory.is_waiting = state, True
-            for (at, agent), action in zip(places, self._policy_spaces[name].actions(actions), strict=True):
-                chosen[at][agent] = action
+            for (env_index, agent), action in zip(members, self._policy_spaces[name].actions(actions), strict=True):
+                chosen[env_index][agent] = action
         return chosen
 
-    def _act(self, at: int, actions: dict[Any, Any]) -> None:
+    def _act(self, env_index: int, actions: dict[Any, Any]) -> None:
         """Take a step in an environment."""
-        rows, (observations, rewards, terminated, truncated, infos) = self._step(at, dict(actions))
-        turns = self._turns[at]
-        self._lengths[at] += 1
+        rows, (observations, rewards, terminated, truncated, infos) = self._step(env_index, dict(actions))
+        turns = self._turns[env_index]
+        self._lengths[env_index] += 1
         try:
             for values in (rewards, terminated, truncated):
                 if not isinstance(values, dict | Mapping):
                     raise EnvError(f"rewards, terminateds and truncateds must be dicts keyed by agent; got {values!r}")
             for agent, reward in rewards.items():
                 if agent != ALL:
-                    self._reward(at, agent, reward)
+                    self._credit_reward(env_index, agent, reward)
             ended = turns.advance(rows, terminated, truncated)
         except EnvError as error:
-            raise EnvError(f"{self._location(at)}: {error}") from None
-        if ALL not in terminated and not isinstance(self._envs[at], MultiAgentEnv | TurnBasedEnv):
+            raise EnvError(f"{self._location(env_index)}: {error}") from None
+        if ALL not in terminated and not isinstance(self._envs[env_index], MultiAgentEnv | TurnBasedEnv):
             skipped = actions.keys() - rows.keys() - ended.keys()
             if skipped and actions.keys() <= rewards.keys() & terminated.keys() and len(actions) > 1:
                 warn_once(
                     f"{self._factory.name} omits the observations of unfinished agents, so they do not act in the next "
                     "step, unlike in zmesh 0.2. Return their observations, or subclass rl.MultiAgentEnv to take turns"
                 )
-        self._observe(at, rows)
+        self._observe(env_index, rows)
         for agent, is_terminated in ended.items():
-            if trajectory := self._agents[at].get(agent):
+            if trajectory := self._agents[env_index].get(agent):
                 trajectory.is_waiting, trajectory.is_finished, trajectory.is_terminated = False, True, is_terminated
         if self._callbacks is not None:
-            is_cut = turns.is_over and not terminated.get(ALL) and any(truncated.values())
-            self._running[at].add_step(actions, observations, rewards, turns.is_over and not is_cut, is_cut, infos)
-            self._notify("on_episode_step", at)
+            is_truncated = turns.is_over and not terminated.get(ALL) and any(truncated.values())
+            self._running[env_index].add_step(
+                actions, observations, rewards, turns.is_over and not is_truncated, is_truncated, infos
+            )
+            self._notify("on_episode_step", env_index)
 
-    def _reward(self, at: int, agent: Any, value: Any) -> None:
+    def _credit_reward(self, env_index: int, agent: Any, value: Any) -> None:
         """Add a reward to an agent's return, and credit it to the agent's latest action, if it has acted."""
         if agent not in self._fitting:
             if not self._has_warned_unknown:
                 self._has_warned_unknown = True
                 _log.warning(
-                    "%s: ignoring the reward for %r, which is not in possible_agents", self._location(at), agent
+                    "%s: ignoring the reward for %r, which is not in possible_agents", self._location(env_index), agent
                 )
             return
         try:
@@ -187,7 +189,7 @@ class MultiAgentEnvRunner(EnvRunner):
             raise EnvError(f"reward for {agent!r} must be a number; got {value!r}") from None
         if not isfinite(reward):
             raise EnvError(f"reward for {agent!r} is {reward}")
-        returns, trajectory = self._running[at].agents, self._agents[at].get(agent)
+        returns, trajectory = self._running[env_index].agents, self._agents[env_index].get(agent)
         returns[agent] = returns.get(agent, 0.0) + reward
         if trajectory is None:
             return
@@ -198,13 +200,15 @@ class MultiAgentEnvRunner(EnvRunner):
             _log.warning(
                 "%s: %r received a reward after it had finished, too late to learn from it. To reward an inactive "
                 "agent, omit its observations instead of terminating it",
-                self._location(at),
+                self._location(env_index),
                 agent,
             )
 
-    def _episode(self, at: int, step: int) -> Episode:
+    def _finish_episode(self, env_index: int, step: int) -> Episode:
         """Finish and return an environment's current episode."""
-        self._notify("on_episode_end", at)
-        episode, length = self._running[at], self._lengths[at]
-        self._lengths[at] = 0
-        return Episode(step, episode.total, length, dict(episode.agents), episode.policies, self._loggers[at].take())
+        self._notify("on_episode_end", env_index)
+        episode, length = self._running[env_index], self._lengths[env_index]
+        self._lengths[env_index] = 0
+        return Episode(
+            step, episode.total, length, dict(episode.agents), episode.policies, self._loggers[env_index].take()
+        )

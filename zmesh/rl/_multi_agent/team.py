@@ -20,9 +20,9 @@ from zmesh.rl._unused_options import warn_once
 from zmesh.rl.envs import EnvFactory, Spaces
 from zmesh.rl.module import RLModule
 
-DEFAULT = "default_policy"
-PROBED_EPISODES = 64  # trial calls of policy_mapping_fn per agent, to learn which policies the agent can have
-PROBED_EPISODES_MAX = 10_000  # if a policy's spaces are still unknown
+DEFAULT_POLICY = "default_policy"
+PROBED_EPISODES = 64  # episodes simulated to discover which policies policy_mapping_fn gives each agent
+PROBED_EPISODES_MAX = 10_000  # the limit while some policy has no agent yet, and thus no known spaces
 
 _log = logging.getLogger("zmesh.rl")
 
@@ -81,10 +81,10 @@ class StoredMapping:
 
 
 def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
-    """Return the agents that each policy is seen to get, or None for a single-agent environment.
+    """Return the agents of each policy, or None for a single-agent environment.
 
-    A `policy_mapping_fn` that runs out of results, as one that pops from a list does, is replaced in
-    `options` by its first results.
+    They are found by calling `policy_mapping_fn` with empty episodes. If it runs out of results, for example because it
+    pops from a list, it is replaced in `options` by its assignment for the first episode.
 
     Raises:
         ConfigError: A policy is unknown.
@@ -97,8 +97,10 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
                 "possible_agents"
             )
         return None
-    agents, given = possible_agents(env), options["policies"] or [DEFAULT]
-    names = sorted(given) if isinstance(given, set | frozenset) else list(given)  # the order determines the seeds
+    agents, policies = possible_agents(env), options["policies"] or [DEFAULT_POLICY]
+    names = (
+        sorted(policies) if isinstance(policies, set | frozenset) else list(policies)
+    )  # the order determines the seeds
     for name in options["policies_to_train"] or ():
         if name not in names:
             raise ConfigError(f"policies_to_train contains the unknown policy {name!r}; the policies are {names}")
@@ -111,7 +113,7 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
         return {name: tuple(agent for agent in agents if str(agent) in stored.get(name, ())) for name in names}
     seen: dict[str, dict[Any, None]] = {name: {} for name in names}
     rng, is_uniform = np.random.default_rng(0), _has_uniform_spaces(env)
-    first: PolicyAgents = {}
+    first_assignment: PolicyAgents = {}
     probe = _MappingProbe(PolicyMapping(function, names))
     for count in range(PROBED_EPISODES_MAX):
         if count >= PROBED_EPISODES and (is_uniform or all(seen.values())):
@@ -120,10 +122,10 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
         try:
             chosen = {agent: episode.module_for(agent) for agent in agents}
         except (LookupError, StopIteration) as error:
-            if first and not probe.reads_episode:
+            if first_assignment and not probe.reads_episode:
                 warn_once(f"policy_mapping_fn raised {error!r} in a later episode, so agents keep their first policies")
-                options["policy_mapping_fn"] = StoredMapping(first)
-                return first
+                options["policy_mapping_fn"] = StoredMapping(first_assignment)
+                return first_assignment
             if not isinstance(error, LookupError):
                 raise
             if is_uniform:  # the function may read what only a real episode has, such as its infos
@@ -132,7 +134,7 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
             raise
         for agent, name in chosen.items():
             seen[name][agent] = None
-        first = first or {name: tuple(agents) for name, agents in seen.items()}
+        first_assignment = first_assignment or {name: tuple(agents) for name, agents in seen.items()}
     policy_agents = {name: tuple(agents) for name, agents in seen.items()}
     if not probe.reads_episode and not is_fixed(policy_agents):
         warn_once(
@@ -180,20 +182,22 @@ def policy_spaces(env: Any, factory: EnvFactory, policy_agents: PolicyAgents) ->
     Raises:
         ConfigError: Agents that share a policy have different spaces, or a policy's spaces are unknown.
     """
-    found = {}
+    spaces_by_policy = {}
     for name, known in policy_agents.items():
         agents = known or possible_agents(env)
         if not known and not _has_uniform_spaces(env):
             raise ConfigError(f"no agent is mapped to the policy {name!r}; the agents are {list(agents)}")
-        each = [agent_spaces(env, agent) for agent in agents]
-        for agent, one in zip(agents, each, strict=True):
-            if one != each[0]:
+        all_spaces = [agent_spaces(env, agent) for agent in agents]
+        for agent, spaces in zip(agents, all_spaces, strict=True):
+            if spaces != all_spaces[0]:
                 raise ConfigError(
                     f"{agents[0]!r} and {agent!r} have different spaces, so they need different policies. Assign them "
                     "with multi_agent(policies=..., policy_mapping_fn=...)"
                 )
-        found[name] = Spaces(SimpleNamespace(observation_space=each[0][0], action_space=each[0][1]), factory)
-    return found
+        spaces_by_policy[name] = Spaces(
+            SimpleNamespace(observation_space=all_spaces[0][0], action_space=all_spaces[0][1]), factory
+        )
+    return spaces_by_policy
 
 
 class JointEnv:
@@ -227,10 +231,10 @@ class JointEnv:
 
     def step(self, actions: dict[Any, Any]) -> tuple[Any, ...]:
         """Take a step."""
-        seen, rewards, terminated, truncated, info = self._env.step(actions)
-        for agent in self._turns.advance(seen, terminated, truncated):
+        observations, rewards, terminated, truncated, info = self._env.step(actions)
+        for agent in self._turns.advance(observations, terminated, truncated):
             self._states.pop(agent, None)  # it may respawn
-        return seen, sum(rewards.values()), self._turns.is_over, False, info
+        return observations, sum(rewards.values()), self._turns.is_over, False, info
 
 
 class MultiAgentLearner:
@@ -251,17 +255,18 @@ class MultiAgentLearner:
         seed: np.random.SeedSequence,
     ) -> None:
         self._learners = {
-            name: make(one, part) for (name, one), part in zip(spaces.items(), seed.spawn(len(spaces)), strict=True)
+            name: make(own_spaces, own_seed)
+            for (name, own_spaces), own_seed in zip(spaces.items(), seed.spawn(len(spaces)), strict=True)
         }
         self._trained = [name for name in spaces if trained is None or name in trained]
 
     def policy(self) -> dict[str, Policy]:
         """Return a snapshot of each policy."""
-        return {name: one.policy() for name, one in self._learners.items()}
+        return {name: learner.policy() for name, learner in self._learners.items()}
 
     def learn(self, fragments: list[MultiAgentFragment], steps: int) -> dict[str, dict[str, float]]:
         """Update the policies that are being trained. See `PPO.learn`."""
-        return {name: self._learners[name].learn([_chained(fragments, name)], steps) for name in self._trained}
+        return {name: self._learners[name].learn([_concatenated(fragments, name)], steps) for name in self._trained}
 
     def distribute(self, peers: Peers) -> None:
         """See `PPO.distribute`."""
@@ -275,35 +280,35 @@ class MultiAgentLearner:
     def apply(self, fragments: list[MultiAgentFragment], changes: Any) -> None:
         """See `PPO.apply`."""
         for name in self._trained:
-            self._learners[name].apply([_chained(fragments, name)], changes[name])
+            self._learners[name].apply([_concatenated(fragments, name)], changes[name])
 
     def state(self, replay_bytes: float = 0) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
         """Return the state to save in a checkpoint, with separate array files for each policy."""
-        facts: dict[str, Any] = {}
+        scalars: dict[str, Any] = {}
         arrays: dict[str, dict[str, Array]] = {}
-        for name, one in self._learners.items():
-            facts[name], found = one.state(replay_bytes)
-            arrays |= {f"{kind}-{name}": content for kind, content in found.items()}
-        return facts, arrays
+        for name, learner in self._learners.items():
+            scalars[name], policy_arrays = learner.state(replay_bytes)
+            arrays |= {f"{kind}-{name}": content for kind, content in policy_arrays.items()}
+        return scalars, arrays
 
-    def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
+    def load(self, scalars: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
         """Restore the state returned by `state`. Policies that it lacks keep their weights."""
-        missing = [name for name in self._learners if name not in facts]
+        missing = [name for name in self._learners if name not in scalars]
         if len(missing) == len(self._learners):
-            raise ConfigError(f"the checkpoint does not contain the policies {missing}; it has {list(facts)}")
+            raise ConfigError(f"the checkpoint does not contain the policies {missing}; it has {list(scalars)}")
         if missing:
             _log.warning("the checkpoint does not contain the policies %s, so they keep their weights", missing)
-        for name, one in self._learners.items():
+        for name, learner in self._learners.items():
             if name in missing:
                 continue
-            mine = {
+            policy_arrays = {
                 kind.removesuffix(f"-{name}"): content for kind, content in arrays.items() if kind.endswith(f"-{name}")
             }
-            one.load(facts[name], mine)
+            learner.load(scalars[name], policy_arrays)
 
 
-def _chained(fragments: list[MultiAgentFragment], policy: str) -> Fragment:
-    """Return a policy's steps from all runners in a single column, because their numbers differ."""
+def _concatenated(fragments: list[MultiAgentFragment], policy: str) -> Fragment:
+    """Return a policy's steps from all runners in a single column, because the runners' step counts differ."""
     parts = [fragment.parts[policy] for fragment in fragments]
     parts = [part for part in parts if part.size] or parts[:1]
     if len(parts) == 1 and parts[0].real.shape[1] == 1:

@@ -37,7 +37,7 @@ class Turns:
             EnvError: The episode neither ends nor lets any agent act.
         """
         ends_all = bool(terminated.get(ALL) or truncated.get(ALL))
-        if not ends_all:  # a finished agent respawns if it is observed without a flag
+        if not ends_all:  # a finished agent respawns if it is observed and neither terminated nor truncated
             self._finished -= {agent for agent in observed if not (terminated.get(agent) or truncated.get(agent))}
         self._live |= {agent: None for agent in observed if agent not in self._finished}
         self._finished.update(agent for flags in (terminated, truncated) for agent in flags if flags[agent])
@@ -49,7 +49,7 @@ class Turns:
         for agent in ended:
             del self._live[agent]
         self.acting = [agent for agent in observed if agent in self._live]
-        # An environment that reports "__all__" may still add agents after all the present ones have finished.
+        # An environment that reports "__all__" may still add agents after all current ones have finished.
         has_flag = ALL in terminated or ALL in truncated
         self.is_over = ends_all or (not self._live and (not has_flag or self._finished.issuperset(self._possible)))
         self._idle_steps = 0 if self.acting or self.is_over else self._idle_steps + 1

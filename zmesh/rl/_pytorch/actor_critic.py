@@ -19,21 +19,21 @@ from zmesh.rl._pytorch.input_uses import find_uses, largest_layer_input
 from zmesh.rl._pytorch.modules import Own, Standard
 from zmesh.rl._pytorch.networks import TorchParameters, learner_device, select_device
 
-LARGE = 100_000  # networks with at least this many weights train faster with several threads
-ROWS = 1024  # rows per inference call; a whole batch of images would need gigabytes
-UNSCALED = 100  # a layer with its initial weights saturates on inputs of this size
+MULTITHREADED_WEIGHTS_MIN = 100_000  # networks with at least this many weights train faster with several threads
+INFERENCE_ROWS_MAX = 1024  # rows per inference call; a whole batch of images would need gigabytes
+LAYER_INPUT_MAX = 100  # a newly initialized layer saturates on inputs of this magnitude
 
 _log = logging.getLogger("zmesh.rl")
 
 
-def tensor_of(observations: Array, shape: tuple[int, ...], device: torch.device) -> Tensor:
+def to_tensor(observations: Array, shape: tuple[int, ...], device: torch.device) -> Tensor:
     """Convert rows (n, size) to a float32 tensor (n, *shape). uint8 pixels are scaled to [0, 1]."""
-    given = (
+    tensor = (
         torch.from_numpy(np.require(observations, requirements=("C", "W")))
         .to(device)
         .reshape(len(observations), *shape)
     )
-    return given.float() / 255 if given.dtype == torch.uint8 else given
+    return tensor.float() / 255 if tensor.dtype == torch.uint8 else tensor
 
 
 @contextlib.contextmanager
@@ -50,14 +50,14 @@ def threads(count: int | None) -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-def place(module: Any, shapes: list[tuple[int, ...]], flat: Tensor, gradient: Tensor | None = None) -> None:
+def bind_parameters(module: Any, shapes: list[tuple[int, ...]], flat: Tensor, gradient: Tensor | None = None) -> None:
     """Rebind a module's parameters, and optionally their gradients, as views of flat vectors."""
-    at = 0
-    for one, shape in zip(module.parameters(), shapes, strict=True):
-        here = slice(at, at := at + math.prod(shape))
-        one.data = flat[here].view(shape)
+    offset = 0
+    for parameter, shape in zip(module.parameters(), shapes, strict=True):
+        span = slice(offset, offset := offset + math.prod(shape))
+        parameter.data = flat[span].view(shape)
         if gradient is not None:
-            one.grad = gradient[here].view(shape)
+            parameter.grad = gradient[span].view(shape)
 
 
 class TorchNet:
@@ -67,7 +67,7 @@ class TorchNet:
         module: The module without its weights.
         shapes: The shapes of the weights.
         weights: (size,) float32.
-        seen: The observation filter.
+        observation_filter: The observation filter.
         shape: The shape of an observation.
         gpus: See `select_device`.
     """
@@ -81,19 +81,21 @@ class TorchNet:
 
     def __call__(self, observations: Array, memory: Array | None = None) -> Array:
         """See Network."""
-        module, shapes, weights, seen, shape, gpus = self._parts
+        module, shapes, weights, observation_filter, shape, gpus = self._parts
         device = select_device(gpus)
         if self._module is None:
-            made = copy.deepcopy(module).to(device)
-            place(made, shapes, torch.from_numpy(weights.copy()).to(device))
-            self._module = made
-        before = np.zeros((len(observations), module.memory), np.float32) if memory is None else memory
+            assembled = copy.deepcopy(module).to(device)
+            bind_parameters(assembled, shapes, torch.from_numpy(weights.copy()).to(device))
+            self._module = assembled
+        state = np.zeros((len(observations), module.memory), np.float32) if memory is None else memory
         with torch.no_grad(), threads(1):
-            given = tensor_of(seen(observations), shape, device)
-            outputs, _, after = self._module(given, torch.from_numpy(before).to(device), np.ones(len(given), bool))
-        before[:] = after.cpu().numpy()
-        found: Array = outputs.cpu().numpy()
-        return found
+            inputs = to_tensor(observation_filter(observations), shape, device)
+            outputs, _, next_state = self._module(
+                inputs, torch.from_numpy(state).to(device), np.ones(len(inputs), bool)
+            )
+        state[:] = next_state.cpu().numpy()
+        result: Array = outputs.cpu().numpy()
+        return result
 
 
 class TorchActorCritic:
@@ -124,21 +126,23 @@ class TorchActorCritic:
                 else Own(config["rl_module_spec"], spaces, self._shape, outputs)
             )
         self.memory: int = self._module.memory
-        self._threads = 1 if sum(one.numel() for one in self._module.parameters()) < LARGE else None
-        weights = [one.detach().reshape(-1) for one in self._module.parameters()]
-        self._shapes = [tuple(one.shape) for one in self._module.parameters()]
-        self._size, spread = sum(map(len, weights)), 0 if is_discrete else outputs
-        self._bare = copy.deepcopy(self._module)
-        for one in self._bare.parameters():
-            one.data = torch.empty(0)
-        self._parameters = TorchParameters(self._size + spread, self._device)
+        self._threads = (
+            1 if sum(parameter.numel() for parameter in self._module.parameters()) < MULTITHREADED_WEIGHTS_MIN else None
+        )
+        weights = [parameter.detach().reshape(-1) for parameter in self._module.parameters()]
+        self._shapes = [tuple(parameter.shape) for parameter in self._module.parameters()]
+        self._size, log_std_size = sum(map(len, weights)), 0 if is_discrete else outputs
+        self._bare = copy.deepcopy(self._module)  # without its weights, for `TorchNet`
+        for parameter in self._bare.parameters():
+            parameter.data = torch.empty(0)
+        self._parameters = TorchParameters(self._size + log_std_size, self._device)
         self._flat, self.gradient = self._parameters.values, self._parameters.gradient
         self._flat[: self._size] = torch.cat(weights)
         self._initial_buffers = read_buffers(self._module)
-        self._module.to(self._device)  # its buffers
-        place(self._module, self._shapes, self._flat[: self._size], self.gradient)
-        self.log_std, self.log_std_gradient = np.zeros(spread, np.float32), np.zeros(spread, np.float32)
-        self._answers: tuple[Tensor, Tensor] | None = None
+        self._module.to(self._device)  # moves the buffers; the parameters are rebound below
+        bind_parameters(self._module, self._shapes, self._flat[: self._size], self.gradient)
+        self.log_std, self.log_std_gradient = np.zeros(log_std_size, np.float32), np.zeros(log_std_size, np.float32)
+        self._answers: tuple[Tensor, Tensor] | None = None  # the results of `forward`, until `backward`
 
     def find_uses(self, examined: Array) -> tuple[Array, Array]:
         """Return which of some features the module uses as indexes, and which it interprets in any way."""
@@ -148,10 +152,13 @@ class TorchActorCritic:
 
     def warn_if_unscaled(self, observations: Array) -> None:
         """Warn if the module passes large values to its layers."""
-        module, rows = copy.deepcopy(self._module), tensor_of(observations[:ROWS], self._shape, self._device)
+        module, rows = (
+            copy.deepcopy(self._module),
+            to_tensor(observations[:INFERENCE_ROWS_MAX], self._shape, self._device),
+        )
         with torch.random.fork_rng(devices=[]), threads(1):
             size = largest_layer_input(module, lambda: module(rows, None, None))
-        if size > UNSCALED:
+        if size > LAYER_INPUT_MAX:
             _log.warning(
                 "the layers of the custom model get values as large as %.0f, and may not learn. Images, indexes and "
                 "features that it computes with are not standardized. Scale them yourself, or set "
@@ -161,30 +168,32 @@ class TorchActorCritic:
 
     def values(self, observations: Array, memory: Array) -> Array:
         """See ActorCritic."""
-        found = []
+        chunks = []
         with torch.no_grad():
-            for at in range(0, len(observations), ROWS):
-                rows = observations[at : at + ROWS], memory[at : at + ROWS]
-                found.append(self._answer(*rows, np.ones(len(rows[0]), bool))[1].cpu().numpy())
-        return np.concatenate(found)
+            for start in range(0, len(observations), INFERENCE_ROWS_MAX):
+                rows = observations[start : start + INFERENCE_ROWS_MAX], memory[start : start + INFERENCE_ROWS_MAX]
+                chunks.append(self._run_module(*rows, np.ones(len(rows[0]), bool))[1].cpu().numpy())
+        return np.concatenate(chunks)
 
-    def _answer(self, observations: Array, memory: Array, begins: Array) -> tuple[Tensor, Tensor]:
+    def _run_module(self, observations: Array, memory: Array, begins: Array) -> tuple[Tensor, Tensor]:
         with threads(self._threads):
-            given = tensor_of(observations, self._shape, self._device)
-            remembered = tensor_of(memory, memory.shape[1:], self._device)
-            outputs, values, _ = self._module(given, remembered, begins)
+            inputs = to_tensor(observations, self._shape, self._device)
+            state = to_tensor(memory, memory.shape[1:], self._device)
+            outputs, values, _ = self._module(inputs, state, begins)
         return outputs, values
 
     def forward(self, observations: Array, memory: Array, begins: Array) -> tuple[Array, Array]:
         """See ActorCritic."""
-        self._answers = self._answer(observations, memory, begins)
-        outputs, values = (one.detach().cpu().numpy() for one in self._answers)
+        self._answers = self._run_module(observations, memory, begins)
+        outputs, values = (tensor.detach().cpu().numpy() for tensor in self._answers)
         return outputs.copy(), values
 
     def backward(self, grad: Array, value_grad: Array) -> None:
         """See ActorCritic."""
         assert self._answers is not None
-        grads = [torch.from_numpy(one.astype(np.float32, copy=False)).to(self._device) for one in (grad, value_grad)]
+        grads = [
+            torch.from_numpy(array.astype(np.float32, copy=False)).to(self._device) for array in (grad, value_grad)
+        ]
         self.gradient.zero_()
         with threads(self._threads):
             # Passing the gradients to `backward` would import sympy, which takes seconds in each new learner.
@@ -199,22 +208,22 @@ class TorchActorCritic:
         self.log_std = self._flat[self._size :].cpu().numpy()
         return norm
 
-    def follow(self, values: Array, part: float) -> None:
+    def follow(self, values: Array, tau: float) -> None:
         """See ActorCritic."""
-        self._parameters.follow(values, part)
+        self._parameters.follow(values, tau)
 
     def rescale(self, factor: float) -> None:
         """See ActorCritic."""
         self._module.rescale(factor)
 
-    def policy(self, seen: Filter) -> Policy:
+    def policy(self, observation_filter: Filter) -> Policy:
         """See ActorCritic."""
         weights = self._flat[: self._size].cpu().numpy().copy()
         bare = self._bare
         if self._initial_buffers:
             bare = copy.deepcopy(bare)  # earlier snapshots keep their buffers
             write_buffers(bare, read_buffers(self._module))
-        net = TorchNet(bare, self._shapes, weights, copy.deepcopy(seen), self._shape, self._gpus)
+        net = TorchNet(bare, self._shapes, weights, copy.deepcopy(observation_filter), self._shape, self._gpus)
         kind, log_std = (CATEGORICAL, None) if self._is_discrete else (GAUSSIAN, self.log_std.copy())
         return Policy(kind, (), TANH, log_std, net=net, memory=self.memory)
 

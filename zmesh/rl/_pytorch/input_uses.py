@@ -17,7 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from zmesh.rl._learners.networks import Array
 
-ROWS = 4  # a feature counts only if the markers of all rows are seen, since one may equal another value by chance
+ROWS = 4  # a use counts only if it involves the markers of all rows, because a single value may match by chance
 SUMS = re.compile("[ri]?(add|sub)|subtract")
 PRODUCTS = re.compile("[ri]?(mul|div|truediv)|multiply|divide|true_divide")
 NEED_UNITS = re.compile(
@@ -35,7 +35,7 @@ def find_uses(call: Callable[[Tensor], object], examined: Array) -> tuple[Array,
         examined: (size,) bool. The other features are 0, and are never returned.
     """
     count = int(examined.sum())
-    # They lie between 0 and 1, so they are valid indexes once truncated.
+    # The markers lie between 0 and 1, so they are valid indexes once truncated.
     markers = np.linspace(0.1234567, 0.4567891, ROWS * count, dtype=np.float32).reshape(ROWS, count)
     rows = np.zeros((ROWS, len(examined)), np.float32)
     rows[:, examined] = markers
@@ -44,11 +44,11 @@ def find_uses(call: Callable[[Tensor], object], examined: Array) -> tuple[Array,
     try:
         with torch.enable_grad(), recorder:
             call(torch.from_numpy(rows))
-    except Exception:  # it accepts only certain values
+    except Exception:  # the model validates its inputs, and has rejected the markers
         has_failed = True
     indexes, interpreted = examined.copy(), examined.copy()
     indexes[examined], interpreted[examined] = recorder.indexes.all(0), recorder.interpreted.all(0)
-    if has_failed:  # try again without the features that it was checking
+    if has_failed:  # try again without the features that the model validates
         rest = examined & ~interpreted
         if not (interpreted.any() and rest.any()):
             return indexes, examined
@@ -65,18 +65,18 @@ class _Recorder(TorchFunctionMode):  # type: ignore[misc]  # torch may be absent
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         operands = [value for value in (*args, *(kwargs or {}).values()) if isinstance(value, Tensor)]
-        given = self._markers_in(operands)  # before an in-place operation overwrites them
+        input_markers = self._markers_in(operands)  # before an in-place operation overwrites them
         result = function(*args, **(kwargs or {}))
         name = getattr(function, "__name__", "").strip("_")
-        if not given.any() or name in VALIDITY_CHECKS:
+        if not input_markers.any() or name in VALIDITY_CHECKS:
             return result
         if isinstance(result, Tensor) and not result.is_floating_point():  # a conversion or a comparison
-            self.interpreted |= given
-            self.indexes |= given & (result.dtype != torch.bool)
-        elif name.startswith(("clamp", "clip")):  # limits around 0 suit standardized values
-            self.interpreted |= given & ~self._markers_in([result])
+            self.interpreted |= input_markers
+            self.indexes |= input_markers & (result.dtype != torch.bool)
+        elif name.startswith(("clamp", "clip")):  # limits that spare the markers also suit standardized values
+            self.interpreted |= input_markers & ~self._markers_in([result])
         elif _needs_units(name, operands):
-            self.interpreted |= given
+            self.interpreted |= input_markers
         return result
 
     def _markers_in(self, tensors: list[Tensor]) -> Array:
@@ -93,7 +93,7 @@ def _needs_units(name: str, operands: list[Tensor]) -> bool:
         return not any(operand.requires_grad for operand in operands)
     if PRODUCTS.fullmatch(name):  # a fixed scale, or a mask
         return not any(operand.requires_grad and operand.is_leaf for operand in operands)
-    if name == "batch_norm":  # with statistics that the model has loaded
+    if name == "batch_norm":  # only if it has pretrained statistics
         statistics = [operand for operand in operands[1:] if not isinstance(operand, nn.Parameter)]
         return any(((values != 0) & (values != 1)).any() for values in statistics)
     if name == "linear" or name.startswith("conv"):  # a frozen layer, trained elsewhere

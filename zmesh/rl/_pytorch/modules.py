@@ -10,10 +10,10 @@ from gymnasium.spaces import Box, Dict, MultiBinary, flatdim
 from torch import Tensor, nn
 
 from zmesh.exceptions import ConfigError
-from zmesh.rl._learners.actor_critic import is_image_space
+from zmesh.rl._learners.images import is_image_space
 from zmesh.rl._unused_options import warn_once
 
-FILTERS = ((16, 8, 4), (32, 4, 2))  # the default for images. Source: Mnih et al. 2013, arXiv:1312.5602
+DEFAULT_CONV_FILTERS = ((16, 8, 4), (32, 4, 2))  # the default for images. Source: Mnih et al. 2013, arXiv:1312.5602
 ACTIVATIONS = {"tanh": nn.Tanh, "relu": nn.ReLU}
 
 
@@ -33,28 +33,28 @@ class Tower(nn.Module):  # type: ignore[misc]  # torch may be absent, and is Any
         super().__init__()
         self._is_channels_last = len(shape) == 3 and shape[2] < shape[0]
         self._has_filters = bool(filters)
-        parts: list[nn.Module] = []
+        layers: list[nn.Module] = []
         if filters:
             pixels = (1, *shape) if len(shape) == 2 else (shape[2], *shape[:2]) if self._is_channels_last else shape
             channels = pixels[0]
-            for count, window, stride in filters:
-                parts += [nn.Conv2d(channels, count, window, stride, (window - 1) // 2), nn.ReLU()]
+            for count, kernel_size, stride in filters:
+                layers += [nn.Conv2d(channels, count, kernel_size, stride, (kernel_size - 1) // 2), nn.ReLU()]
                 channels = count
-            parts.append(nn.Flatten())
-            size = nn.Sequential(*parts)(torch.zeros(1, *pixels)).shape[1]
+            layers.append(nn.Flatten())
+            size = nn.Sequential(*layers)(torch.zeros(1, *pixels)).shape[1]
         else:
-            parts.append(nn.Flatten())
+            layers.append(nn.Flatten())
             size = math.prod(shape)
         for width in hiddens:
-            parts += [nn.Linear(size, width), ACTIVATIONS[activation]()]
+            layers += [nn.Linear(size, width), ACTIVATIONS[activation]()]
             size = width
-        self.body = nn.Sequential(*parts)
+        self.body = nn.Sequential(*layers)
         self.cell = nn.LSTMCell(size, size) if recurrent else None
         self.size, self.memory = size, 2 * size * recurrent
-        for part in parts:
-            if hasattr(part, "weight"):
-                nn.init.orthogonal_(part.weight, math.sqrt(2))
-                nn.init.zeros_(part.bias)
+        for layer in layers:
+            if hasattr(layer, "weight"):
+                nn.init.orthogonal_(layer.weight, math.sqrt(2))
+                nn.init.zeros_(layer.bias)
 
     def forward(self, observations: Tensor, memory: Tensor, begins: Any) -> tuple[Tensor, Tensor]:
         """Return the features (n, size) and the recurrent state after each row. See `ActorCritic.forward`."""
@@ -65,7 +65,7 @@ class Tower(nn.Module):  # type: ignore[misc]  # torch may be absent, and is Any
         features = self.body(observations)
         if self.cell is None:
             return features, memory
-        if begins.all():  # one step of each
+        if begins.all():  # every sequence has a single step
             state = self.cell(features, memory.chunk(2, 1))
             return state[0], torch.cat(state, 1)
         return _unrolled(self.cell, features, memory, begins), memory
@@ -82,26 +82,34 @@ class Standard(nn.Module):  # type: ignore[misc]
 
     def __init__(self, shape: tuple[int, ...], outputs: int, config: dict[str, Any]) -> None:
         super().__init__()
-        filters = config["conv_filters"] or (FILTERS if is_image_space(config["observation_space"]) else ())
+        filters = config["conv_filters"] or (
+            DEFAULT_CONV_FILTERS if is_image_space(config["observation_space"]) else ()
+        )
         if filters and len(shape) not in (2, 3):
             raise ConfigError(
                 f"conv_filters requires image observations of shape (height, width, channels); got shape {shape}"
             )
-        shares = bool(filters) if config["vf_share_layers"] is None else config["vf_share_layers"]
+        shares_layers = bool(filters) if config["vf_share_layers"] is None else config["vf_share_layers"]
         arguments = shape, filters, config["fcnet_hiddens"], config["fcnet_activation"], config["use_lstm"]
-        self.towers = nn.ModuleList(Tower(*arguments) for _ in range(1 if shares else 2))
+        self.towers = nn.ModuleList(Tower(*arguments) for _ in range(1 if shares_layers else 2))
         size = self.towers[0].size
         self.policy, self.value = nn.Linear(size, outputs), nn.Linear(size, 1)
         for head, gain in ((self.policy, 0.01), (self.value, 1.0)):
             nn.init.orthogonal_(head.weight, gain)
             nn.init.zeros_(head.bias)
-        self.memory = sum(one.memory for one in self.towers)
+        self.memory = sum(tower.memory for tower in self.towers)
 
     def forward(self, observations: Tensor, memory: Tensor, begins: Any) -> tuple[Tensor, Tensor, Tensor]:
         """Return the policy outputs (n, outputs), the values (n,) and the recurrent state after each row."""
-        parts = memory.chunk(len(self.towers), 1)
-        seen = [tower(observations, part, begins) for tower, part in zip(self.towers, parts, strict=True)]
-        return self.policy(seen[0][0]), self.value(seen[-1][0])[:, 0], torch.cat([one for _, one in seen], 1)
+        memories = memory.chunk(len(self.towers), 1)
+        encoded = [
+            tower(observations, tower_memory, begins) for tower, tower_memory in zip(self.towers, memories, strict=True)
+        ]
+        return (
+            self.policy(encoded[0][0]),
+            self.value(encoded[-1][0])[:, 0],
+            torch.cat([state for _, state in encoded], 1),
+        )
 
     def rescale(self, factor: float) -> None:
         """Multiply all values by a factor."""
@@ -136,9 +144,11 @@ class Own(nn.Module):  # type: ignore[misc]
                 f"{type(self.module).__name__} runs in eval mode, so its {' and '.join(layers)} layers drop nothing "
                 "and update no statistics. Remove them, use LayerNorm, or call eval() on them to confirm that"
             )
-        self.eval()  # the probability of an action must be the same when it is learned from
-        found = self._probe(spaces[0], torch.zeros(2, *shape))
-        shapes = [tuple(getattr(one, "shape", ())) for one in found] if isinstance(found, tuple | list) else found
+        self.eval()  # an action must have the same probability during sampling and learning
+        result = self._probe(spaces[0], torch.zeros(2, *shape))
+        shapes = (
+            [tuple(getattr(tensor, "shape", ())) for tensor in result] if isinstance(result, tuple | list) else result
+        )
         if shapes not in ([(2, outputs), (2,)], [(2, outputs), (2, 1)]):
             raise ConfigError(
                 f"forward() of {type(self.module).__name__} must return two tensors: (n, {outputs}) for actions, and "
@@ -180,16 +190,16 @@ def _unflattened(space: Any, rows: Tensor) -> Any:
 
 def _unrolled(cell: nn.LSTMCell, features: Tensor, memory: Tensor, begins: Any) -> Tensor:
     """Run the LSTM cell over sequences of rows, batching the sequences at each time step."""
-    first = np.flatnonzero(begins)
-    lengths = np.diff(first, append=len(features))
+    starts = np.flatnonzero(begins)
+    lengths = np.diff(starts, append=len(features))
     order = np.argsort(-lengths, kind="stable")
-    first, lengths = first[order], lengths[order]
-    state = memory[first].chunk(2, 1)
-    found, places = [], []
+    starts, lengths = starts[order], lengths[order]
+    state = memory[starts].chunk(2, 1)
+    outputs, row_indices = [], []
     for step in range(lengths[0]):
-        left = int((lengths > step).sum())
-        rows = first[:left] + step
-        state = cell(features[rows], (state[0][:left], state[1][:left]))
-        found.append(state[0])
-        places.append(rows)
-    return torch.cat(found)[np.argsort(np.concatenate(places))]
+        active = int((lengths > step).sum())
+        rows = starts[:active] + step
+        state = cell(features[rows], (state[0][:active], state[1][:active]))
+        outputs.append(state[0])
+        row_indices.append(rows)
+    return torch.cat(outputs)[np.argsort(np.concatenate(row_indices))]

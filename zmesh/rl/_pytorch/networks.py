@@ -10,9 +10,9 @@ from torch import Tensor
 
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.networks import (
+    ADAM_BETA1,
+    ADAM_BETA2,
     ADAM_EPSILON,
-    ADAM_MEAN,
-    ADAM_SQUARE,
     MLP,
     TANH,
     Array,
@@ -66,26 +66,26 @@ class TorchParameters:
         if grad_clip is not None and norm > grad_clip:
             gradient *= grad_clip / norm
         self._updates += 1
-        self._mean.lerp_(gradient, 1 - ADAM_MEAN)
-        self._square.mul_(ADAM_SQUARE).addcmul_(gradient, gradient, value=1 - ADAM_SQUARE)
-        deviation = (self._square / (1 - ADAM_SQUARE**self._updates)).sqrt_().add_(ADAM_EPSILON)
-        self.values.addcdiv_(self._mean, deviation, value=-lr / (1 - ADAM_MEAN**self._updates))
+        self._mean.lerp_(gradient, 1 - ADAM_BETA1)
+        self._square.mul_(ADAM_BETA2).addcmul_(gradient, gradient, value=1 - ADAM_BETA2)
+        deviation = (self._square / (1 - ADAM_BETA2**self._updates)).sqrt_().add_(ADAM_EPSILON)
+        self.values.addcdiv_(self._mean, deviation, value=-lr / (1 - ADAM_BETA1**self._updates))
         return norm
 
-    def follow(self, values: Any, part: float) -> None:
+    def follow(self, values: Any, tau: float) -> None:
         """See Weights."""
-        self.values.lerp_(torch.as_tensor(values, device=self.values.device), part)
+        self.values.lerp_(torch.as_tensor(values, device=self.values.device), tau)
 
     def state(self) -> tuple[dict[str, Array], dict[str, Array]]:
         """See Weights."""
-        values, mean, square = (one.cpu().numpy() for one in (self.values, self._mean, self._square))
+        values, mean, square = (tensor.cpu().numpy() for tensor in (self.values, self._mean, self._square))
         return {"values": values}, {"mean": mean, "square": square, "updates": np.array(self._updates)}
 
     def load(self, weights: dict[str, Array], optimizer: dict[str, Array]) -> None:
         """See Weights."""
         check_size(weights["values"], len(self.values))
-        given = weights["values"], optimizer["mean"], optimizer["square"]
-        for tensor, array in zip((self.values, self._mean, self._square), given, strict=True):
+        arrays = weights["values"], optimizer["mean"], optimizer["square"]
+        for tensor, array in zip((self.values, self._mean, self._square), arrays, strict=True):
             tensor.copy_(torch.tensor(array))
         self._updates = int(optimizer["updates"])
 

@@ -28,7 +28,7 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
             self._reset_seeds()
             self._reset_options()
         observations, infos = self._envs.reset(seed=seeds, options=options)
-        self.reset_infos = [_info_of(infos, at) for at in range(self.num_envs)]
+        self.reset_infos = [_info_of(infos, index) for index in range(self.num_envs)]
         self._totals[:], self._lengths[:] = 0, 0
         return observations
 
@@ -42,20 +42,20 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         ended = terminated | truncated
         self._totals += rewards
         self._lengths += 1
-        told = [_info_of(infos, at) for at in range(self.num_envs)]
-        for at in np.flatnonzero(ended).tolist():
-            info = told[at]
-            last = info.pop("final_info", {})
-            info |= {**last, "terminal_observation": info.pop("final_obs")}
+        env_infos = [_info_of(infos, index) for index in range(self.num_envs)]
+        for index in np.flatnonzero(ended).tolist():
+            info = env_infos[index]
+            final_info = info.pop("final_info", {})
+            info |= {**final_info, "terminal_observation": info.pop("final_obs")}
             info["episode"] = {
-                "r": round(float(self._totals[at]), 6),
-                "l": int(self._lengths[at]),
+                "r": round(float(self._totals[index]), 6),
+                "l": int(self._lengths[index]),
                 "t": round(time.time() - self._begun, 6),
             }
-            self._totals[at] = self._lengths[at] = 0
-        for at, info in enumerate(told):
-            info["TimeLimit.truncated"] = bool(truncated[at] and not terminated[at])
-        return observations, rewards.astype(np.float32), ended, told
+            self._totals[index] = self._lengths[index] = 0
+        for index, info in enumerate(env_infos):
+            info["TimeLimit.truncated"] = bool(truncated[index] and not terminated[index])
+        return observations, rewards.astype(np.float32), ended, env_infos
 
     def close(self) -> None:
         """Stop the actors."""
@@ -64,7 +64,7 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
     def get_attr(self, attr_name: str, indices: Any = None) -> list[Any]:
         """Return an attribute of the selected environments."""
         values = self._envs.get_attr(attr_name)
-        return [values[at] for at in self._get_indices(indices)]
+        return [values[index] for index in self._get_indices(indices)]
 
     def set_attr(self, attr_name: str, value: Any, indices: Any = None) -> None:
         """Set an attribute of the selected environments."""
@@ -72,14 +72,14 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
             self._envs.set_attr(attr_name, [value] * self.num_envs)
             return
         values = list(self._envs.get_attr(attr_name))
-        for at in self._get_indices(indices):
-            values[at] = value
+        for index in self._get_indices(indices):
+            values[index] = value
         self._envs.set_attr(attr_name, values)
 
     def env_method(self, method_name: str, *method_args: Any, indices: Any = None, **method_kwargs: Any) -> list[Any]:
         """Call a method on all environments, and return the results of the selected ones."""
         values = self._envs.call(method_name, *method_args, **method_kwargs)
-        return [values[at] for at in self._get_indices(indices)]
+        return [values[index] for index in self._get_indices(indices)]
 
     def env_is_wrapped(self, wrapper_class: Any, indices: Any = None) -> list[bool]:
         """Return True for `Monitor`, whose episode statistics this class provides."""
@@ -93,13 +93,13 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         return range(self.num_envs) if indices is None else [indices] if isinstance(indices, int) else indices
 
 
-def _info_of(infos: dict[str, Any], at: int) -> dict[str, Any]:
+def _info_of(infos: dict[str, Any], index: int) -> dict[str, Any]:
     """Return the info of one environment."""
-    found = {}
+    info = {}
     for name, value in infos.items():
         if isinstance(value, dict):
-            if inner := _info_of(value, at):
-                found[name] = inner
-        elif not name.startswith("_") and infos.get(f"_{name}", np.ones(at + 1, bool))[at]:
-            found[name] = value[at]
-    return found
+            if inner := _info_of(value, index):
+                info[name] = inner
+        elif not name.startswith("_") and infos.get(f"_{name}", np.ones(index + 1, bool))[index]:
+            info[name] = value[index]
+    return info

@@ -43,35 +43,35 @@ class EnvShard:
         self._arguments = factories, mode, render_mode
         self._envs: Any = None
 
-    def _made(self) -> Any:
+    def _vector_env(self) -> Any:
         if self._envs is None:
             factories, mode, render_mode = self._arguments
-            functions = [functools.partial(one.make, render_mode) for one in factories]
+            functions = [functools.partial(factory.make, render_mode) for factory in factories]
             self._envs = SyncVectorEnv(functions, copy=False, autoreset_mode=mode)
         return self._envs
 
     def reset(self, seeds: list[int | None], options: dict[str, Any] | None) -> tuple[Any, dict[str, Any]]:
         """Reset the environments."""
-        found: tuple[Any, dict[str, Any]] = self._made().reset(seed=seeds, options=options)
-        return found
+        result: tuple[Any, dict[str, Any]] = self._vector_env().reset(seed=seeds, options=options)
+        return result
 
     def step(self, actions: Any) -> tuple[Any, ...]:
         """Step each environment. The last item of the result is the elapsed time in seconds."""
-        begun = time.perf_counter()
-        found = self._made().step(actions)
-        return *found, time.perf_counter() - begun
+        started_at = time.perf_counter()
+        result = self._vector_env().step(actions)
+        return *result, time.perf_counter() - started_at
 
     def set_mode(self, mode: str) -> None:
         """Set the autoreset mode."""
-        self._made().autoreset_mode = AutoresetMode(mode)
+        self._vector_env().autoreset_mode = AutoresetMode(mode)
 
     def call(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, ...]:
         """Call a method, or get an attribute, of each environment."""
-        return tuple(self._made().call(name, *arguments, **options))
+        return tuple(self._vector_env().call(name, *arguments, **options))
 
     def set_attr(self, name: str, values: list[Any]) -> None:
         """Set an attribute of each environment."""
-        self._made().set_attr(name, values)
+        self._vector_env().set_attr(name, values)
 
     def close(self) -> None:
         """Close the environments."""
@@ -120,7 +120,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
                 check_integer(name, value, allow_bool=True)
         mode = AutoresetMode(autoreset_mode)
         factories = [
-            env_factory(one, env_config) for one in (env if isinstance(env, list | tuple) else [env] * num_envs)
+            env_factory(source, env_config) for source in (env if isinstance(env, list | tuple) else [env] * num_envs)
         ]
         num_envs = len(factories)
         probe = factories[0].make(render_mode)
@@ -134,16 +134,17 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         bounds = [num_envs * number // workers for number in range(workers + 1)]
         self._slices = [slice(*pair) for pair in itertools.pairwise(bounds)]
         actor: Any = remote(EnvShard)
-        self._parts = []
-        for number, part in enumerate(self._slices, 1):
-            own = [
+        self._parts = []  # the `EnvShard` actors
+        for number, span in enumerate(self._slices, 1):
+            shard_factories = [
                 replace(factory, worker_index=number, vector_index=index, num_workers=workers)
-                for index, factory in enumerate(factories[part])
+                for index, factory in enumerate(factories[span])
             ]
-            self._parts.append(actor.remote(own, mode.value, render_mode))
+            self._parts.append(actor.remote(shard_factories, mode.value, render_mode))
         self._seed = seed
-        self._seen: list[Any] = [None] * workers  # the last observations of each part
-        self._asked: list[ObjectRef[Any]] = []
+        self._seen: list[Any] = [None] * workers  # the latest observations of each shard
+        self._asked: list[ObjectRef[Any]] = []  # the pending step of each shard
+        # For the efficiency check: `_inside` is the time spent in the environments since the time `_begun`.
         self._steps, self._inside, self._begun = 0, 0.0, 0.0
 
     def reset(
@@ -152,25 +153,25 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """Reset all environments, or only those selected by `options["reset_mask"]`."""
         seed, self._seed = (self._seed if seed is None else seed), None
         seeds = (
-            [seed + at for at in range(self.num_envs)]
+            [seed + index for index in range(self.num_envs)]
             if isinstance(seed, int)
             else list(seed or [None] * self.num_envs)
         )
         if len(seeds) != self.num_envs:
             raise ConfigError(f"expected {self.num_envs} seeds, one per environment; got {len(seeds)}")
         mask = None if options is None else options.get("reset_mask")
-        infos: list[dict[str, Any]] = [{} for _ in self._open_parts]
-        asked = {}
-        for number, (part, one) in enumerate(zip(self._open_parts, self._slices, strict=True)):
-            if mask is None or mask[one].any():
-                given = options if mask is None else {**(options or {}), "reset_mask": mask[one]}
-                asked[number] = part.reset.remote(seeds[one], given)
-        for number, ref in asked.items():
+        infos: list[dict[str, Any]] = [{} for _ in self._open_shards]
+        refs = {}
+        for number, (shard, span) in enumerate(zip(self._open_shards, self._slices, strict=True)):
+            if mask is None or mask[span].any():
+                shard_options = options if mask is None else {**(options or {}), "reset_mask": mask[span]}
+                refs[number] = shard.reset.remote(seeds[span], shard_options)
+        for number, ref in refs.items():
             self._seen[number], infos[number] = api.get(ref)
         return self._joined(self._seen), self._merged(infos)
 
     @property
-    def _open_parts(self) -> list[Any]:
+    def _open_shards(self) -> list[Any]:
         if not self._parts:
             raise gymnasium.error.ClosedEnvironmentError(f"{self} is closed")
         return self._parts
@@ -179,14 +180,14 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """Start a step in every environment without waiting."""
         if self._steps == EFFICIENCY_CHECK_STEPS // 2:
             self._inside, self._begun = 0.0, time.perf_counter()
-        given = [_part_of(self.single_action_space, actions, one) for one in self._slices]
-        self._asked = [part.step.remote(one) for part, one in zip(self._open_parts, given, strict=True)]
+        batches = [_slice_actions(self.single_action_space, actions, span) for span in self._slices]
+        self._asked = [shard.step.remote(batch) for shard, batch in zip(self._open_shards, batches, strict=True)]
 
     def step_wait(self) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
         """Wait for the step, and return (observations, rewards, terminations, truncations, infos)."""
-        found = api.get(self._asked)
+        results = api.get(self._asked)
         self._asked = []
-        observations, *columns, infos, seconds = zip(*found, strict=True)
+        observations, *columns, infos, seconds = zip(*results, strict=True)
         self._seen = list(observations)
         self._warn_if_inefficient(sum(seconds))
         rewards, terminated, truncated = (np.concatenate(column) for column in columns)
@@ -197,25 +198,25 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         self.step_async(actions)
         return self.step_wait()
 
-    def _warn_if_inefficient(self, inside: float) -> None:
+    def _warn_if_inefficient(self, env_time_s: float) -> None:
         """Warn once if the round trips take longer than stepping all environments in sequence would."""
         self._steps += 1
-        self._inside += inside
+        self._inside += env_time_s
         if self._steps == EFFICIENCY_CHECK_STEPS:
-            outside = time.perf_counter() - self._begun
-            if self._inside < 0.8 * outside:
+            elapsed_s = time.perf_counter() - self._begun
+            if self._inside < 0.8 * elapsed_s:
                 steps = EFFICIENCY_CHECK_STEPS // 2
                 _log.warning(
                     "these environments would run faster in one process: %.1f ms per step in a SyncVectorEnv, %.1f "
                     "ms in this VecEnv",
                     1000 * self._inside / steps,
-                    1000 * outside / steps,
+                    1000 * elapsed_s / steps,
                 )
 
     def call(self, name: str, *arguments: Any, **options: Any) -> tuple[Any, ...]:
         """Call a method, or get an attribute, of each environment."""
-        found = api.get([part.call.remote(name, arguments, options) for part in self._open_parts])
-        return tuple(one for part in found for one in part)
+        results = api.get([shard.call.remote(name, arguments, options) for shard in self._open_shards])
+        return tuple(value for values in results for value in values)
 
     def get_attr(self, name: str) -> tuple[Any, ...]:
         """Return an attribute of each environment."""
@@ -223,11 +224,14 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
 
     def set_attr(self, name: str, values: Any) -> None:
         """Set an attribute of each environment, from a list with one value each or from a single value."""
-        given = list(values) if isinstance(values, list | tuple) else [values] * self.num_envs
-        if len(given) != self.num_envs:
-            raise ConfigError(f"expected {self.num_envs} values, one per environment; got {len(given)}")
+        per_env = list(values) if isinstance(values, list | tuple) else [values] * self.num_envs
+        if len(per_env) != self.num_envs:
+            raise ConfigError(f"expected {self.num_envs} values, one per environment; got {len(per_env)}")
         api.get(
-            [part.set_attr.remote(name, given[one]) for part, one in zip(self._open_parts, self._slices, strict=True)]
+            [
+                shard.set_attr.remote(name, per_env[span])
+                for shard, span in zip(self._open_shards, self._slices, strict=True)
+            ]
         )
 
     def render(self) -> tuple[Any, ...]:
@@ -236,8 +240,8 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
 
     def close_extras(self, **_: Any) -> None:
         """Close the environments and stop the actors. Called by `close`."""
-        parts, self._parts = self._parts, []
-        close_and_kill(parts)
+        shards, self._parts = self._parts, []
+        close_and_kill(shards)
 
     def sb3(self) -> "SB3VecEnv":
         """Return these environments as a Stable-Baselines3 `VecEnv`.
@@ -246,7 +250,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """
         from zmesh.rl.vector.sb3 import SB3VecEnv
 
-        api.get([part.set_mode.remote(AutoresetMode.SAME_STEP.value) for part in self._open_parts])
+        api.get([shard.set_mode.remote(AutoresetMode.SAME_STEP.value) for shard in self._open_shards])
         self.metadata["autoreset_mode"] = AutoresetMode.SAME_STEP
         return SB3VecEnv(self)
 
@@ -254,7 +258,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         return _joined(self.single_observation_space, parts)
 
     def _merged(self, infos: list[dict[str, Any]]) -> dict[str, Any]:
-        return _merged(infos, [one.stop - one.start for one in self._slices]) if any(infos) else {}
+        return _merged(infos, [span.stop - span.start for span in self._slices]) if any(infos) else {}
 
     def __repr__(self) -> str:
         return f"VecEnv({self.spec.id if self.spec else 'own'}, num_envs={self.num_envs}, workers={len(self._slices)})"
@@ -263,37 +267,37 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
 def _joined(space: Any, parts: list[Any]) -> Any:
     """Concatenate the observations of all shards into one batch."""
     if isinstance(space, spaces.Dict):
-        return {name: _joined(one, [part[name] for part in parts]) for name, one in space.items()}
+        return {name: _joined(subspace, [part[name] for part in parts]) for name, subspace in space.items()}
     if isinstance(space, spaces.Tuple):
-        return tuple(_joined(one, [part[at] for part in parts]) for at, one in enumerate(space))
+        return tuple(_joined(subspace, [part[index] for part in parts]) for index, subspace in enumerate(space))
     if isinstance(parts[0], np.ndarray):
         return np.concatenate(parts)
-    return tuple(one for part in parts for one in part)
+    return tuple(item for part in parts for item in part)
 
 
-def _part_of(space: Any, actions: Any, which: slice) -> Any:
+def _slice_actions(space: Any, actions: Any, span: slice) -> Any:
     """Return the actions of some environments."""
     if isinstance(space, spaces.Dict):
-        return {name: _part_of(one, actions[name], which) for name, one in space.items()}
+        return {name: _slice_actions(subspace, actions[name], span) for name, subspace in space.items()}
     if isinstance(space, spaces.Tuple):
-        return tuple(_part_of(one, actions[at], which) for at, one in enumerate(space))
-    return actions[which]
+        return tuple(_slice_actions(subspace, actions[index], span) for index, subspace in enumerate(space))
+    return actions[span]
 
 
 def _merged(infos: list[dict[str, Any]], counts: list[int]) -> dict[str, Any]:
     """Merge the infos of all shards. Environments without a value for a key get 0 or None."""
-    found: dict[str, Any] = {}
-    for name in dict.fromkeys(name for one in infos for name in one):
-        values = [one.get(name) for one in infos]
-        known = next(value for value in values if value is not None)
-        if isinstance(known, dict):
-            found[name] = _merged([value or {} for value in values], counts)
+    merged: dict[str, Any] = {}
+    for name in dict.fromkeys(name for info in infos for name in info):
+        values = [info.get(name) for info in infos]
+        example = next(value for value in values if value is not None)
+        if isinstance(example, dict):
+            merged[name] = _merged([value or {} for value in values], counts)
             continue
-        empty = None if known.dtype == object else 0
-        found[name] = np.concatenate(
+        empty = None if example.dtype == object else 0
+        merged[name] = np.concatenate(
             [
-                np.full((count, *known.shape[1:]), empty, known.dtype) if value is None else value
+                np.full((count, *example.shape[1:]), empty, example.dtype) if value is None else value
                 for value, count in zip(values, counts, strict=True)
             ]
         )
-    return found
+    return merged

@@ -24,18 +24,22 @@ def check_name(name: object) -> None:
 
 
 def _links(folder: str) -> dict[str, str]:
-    """Return {path of a link: path of its checkpoint}."""
+    """Return {link path: checkpoint path} for the named checkpoints in a run's directory."""
     with contextlib.suppress(OSError):
         targets = {entry.path: os.readlink(entry) for entry in os.scandir(folder) if entry.is_symlink()}
-        return {path: os.path.join(folder, to) for path, to in targets.items() if os.path.dirname(to) == CHECKPOINTS}
+        return {
+            path: os.path.join(folder, target)
+            for path, target in targets.items()
+            if os.path.dirname(target) == CHECKPOINTS
+        }
     return {}
 
 
 def update_links(folder: str, iteration: int, names: Sequence[str]) -> None:
     """Name the checkpoint of an iteration, and remove the names of deleted or replaced checkpoints."""
     target = os.path.join(CHECKPOINTS, folder_name(iteration))
-    for path, earlier in _links(folder).items():
-        if os.path.basename(path) in names or earlier.endswith(target) or not os.path.exists(earlier):
+    for path, old_target in _links(folder).items():
+        if os.path.basename(path) in names or old_target.endswith(target) or not os.path.exists(old_target):
             os.unlink(path)
     for name in set(names):
         os.symlink(target, os.path.join(folder, name))

@@ -4,9 +4,10 @@ It uses no I/O, clock or threads. The controller reports events to it and reads 
 Tests drive it directly.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from enum import Enum, auto
+from typing import Any, NamedTuple
 
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig
@@ -15,23 +16,42 @@ from zmesh.tune._execution.session import checkpoint_of, elapsed_of
 from zmesh.tune._study import MAX_HOST_LOSSES
 from zmesh.tune.experiment import Trial
 
-# PENDING: ranks must be started. BROKEN: a rank has failed and the cause is still being determined.
-PENDING, RUNNING, BROKEN, FINISHED, FAILED = "PENDING", "RUNNING", "BROKEN", "FINISHED", "FAILED"
-
-# The collective calls.
+# The names of the collective calls. Ranks send them to the controller, which may run another release.
 REPORT, BARRIER, BROADCAST = "train.report()", "collective.barrier()", "collective.broadcast_from_rank_zero()"
 PREEMPTION = "train.get_preemption_info()"
 # Sent like a collective call, but answered at once for one rank.
 LIST_CHECKPOINTS = "train.get_all_reported_checkpoints()"
 
-# How a rank has failed: its function raised, its process died, its host left.
-RAISED, DIED, LEFT = "raised", "died", "left"
-
 # When a rank dies, the others may report a broken connection first, so the gang waits for the root cause. A node
 # reports a dead process immediately, but other hosts detect a killed node only after 1.3 s.
-SETTLE_S = 0.5
-SETTLE_HOSTS_S = 3.0
-LATE_S = 10.0  # warn about a rank that keeps the others waiting for this long
+ROOT_CAUSE_WAIT_S = 0.5
+ROOT_CAUSE_WAIT_MULTI_HOST_S = 3.0
+STALL_WARNING_S = 10.0  # warn about a rank that keeps the others waiting for this long
+
+
+class GangStatus(Enum):
+    """The phase of a training run."""
+
+    PENDING = auto()  # the ranks must be started or restarted
+    RUNNING = auto()
+    FAILING = auto()  # a rank has failed, and the root cause is still being determined
+    FINISHED = auto()
+    FAILED = auto()
+
+
+class FailureKind(Enum):
+    """How a rank has failed."""
+
+    EXCEPTION = auto()
+    PROCESS_DIED = auto()
+    HOST_LOST = auto()
+
+
+class PendingCall(NamedTuple):
+    """A collective call in which a rank waits for the others."""
+
+    name: str
+    argument: Any
 
 
 @dataclass(frozen=True)
@@ -56,66 +76,66 @@ class Gang:
     """The state of a training run.
 
     Args:
-        rules: The gang's configuration.
+        config: The gang's configuration.
         trial: Holds the reports and checkpoints so far.
 
     Attributes:
-        status: PENDING, RUNNING, BROKEN, FINISHED or FAILED.
+        status: The phase of the run.
         size: The current number of ranks.
         errors: {rank: exception} for the ranks that have failed since the last start.
         returned: {rank: return value} for the ranks that have finished.
         trial: The run's reports, checkpoints and failure counts.
     """
 
-    def __init__(self, rules: GangConfig, trial: Trial) -> None:
-        self.rules, self.trial = rules, trial
-        self.status = PENDING
+    def __init__(self, config: GangConfig, trial: Trial) -> None:
+        self.config, self.trial = config, trial
+        self.status = GangStatus.PENDING
         self.size = 0
         self.errors: dict[int, BaseException] = {}
         self.returned: dict[int, Any] = {}
         self._hosts = 1
-        self._waiting: dict[int, tuple[str, Any]] = {}  # {rank: (collective call, argument)}
-        self._counts: dict[int, int] = {}  # {rank: how many reports of it have begun}
-        self._since = 0.0  # when the first rank began to wait or returned, or the gang broke
+        self._waiting: dict[int, PendingCall] = {}  # by rank
+        self._report_counts: dict[int, int] = {}  # {rank: its number of calls to `train.report`}
+        self._waiting_since = 0.0  # when the first rank began to wait or returned, or the first one failed
         self._has_warned = False  # whether the current stall has been reported
-        self._begun = 0.0  # when it started, minus the seconds that it ran before
+        self._started_at = 0.0  # when the ranks started, minus the duration of earlier attempts
         self._capacity = 0  # the number of ranks that fitted at the last check
-        self._first = None if trial.kept else trial.checkpoint  # the checkpoint that the run started from
+        self._initial_checkpoint = None if trial.kept else trial.checkpoint
         self.rewind()
 
     def size_for(self, capacity: int) -> int:
         """Return the number of ranks to start, given the number that fit."""
-        return max(self.rules.min_ranks, min(self.rules.max_ranks, capacity))
+        return max(self.config.min_ranks, min(self.config.max_ranks, capacity))
 
     def on_started(self, size: int, hosts: int, now: float) -> None:
         """Record that `size` ranks are running on `hosts` hosts."""
-        assert self.status == PENDING
-        self.status, self.size, self._hosts, self._capacity = RUNNING, size, hosts, size
+        assert self.status == GangStatus.PENDING
+        self.status, self.size, self._hosts, self._capacity = GangStatus.RUNNING, size, hosts, size
         self.errors, self.returned, self._waiting, self._has_warned = {}, {}, {}, False
-        self._counts = dict.fromkeys(range(size), 0)
-        self._begun = now - (elapsed_of(self.trial.rows[-1]) if self.trial.rows else 0.0)
+        self._report_counts = dict.fromkeys(range(size), 0)
+        self._started_at = now - (elapsed_of(self.trial.rows[-1]) if self.trial.rows else 0.0)
 
-    def collective_call(self, rank: int, call: str, given: Any, now: float) -> list[Any] | None:
+    def collective_call(self, rank: int, call: str, argument: Any, now: float) -> list[Any] | None:
         """Record that a rank entered a collective call. Return all ranks' arguments once all have entered it."""
-        if self.status != RUNNING:
-            return None  # it will be ended
-        self._counts[rank] += call == REPORT
+        if self.status != GangStatus.RUNNING:
+            return None  # the controller is about to kill all ranks
+        self._report_counts[rank] += call == REPORT
         if not self._waiting:
-            self._since, self._has_warned = now, False
-        self._waiting[rank] = call, given
+            self._waiting_since, self._has_warned = now, False
+        self._waiting[rank] = PendingCall(call, argument)
         if self._detect_deadlock() or len(self._waiting) < self.size:
             return None
-        met = [self._waiting[one][1] for one in range(self.size)]
+        arguments = [self._waiting[index].argument for index in range(self.size)]
         self._waiting = {}
-        return met
+        return arguments
 
-    def report(self, metrics: dict[str, Any], parts: Sequence[Checkpoint | None], now: float, clock: float) -> bool:
+    def report(self, metrics: dict[str, Any], parts: Sequence[Checkpoint | None], now: float, timestamp: float) -> bool:
         """Record a report from all ranks.
 
         Args:
             metrics: The metrics of rank 0.
             parts: Each rank's checkpoint, or None.
-            now, clock: The current time.monotonic() and time.time().
+            now, timestamp: The current time.monotonic() and time.time().
 
         Returns:
             Whether to restart with more ranks, which happens if they fit and this report has a checkpoint.
@@ -123,11 +143,11 @@ class Gang:
         saved = [part for part in reversed(parts) if part is not None]  # if file names collide, the lowest rank wins
         checkpoint = Checkpoint.merged(saved) if saved else None
         iteration = self.trial.rows[-1][0] + 1 if self.trial.rows else 1
-        self.trial.add((iteration, clock, now - self._begun, metrics, checkpoint))
-        self.trial.keep_best(self.rules.checkpoints)
+        self.trial.add((iteration, timestamp, now - self._started_at, metrics, checkpoint))
+        self.trial.keep_best(self.config.checkpoints)
         if checkpoint is not None and self.size_for(self._capacity) > self.size:
-            self.status = PENDING
-        return self.status == PENDING
+            self.status = GangStatus.PENDING
+        return self.status == GangStatus.PENDING
 
     def set_capacity(self, capacity: int) -> None:
         """Record the number of ranks that fit, including the running ones."""
@@ -135,106 +155,115 @@ class Gang:
 
     def on_rank_returned(self, rank: int, value: Any, now: float) -> None:
         """Record that a rank's function returned."""
-        if self.status != RUNNING:
+        if self.status != GangStatus.RUNNING:
             return
         if not self.returned:
-            self._since, self._has_warned = now, False
+            self._waiting_since, self._has_warned = now, False
         self.returned[rank] = value
         if not self._detect_deadlock() and len(self.returned) == self.size:
-            self.status = FINISHED
+            self.status = GangStatus.FINISHED
 
-    def on_rank_failed(self, rank: int, error: BaseException, how: str, now: float) -> None:
-        """Record that a rank failed. `how` is RAISED, DIED or LEFT."""
-        if self.status == RUNNING:
-            self.status, self._since = BROKEN, now
-        elif self.status != BROKEN:
+    def on_rank_failed(self, rank: int, error: BaseException, kind: FailureKind, now: float) -> None:
+        """Record that a rank failed."""
+        if self.status == GangStatus.RUNNING:
+            self.status, self._waiting_since = GangStatus.FAILING, now
+        elif self.status != GangStatus.FAILING:
             return
-        if how != RAISED:  # this is the cause, and what others raised are effects
+        if kind != FailureKind.EXCEPTION:  # a death is the root cause of any exceptions in the other ranks
             self.errors = {rank: error, **self.errors}
-            self._decide(is_lost=how == LEFT)
+            self._restart_or_fail(is_host_lost=kind == FailureKind.HOST_LOST)
         else:
             self.errors[rank] = error
             if len(self.errors) == self.size:
-                self._decide()
+                self._restart_or_fail()
 
     def tick(self, now: float) -> str | None:
         """Advance the timers. Return a description if ranks have been waiting for another rank for too long."""
-        if self.status == BROKEN and now - self._since >= (SETTLE_HOSTS_S if self._hosts > 1 else SETTLE_S):
-            self._decide()
-        if self.status != RUNNING or not self.missing() or self._has_warned or now - self._since < LATE_S:
+        if self.status == GangStatus.FAILING and now - self._waiting_since >= (
+            ROOT_CAUSE_WAIT_MULTI_HOST_S if self._hosts > 1 else ROOT_CAUSE_WAIT_S
+        ):
+            self._restart_or_fail()
+        if (
+            self.status != GangStatus.RUNNING
+            or not self.missing()
+            or self._has_warned
+            or now - self._waiting_since < STALL_WARNING_S
+        ):
             return None
         self._has_warned = True
-        if self.returned:  # the others may be in a call of torch that needs all
-            return f"{_listed(f'rank {rank}' for rank in self.returned)} returned {now - self._since:.0f} s ago"
-        calls = _listed(f"rank {rank} in {self._call(rank)}" for rank in self._waiting)
-        return (
-            f"waited {now - self._since:.0f} s for {_listed(f'rank {rank}' for rank in self.missing())} to join {calls}"
-        )
+        waited_s = now - self._waiting_since
+        if self.returned:  # the others may be blocked in one of the framework's collectives
+            return f"{_format_ranks(self.returned)} returned {waited_s:.0f} s ago"
+        calls = ", ".join(f"rank {rank} in {self._describe_call(rank)}" for rank in self._waiting)
+        return f"waited {waited_s:.0f} s for {_format_ranks(self.missing())} to join {calls}"
 
     def missing(self) -> list[int]:
         """Return the ranks that the others are waiting for."""
-        there = self._waiting or self.returned
-        return [rank for rank in range(self.size) if rank not in there] if there else []
+        arrived = self._waiting or self.returned
+        return [rank for rank in range(self.size) if rank not in arrived] if arrived else []
 
-    def _call(self, rank: int) -> str:
-        call = self._waiting[rank][0]
-        return f"its {_ordinal(self._counts[rank])} {call}" if call == REPORT else call
+    def _describe_call(self, rank: int) -> str:
+        call = self._waiting[rank].name
+        return f"its {_ordinal(self._report_counts[rank])} {call}" if call == REPORT else call
 
     def _detect_deadlock(self) -> bool:
         """Fail the gang if its ranks are in collective calls that can never match. Return whether it failed."""
         waiting = list(self._waiting)
         if waiting and self.returned:
-            gone, stays = next(iter(self.returned)), waiting[0]
-            text = f"rank {gone} returned after {self._counts[gone]} reports, but rank {stays} is waiting in "
+            mismatched, blocked = next(iter(self.returned)), waiting[0]
+            reports = self._report_counts[mismatched]
+            text = f"rank {mismatched} returned after {reports} reports, but rank {blocked} is waiting in "
         elif len({call for call, _ in self._waiting.values()}) > 1:
-            gone = next(rank for rank in waiting if self._waiting[rank][0] != self._waiting[waiting[0]][0])
-            stays = waiting[0]
-            text = f"rank {gone} is waiting in {self._call(gone)}, but rank {stays} is in "
+            mismatched = next(rank for rank in waiting if self._waiting[rank].name != self._waiting[waiting[0]].name)
+            blocked = waiting[0]
+            text = f"rank {mismatched} is waiting in {self._describe_call(mismatched)}, but rank {blocked} is in "
         else:
             return False
-        error = LocalProtocolError(f"{text}{self._call(stays)}: all ranks must make the same calls in the same order")
-        self.errors = {gone: error, stays: error}
-        self.status = FAILED  # a retry would fail in the same way
+        error = LocalProtocolError(
+            f"{text}{self._describe_call(blocked)}: all ranks must make the same calls in the same order"
+        )
+        self.errors = {mismatched: error, blocked: error}
+        self.status = GangStatus.FAILED  # a retry would fail in the same way
         return True
 
-    def _decide(self, *, is_lost: bool = False) -> None:
+    def _restart_or_fail(self, *, is_host_lost: bool = False) -> None:
         """Restart from the latest checkpoint, or fail if no retries remain."""
-        trial, tries = self.trial, self.rules.max_failures
-        if is_lost and self.rules.max_losses is not None:
+        trial, max_failures = self.trial, self.config.max_failures
+        if is_host_lost and self.config.max_losses is not None:
             trial.losses += 1
-            if 0 <= self.rules.max_losses < trial.losses:
-                self.status = FAILED
+            if 0 <= self.config.max_losses < trial.losses:
+                self.status = GangStatus.FAILED
                 return
-        elif is_lost and trial.losses < MAX_HOST_LOSSES:
-            trial.losses += 1  # a host that left is not a fault of the function
+        elif is_host_lost and trial.losses < MAX_HOST_LOSSES:
+            trial.losses += 1  # the loss of a host does not count against max_failures
         else:
             trial.failures += 1
-            if 0 <= tries < trial.failures:
-                self.status = FAILED
+            if 0 <= max_failures < trial.failures:
+                self.status = GangStatus.FAILED
                 return
-        self.status = PENDING
+        self.status = GangStatus.PENDING
         self.rewind()
 
     def rewind(self) -> None:
         """Discard the reports since the latest checkpoint, because the ranks will repeat them."""
         trial = self.trial
         del trial.rows[trial.kept[-1] + 1 if trial.kept else 0 :]
-        trial.checkpoint = checkpoint_of(trial.rows[-1]) if trial.rows else self._first
+        trial.checkpoint = checkpoint_of(trial.rows[-1]) if trial.rows else self._initial_checkpoint
         trial.repeats = True
 
     def lose_checkpoint(self) -> None:
         """Fall back to the previous checkpoint because the files of the latest one are lost."""
         trial = self.trial
-        at = trial.kept.pop()
-        trial.rows[at] = (*trial.rows[at][:4], None)
+        index = trial.kept.pop()
+        trial.rows[index] = (*trial.rows[index][:4], None)
         self.rewind()
 
     def check(self) -> None:
         """Assert the invariants. Used by tests."""
-        assert self.rules.min_ranks <= self.rules.max_ranks
-        assert not self._waiting or len(self._waiting) < self.size or self.status != RUNNING
-        assert (self.status == FAILED) <= bool(self.errors)
-        assert (self.status == FINISHED) <= (len(self.returned) == self.size)
+        assert self.config.min_ranks <= self.config.max_ranks
+        assert not self._waiting or len(self._waiting) < self.size or self.status != GangStatus.RUNNING
+        assert (self.status == GangStatus.FAILED) <= bool(self.errors)
+        assert (self.status == GangStatus.FINISHED) <= (len(self.returned) == self.size)
         assert [row[0] for row in self.trial.rows] == list(range(1, len(self.trial.rows) + 1))
 
 
@@ -243,5 +272,5 @@ def _ordinal(number: int) -> str:
     return f"{number}{ending}"
 
 
-def _listed(texts: Any) -> str:
-    return ", ".join(texts)
+def _format_ranks(ranks: Iterable[int]) -> str:
+    return ", ".join(f"rank {rank}" for rank in ranks)

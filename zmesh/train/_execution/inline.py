@@ -9,38 +9,38 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh.train._execution.gang import REPORT
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 
-OnReport = Callable[..., None]  # takes the metrics, the checkpoint or None, and its name if it has one
+OnReport = Callable[..., None]  # takes the metrics, the checkpoint or None, and optionally its name
 
 
 class _InlineSession(TrainSession):
     """A session that reports directly to the run. Under torchrun, it synchronizes through torch.distributed."""
 
-    def __init__(self, on_report: OnReport, *facts: Any) -> None:
-        super().__init__(*facts)
+    def __init__(self, on_report: OnReport, *session_args: Any) -> None:
+        super().__init__(*session_args)
         self._on_report = on_report
 
-    def collective_call(self, call: str, given: Any) -> Any:
+    def collective_call(self, call: str, argument: Any) -> Any:
         if self.rank_info.world_size > 1:
             import torch.distributed
 
             torch.distributed.barrier()
         if call != REPORT:
             return None
-        if self.rank_info.rank == 1 and given[1] is not None:
+        if self.rank_info.rank == 1 and argument[1] is not None:
             warnings.warn(
                 "under torchrun, only the checkpoint of rank 0 is saved. Set num_workers to save those of all ranks",
                 stacklevel=3,
             )
-        self._on_report(*given)
-        return given[1]
+        self._on_report(*argument)
+        return argument[1]
 
     def broadcast(self, data: Any) -> Any:
-        box = [data]
+        objects = [data]
         if self.rank_info.world_size > 1:
             import torch.distributed
 
-            torch.distributed.broadcast_object_list(box)
-        return box[0]
+            torch.distributed.broadcast_object_list(objects)
+        return objects[0]
 
 
 def run_inline(
@@ -54,7 +54,7 @@ def run_inline(
     """Call the training function in this process and return its result."""
     session = _InlineSession(on_report, RankInfo.from_environment(), name, checkpoint, 1, "", shards)
     distributed = sys.modules.get("torch.distributed")
-    if distributed is not None and distributed.is_initialized():  # only rank 0 has the database
+    if distributed is not None and distributed.is_initialized():  # only rank 0 knows the run's checkpoints
         session.checkpoint = session.broadcast(checkpoint)
     enter_session(session)
     try:

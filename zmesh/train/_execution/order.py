@@ -20,25 +20,25 @@ class Fingerprint(NamedTuple):
 
     length: int
     order: bytes
-    contents: int | None = None  # independent of the order; only at the end of a pass
+    contents: int | None = None  # a hash that ignores the order; set only at the end of a pass
 
 
 class _ValuePickler(pickle.Pickler):
     """Writes the same bytes for equal items in different processes. They are never loaded."""
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, type) and value is not tuple:  # it may not be importable
+        if isinstance(value, type) and value is not tuple:  # a class may not be importable, so use its name
             return tuple, (value.__name__,)
         tensor: Any = getattr(sys.modules.get("torch"), "Tensor", ())
-        if isinstance(value, tensor):  # its pickle contains an address
+        if isinstance(value, tensor):  # its pickle contains a memory address
             return tuple, (value.numpy(force=True),)
         return NotImplemented
 
 
 def fingerprinted(
-    items: Iterator[Any], record: Callable[[Fingerprint], None], give_up: Callable[[str], None]
+    items: Iterator[Any], record: Callable[[Fingerprint], None], on_unpicklable: Callable[[str], None]
 ) -> Iterator[Any]:
-    """Yield the items. Record a fingerprint at the end and, because a pass may not get there, at each power of two."""
+    """Yield the items, recording a fingerprint at the end and, since a pass may stop early, at each power of two."""
     order, contents, length = hashlib.sha256(), 0, 0
     for length, item in enumerate(items, start=1):
         digest = hashlib.sha256()
@@ -47,7 +47,7 @@ def fingerprinted(
         try:
             pickler.dump(item)
         except Exception as error:
-            give_up(f"because its items cannot be compared ({error})")
+            on_unpicklable(f"because its items cannot be compared ({error})")
             break
         order.update(digest.digest())
         contents += int.from_bytes(digest.digest())
@@ -64,8 +64,9 @@ def fingerprinted(
 class OrderCheck:
     """Compares the fingerprints of the ranks.
 
-    Passes are not matched by number, because a rank may make extra ones. Only the same items without any common order
-    prove an overlap. Other differences get a warning: random augmentation, for example, is harmless.
+    Passes are not matched by number, because a rank may make extra ones. An overlap is proven only if two ranks have
+    read the same items, but never in the same order. Other differences cause a warning, because they may be harmless,
+    as with random augmentation.
     """
 
     def __init__(self) -> None:

@@ -1,51 +1,73 @@
 """Placement of ranks: how many fit in the cluster, their order, and the GPUs that each can see."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal, NotRequired, TypedDict
 
 from zmesh._api import cluster
 from zmesh.train.context import RankInfo
 
 
-def count_fitting_ranks(bundle: Mapping[str, float], which: str) -> int:
+class ProcessInfo(TypedDict):
+    """What a rank's process reports before ranks are assigned. It is a dict because it may come from another release.
+
+    Attributes:
+        node: The ID of the process's node.
+        address, port: Where other ranks can reach the process. The port was free when it was chosen.
+        protocol: Absent in zmesh 0.2, whose ranks also lack the methods `open_test_port`, `try_ports` and `close`.
+        gpus: The IDs of the GPUs assigned to the process.
+        gpu_variables: The environment variables that select the visible GPUs.
+        can_share_gpus: Whether the process can be given access to the GPUs of the other ranks on its host.
+    """
+
+    node: str
+    address: str
+    port: int
+    protocol: NotRequired[int]
+    pid: int
+    gpus: list[Any]
+    gpu_variables: list[str]
+    can_share_gpus: bool
+
+
+def count_fitting_ranks(bundle: Mapping[str, float], kind: Literal["total", "available"]) -> int:
     """Return the number of ranks that fit in the hosts' "total" or "available" resources."""
     status = cluster.status()
-    members = [one for one in status.get("members", ()) if one["state"] == "alive" and one["total"]]
+    members = [member for member in status.get("members", ()) if member["state"] == "alive" and member["total"]]
     return sum(
-        int(min(member[which].get(name, 0.0) / amount for name, amount in bundle.items()))
+        int(min(member[kind].get(name, 0.0) / amount for name, amount in bundle.items()))
         for member in members or [status["resources"]]
     )
 
 
-def rank_order(found: list[dict[str, Any]]) -> list[int]:
+def rank_order(processes: list[ProcessInfo]) -> list[int]:
     """Return the bundle indices in rank order: grouped by host, then sorted by GPU."""
-    nodes = list(dict.fromkeys(one["node"] for one in found))
-    gpus = [[(isinstance(gpu, str), gpu) for gpu in one["gpus"]] for one in found]  # indexes and names may be mixed
-    return sorted(range(len(found)), key=lambda at: (nodes.index(found[at]["node"]), gpus[at], at))
+    nodes = list(dict.fromkeys(process["node"] for process in processes))
+    gpus = [[(isinstance(gpu, str), gpu) for gpu in process["gpus"]] for process in processes]  # IDs may be int or str
+    return sorted(range(len(processes)), key=lambda index: (nodes.index(processes[index]["node"]), gpus[index], index))
 
 
-def rank_infos(found: list[dict[str, Any]]) -> list[RankInfo]:
+def rank_infos(processes: list[ProcessInfo]) -> list[RankInfo]:
     """Return the `RankInfo` of each rank, in order."""
-    nodes = [one["node"] for one in found]
-    numbers = {node: number for number, node in enumerate(dict.fromkeys(nodes))}
-    addresses = tuple(f"{one['address']}:{one['port']}" for one in found)
-    places = []
-    for rank, one in enumerate(found):
-        node = one["node"]
-        devices = tuple(map(_visible_gpus(found, one).index, one["gpus"]))
+    nodes = [process["node"] for process in processes]
+    node_ranks = {node: number for number, node in enumerate(dict.fromkeys(nodes))}
+    addresses = tuple(f"{process['address']}:{process['port']}" for process in processes)
+    infos = []
+    for rank, process in enumerate(processes):
+        node = process["node"]
+        devices = tuple(map(_visible_gpus(processes, process).index, process["gpus"]))
         local = nodes[:rank].count(node), nodes.count(node)
-        places.append(RankInfo(rank, len(found), *local, numbers[node], devices, addresses))
-    return places
+        infos.append(RankInfo(rank, len(processes), *local, node_ranks[node], devices, addresses))
+    return infos
 
 
-def _visible_gpus(found: list[dict[str, Any]], rank: dict[str, Any]) -> list[int | str]:
+def _visible_gpus(processes: list[ProcessInfo], viewer: ProcessInfo) -> list[int | str]:
     """Return the GPUs visible to a rank: as under torchrun, those of all ranks on its host if they can all share."""
-    neighbors = [one for one in found if one["node"] == rank["node"]]
-    sharing = neighbors if all(one["can_share_gpus"] for one in neighbors) else [rank]
-    return list(dict.fromkeys(gpu for one in sharing for gpu in one["gpus"]))
+    neighbors = [process for process in processes if process["node"] == viewer["node"]]
+    sharing = neighbors if all(process["can_share_gpus"] for process in neighbors) else [viewer]
+    return list(dict.fromkeys(gpu for process in sharing for gpu in process["gpus"]))
 
 
-def gpu_variables(found: list[dict[str, Any]], rank: dict[str, Any]) -> dict[str, str]:
+def gpu_variables(processes: list[ProcessInfo], process: ProcessInfo) -> dict[str, str]:
     """Return the environment variables that set a rank's visible GPUs."""
-    visible = _visible_gpus(found, rank)
-    return dict.fromkeys(rank["gpu_variables"], ",".join(map(str, visible))) if visible else {}
+    visible = _visible_gpus(processes, process)
+    return dict.fromkeys(process["gpu_variables"], ",".join(map(str, visible))) if visible else {}

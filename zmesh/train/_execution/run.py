@@ -41,22 +41,22 @@ class Result(results.Result):
             ConfigError: The path does not contain a training run.
         """
         with open_experiment(path, storage_filesystem) as (folder, storage):
-            rank_info = folder if storage is None else storage.url
+            location = folder if storage is None else storage.url
             trials = read_trials(folder, storage)[0] if StudyDB.exists_in(folder) else []
             if [trial.folder for trial in trials] != [CHECKPOINTS]:
-                raise ConfigError(f"no training run found in {redact(rank_info)}")
-            return _result(trials[0], rank_info, read_checkpoint_config(folder))
+                raise ConfigError(f"no training run found in {redact(location)}")
+            return _result(trials[0], location, read_checkpoint_config(folder))
 
 
 def _result(trial: Trial, folder: str, checkpoints: CheckpointConfig, value: Any = None) -> Result:
     reports = [metrics_of(row) for row in trial.rows]
     named = named_checkpoints(folder)
     latest = trial.checkpoint and named.get(trial.checkpoint.location, trial.checkpoint)
-    kept = checkpoints.best(
-        [(named.get(checkpoint.location, checkpoint), reports[at]) for checkpoint, at in trial.checkpoints()]
+    best = checkpoints.best(
+        [(named.get(checkpoint.location, checkpoint), reports[index]) for checkpoint, index in trial.checkpoints()]
     )
     last = reports[-1] if reports else {}
-    return Result(last, trial.error, folder, latest, kept, reports, return_value=value)
+    return Result(last, trial.error, folder, latest, best, reports, return_value=value)
 
 
 class RunRecorder:
@@ -67,7 +67,7 @@ class RunRecorder:
     Args:
         config: The user's RunConfig.
         default_name: The name to use if the config has none.
-        first: The checkpoint to start from if the run has none of its own.
+        initial_checkpoint: The checkpoint to start from if the run has none of its own.
 
     Attributes:
         name, folder: The run's name and directory.
@@ -77,7 +77,7 @@ class RunRecorder:
         ConfigError: The directory is in use by another program, is not writable, or contains a Tune experiment.
     """
 
-    def __init__(self, config: RunConfig, default_name: str, first: Checkpoint | None) -> None:
+    def __init__(self, config: RunConfig, default_name: str, initial_checkpoint: Checkpoint | None) -> None:
         trial_folder = get_context().get_trial_dir()
         if trial_folder is not None and config.storage_path is None:
             config = replace(config, storage_path=trial_folder)
@@ -91,19 +91,19 @@ class RunRecorder:
         is_new = not has_ray_semantics() and archive_finished_run(self.folder, storage)
         self._db = StudyDB(self.folder, storage, is_shared=True, is_new=is_new)
         try:
-            self._start(config, first)
+            self._start(config, initial_checkpoint)
         except BaseException as error:
             self._db.close(forget=False, failure=error)
             raise
 
-    def _start(self, config: RunConfig, first: Checkpoint | None) -> None:
+    def _start(self, config: RunConfig, initial_checkpoint: Checkpoint | None) -> None:
         if self._db.metadata().setdefault("trainable", KIND) != KIND:
             raise ConfigError(f"{self.folder} contains a Tune experiment. Choose a different name for the training run")
         self._db.set_metadata(trainable=KIND, ended=False, prefix="", checkpoints=asdict(config.checkpoint_config))
-        given = get_checkpoint()
-        trials = [] if given is not None else self._db.load()
+        trial_checkpoint = get_checkpoint()
+        trials = [] if trial_checkpoint is not None else self._db.load()
         self.trial = trials[0] if trials else Trial(0, self.name, CHECKPOINTS, {}, repeats=True)
-        self.trial.checkpoint = given or self.trial.checkpoint or first
+        self.trial.checkpoint = trial_checkpoint or self.trial.checkpoint or initial_checkpoint
         if self.trial.kept:
             _log.warning("resuming the training run in %s after report %d", self.folder, self.trial.reached[0])
         self._db.increment_version()
@@ -111,18 +111,16 @@ class RunRecorder:
 
     def record_config(self, config: Mapping[str, Any]) -> None:
         """Store checksums of `train_loop_config`, and warn if the run resumes with a different one."""
-        values = {key: outline(value) for key, value in flat(dict(config)).items()}
-        values = {
-            key: zlib.crc32(ascii(value).encode()) for key, value in values.items()
-        }  # they may be secret or large
-        earlier = self._db.metadata().get("values", values) if self.trial.kept else values
-        if changed := ", ".join(sorted(key for key in earlier | values if earlier.get(key) != values.get(key))):
+        # The values themselves are not stored, because they may be secret or large.
+        checksums = {key: zlib.crc32(ascii(outline(value)).encode()) for key, value in flat(dict(config)).items()}
+        earlier = self._db.metadata().get("values", checksums) if self.trial.kept else checksums
+        if changed := ", ".join(sorted(key for key in earlier | checksums if earlier.get(key) != checksums.get(key))):
             _log.warning(
                 "train_loop_config differs in %s from the run that is being resumed. To start afresh, choose a "
                 "different name",
                 changed,
             )
-        self._db.set_metadata(values=values)
+        self._db.set_metadata(values=checksums)
 
     def _name_checkpoint(self, names: Sequence[str]) -> None:
         reason = "checkpoints are always numbered in remote storage and under Tune"
@@ -136,7 +134,7 @@ class RunRecorder:
             self._has_warned = True
             _log.warning("checkpoint_dir_name has no effect: %s", reason)
 
-    def reported(self, metrics: list[dict[str, Any]], names: Sequence[str] = ()) -> None:
+    def on_report(self, metrics: list[dict[str, Any]], names: Sequence[str] = ()) -> None:
         """Save the latest report and its checkpoint, and pass every rank's metrics to the callbacks."""
         trial = self.trial
         checkpoint = checkpoint_of(trial.rows[-1])
@@ -149,7 +147,7 @@ class RunRecorder:
         for callback in self._callbacks:
             callback.after_report(run_context=self._context, metrics=metrics, checkpoint=checkpoint)
 
-    def failed(self, errors: dict[int, BaseException]) -> None:
+    def on_failure(self, errors: dict[int, BaseException]) -> None:
         """Notify the callbacks that ranks have failed."""
         for callback in self._callbacks:
             if hasattr(callback, "after_exception"):
@@ -157,7 +155,7 @@ class RunRecorder:
 
     @property
     def has_callbacks(self) -> bool:
-        """Whether `reported` runs user code, which may print."""
+        """Whether `on_report` runs user code, which may print."""
         return bool(self._callbacks)
 
     @property
@@ -167,7 +165,7 @@ class RunRecorder:
 
     @property
     def lend_dir(self) -> str:
-        """The directory for lent checkpoints on a single-host cluster, otherwise ""."""
+        """The directory through which ranks pass checkpoints as files on a single-host cluster, otherwise ""."""
         return os.path.join(self.folder, LENT_DIR) if self.replicas == 1 else ""
 
     def maintain(self) -> None:

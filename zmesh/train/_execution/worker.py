@@ -18,19 +18,25 @@ from zmesh._runs.interrupt import interrupt, is_clean_exit
 from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
 from zmesh.train._execution import network
-from zmesh.train._execution.gang import BROADCAST, RAISED
+from zmesh.train._execution.gang import BROADCAST
 from zmesh.train._execution.order import Fingerprint
+from zmesh.train._execution.placement import ProcessInfo
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
 
-# Events from a rank: it entered a collective call, returned, raised (RAISED), or is still running (BUSY).
-COLLECTIVE, RETURNED, BUSY, WAITING = "meets", "returned", "busy", "waiting"
-ORDER = "order"  # an event with the name and a fingerprint of an iterable dataset
+# A rank sends events as (kind, payload). They are plain tuples of fixed strings, because the controller may run another
+# release.
+Event = tuple[str, Any]
+COLLECTIVE = "meets"  # the function has entered a collective call; the payload is (call name, argument)
+RETURNED = "returned"  # the payload is the return value on rank 0, and None on the others
+RAISED = "raised"  # the controller fetches the exception with `RankWorker.error`
+BUSY = "busy"  # the function is still running; the payload is its current source line
+WAITING = "waiting"  # the reply to `RankWorker.ping`
+ORDER = "order"  # the payload is (dataset name, Fingerprint)
+
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
 
 STOP = object()  # sent instead of a reply to interrupt a waiting rank
-
-Event = tuple[str, Any]  # (COLLECTIVE, (call, argument)), (RETURNED, value), (RAISED, None) or (BUSY, line)
 
 
 class _ActorSession(TrainSession):
@@ -41,26 +47,26 @@ class _ActorSession(TrainSession):
         self.events: SimpleQueue[Event] = SimpleQueue()
         self.replies: SimpleQueue[Any] = SimpleQueue()
         self.is_waiting = False
-        self.drain_delay: object = None  # an actor; see _preemption.py
+        self.drain_delay: object = None  # keeps the handle of this host's `DrainDelay` actor alive
         self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
 
     def record_order(self, name: str, fingerprint: Fingerprint) -> None:
         self.events.put((ORDER, (name, fingerprint)))
 
-    def collective_call(self, call: str, given: Any) -> Any:
+    def collective_call(self, call: str, argument: Any) -> Any:
         self.is_waiting = True
-        self.events.put((COLLECTIVE, (call, given)))
-        answer = self.replies.get()
+        self.events.put((COLLECTIVE, (call, argument)))
+        reply = self.replies.get()
         self.is_waiting = False
-        if answer is STOP:
+        if reply is STOP:
             raise KeyboardInterrupt
-        return answer
+        return reply
 
     def broadcast(self, data: Any) -> Any:
-        is_first = self.rank_info.rank == 0
-        # the controller only relays the ref
-        answer = self.collective_call(BROADCAST, [api.put(data)] if is_first else None)
-        return data if is_first else api.get(answer[0])
+        is_sender = self.rank_info.rank == 0
+        # Inside a list, the ref is not resolved, so the data does not pass through the controller.
+        reply = self.collective_call(BROADCAST, [api.put(data)] if is_sender else None)
+        return data if is_sender else api.get(reply[0])
 
 
 class RankWorker:
@@ -82,21 +88,21 @@ class RankWorker:
     def __init__(self, arguments: tuple[Any, ...]) -> None:
         self._arguments = arguments
         self._error: BaseException | None = None
-        self._has_begun = False
+        self._has_started = False
         self._test_listener: socket.socket | None = None
 
-    def process_info(self) -> dict[str, Any]:
+    def process_info(self) -> ProcessInfo:
         """Return the details that the controller needs to assign ranks: node, address, a free port and GPUs."""
-        here, *others = cluster.nodes()
+        own_node, *others = cluster.nodes()
         peers = [node["NodeManagerAddress"] for node in others if node["Alive"]]
-        address = network.local_address(here["NodeManagerAddress"], peers)
+        address = network.local_address(own_node["NodeManagerAddress"], peers)
         gpus = get_gpu_ids()
         is_mig = any(str(gpu).startswith("MIG-") for gpu in gpus)  # CUDA shows a process only one MIG device of a GPU
         return {
-            "node": here["NodeID"],
+            "node": own_node["NodeID"],
             "address": address,
             "port": network.free_port(address),
-            "protocol": 2,  # ranks of zmesh 0.2 lack this key, `open_test_port`, `try_ports` and `close`
+            "protocol": 2,
             "pid": os.getpid(),
             "gpus": gpus,
             "gpu_variables": ["CUDA_VISIBLE_DEVICES", *({"HIP_VISIBLE_DEVICES"} & os.environ.keys())],
@@ -134,14 +140,14 @@ class RankWorker:
         interface = _system.interface_of(address)
         if variables and interface is not None:  # gloo's default is the hostname's interface, maybe loopback
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-            if address == network.LOOPBACK:  # between hosts, NCCL may know a faster network
+            if address == network.LOOPBACK:  # across hosts, NCCL may find a faster interface by itself
                 os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
         self._session = _ActorSession(*session_args, shards)
-        self._thread = threading.Thread(target=self._work, name="rank", daemon=True)
+        self._thread = threading.Thread(target=self._run_function, name="rank", daemon=True)
         self._thread.start()
-        self._has_begun = True
+        self._has_started = True
 
-    def _work(self) -> None:
+    def _run_function(self) -> None:
         get_runtime_context().work_in_this_thread()
         session = self._session
         enter_session(session)
@@ -151,24 +157,24 @@ class RankWorker:
                 self.prepare()
             value = self.function(*self._arguments)
             event = RETURNED, value if session.rank_info.rank == 0 else None
-        except BaseException as error:  # user code; `error` raises it
+        except BaseException as error:  # raised again by the method `error`
             self._error = error
             event = RETURNED if is_clean_exit(error) else RAISED, None
         leave_session(session)
         session.events.put(event)
 
-    def advance(self, answer: tuple[Any] | None = None) -> Event:
+    def advance(self, reply: tuple[Any] | None = None) -> Event:
         """Deliver the reply to a pending collective call, if there is one, and return the rank's next event."""
-        if answer is not None:
-            self._session.replies.put(answer[0])
+        if reply is not None:
+            self._session.replies.put(reply[0])
         try:
             return self._session.events.get(timeout=HEARTBEAT_S)
         except Empty:
-            return BUSY, self._line()
+            return BUSY, self._current_line()
 
     def stop(self) -> None:
         """Raise KeyboardInterrupt in the training function, and return once its `finally` blocks have run."""
-        if not self._has_begun:
+        if not self._has_started:
             return
         if self._session.is_waiting:
             self._session.replies.put(STOP)
@@ -177,20 +183,28 @@ class RankWorker:
         self._thread.join()
 
     def close(self) -> None:
-        """Release what this rank holds for the others, once all have returned."""
+        """Release the shared resources, such as the rendezvous store, once all ranks have returned."""
         self._session.shared_resources.close()
 
     def ping(self) -> Event:
         """Confirm that a rank that is waiting for the others is alive."""
         return WAITING, None
 
-    def _line(self) -> str:
+    def _current_line(self) -> str:
         """Return the innermost line of user code that the training function is executing."""
         frame = sys._current_frames().get(self._thread.ident or 0)
-        lines = [one for one in traceback.extract_stack(frame) if "site-packages" not in one.filename]
-        ours = str(Path(__file__).parents[2])
-        own = [one for one in lines if not one.filename.startswith((ours, os.path.dirname(threading.__file__)))]
-        return f"{own[-1].filename}:{own[-1].lineno} ({own[-1].line})" if own else "a library"
+        entries = [entry for entry in traceback.extract_stack(frame) if "site-packages" not in entry.filename]
+        zmesh_dir = str(Path(__file__).parents[2])
+        user_entries = [
+            entry
+            for entry in entries
+            if not entry.filename.startswith((zmesh_dir, os.path.dirname(threading.__file__)))
+        ]
+        return (
+            f"{user_entries[-1].filename}:{user_entries[-1].lineno} ({user_entries[-1].line})"
+            if user_entries
+            else "a library"
+        )
 
     def error(self) -> None:
         """Raise the function's exception so that the controller receives it with its traceback."""

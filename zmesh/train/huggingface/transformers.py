@@ -57,15 +57,19 @@ def prepare_trainer(trainer: Any) -> Any:
 
     Each rank consumes all of its own batches. Torch datasets are unaffected, and the `Trainer` splits them as usual.
     """
-    own_train, own_eval = trainer.get_train_dataloader, trainer.get_eval_dataloader
+    original_train_loader, original_eval_loader = trainer.get_train_dataloader, trainer.get_eval_dataloader
 
     def get_train_dataloader() -> Any:
         dataset = trainer.train_dataset
-        return own_train() if _has_samples(dataset) else DataLoader(_Batches(dataset), batch_size=None)
+        return original_train_loader() if _has_samples(dataset) else DataLoader(_Batches(dataset), batch_size=None)
 
     def get_eval_dataloader(dataset: Any = None) -> Any:
-        given = trainer.eval_dataset if dataset is None else dataset
-        return own_eval(dataset) if _has_samples(given) else DataLoader(_Batches(given), batch_size=None)
+        eval_dataset = trainer.eval_dataset if dataset is None else dataset
+        return (
+            original_eval_loader(dataset)
+            if _has_samples(eval_dataset)
+            else DataLoader(_Batches(eval_dataset), batch_size=None)
+        )
 
     trainer.get_train_dataloader, trainer.get_eval_dataloader = get_train_dataloader, get_eval_dataloader
     return trainer
