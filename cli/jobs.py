@@ -8,7 +8,7 @@ import signal
 import stat
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,10 +18,14 @@ from zmesh.exceptions import ConfigError, MeshError, NodeDiedError
 from .formatting import ago, table
 from .options import JSON, NODE, Duration
 
+if TYPE_CHECKING:
+    from zmesh._jobs.client import Jobs
+    from zmesh._jobs.record import Record
+
 _ID = click.argument("job_id", metavar="ID")
 _SUBMIT_OPTIONS = (
     click.option(
-        "--name", "called", default="", metavar="NAME", help="Name to show in job listings. Default: the command."
+        "--name", "job_name", default="", metavar="NAME", help="Name to show in job listings. Default: the command."
     ),
     click.option(
         "--restarts",
@@ -55,7 +59,7 @@ _SUBMIT_OPTIONS = (
     ),
     click.argument("words", metavar="COMMAND...", nargs=-1, type=click.UNPROCESSED, required=True),
 )
-_WORDS = {"allow_interspersed_args": False}  # options after COMMAND belong to it
+_COMMAND_SETTINGS = {"allow_interspersed_args": False}  # options after COMMAND belong to it
 
 
 def _submit_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -64,7 +68,7 @@ def _submit_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-def _jobs(name: str) -> Any:
+def _jobs(name: str) -> "Jobs":
     from zmesh._api import internal
     from zmesh._jobs.client import Jobs
 
@@ -72,9 +76,8 @@ def _jobs(name: str) -> Any:
     return Jobs()
 
 
-def _submit(jobs: Any, called: str, words: Any, **options: Any) -> str:
-    found: str = jobs.submit(words[0] if len(words) == 1 else shlex.join(words), name=called, **options)
-    return found
+def _submit(jobs: "Jobs", job_name: str, words: tuple[str, ...], **options: Any) -> str:
+    return jobs.submit(words[0] if len(words) == 1 else shlex.join(words), name=job_name, **options)
 
 
 @click.group()
@@ -86,7 +89,7 @@ def job() -> None:
     """
 
 
-@job.command(context_settings=_WORDS, short_help="Submit a command as a job.")
+@job.command(context_settings=_COMMAND_SETTINGS, short_help="Submit a command as a job.")
 @_submit_options
 def submit(name: str, **options: Any) -> None:
     """Submit COMMAND as a job.
@@ -102,21 +105,22 @@ def submit(name: str, **options: Any) -> None:
 @JSON
 def list_command(name: str, as_json: bool) -> None:
     """List jobs, oldest first."""
-    from zmesh._jobs.record import row
+    from zmesh._jobs import record as job_record
 
-    rows = [row(record) for record in _jobs(name).all()]
+    rows = [job_record.row(record) for record in _jobs(name).all()]
     if as_json:
         click.echo(json.dumps(rows, indent=2))
         return
-    shown = [
-        (one["id"], one["state"], ago(one["submitted_s"]), one["name"] or one["command"], _why(one)) for one in rows
+    cells = [
+        (row["id"], row["state"], ago(row["submitted_s"]), row["name"] or row["command"], _why_column(row))
+        for row in rows
     ]
-    click.echo(table(("ID", "STATE", "SUBMITTED", "COMMAND", "WHY"), shown))
+    click.echo(table(("ID", "STATE", "SUBMITTED", "COMMAND", "WHY"), cells))
 
 
-def _why(row: dict[str, Any]) -> str:
-    again = f"started again {row['attempt']} time(s)" if row["attempt"] else ""
-    return "; ".join(filter(None, (row["why"], again)))
+def _why_column(row: dict[str, Any]) -> str:
+    restarts = f"started again {row['attempt']} time(s)" if row["attempt"] else ""
+    return "; ".join(filter(None, (row["why"], restarts)))
 
 
 @job.command()
@@ -128,17 +132,17 @@ def logs(job_id: str, name: str, follow: bool) -> None:
 
     If the job's host has died, only the last 64 KiB are available.
     """
-    _print(_jobs(name), job_id, follow=follow)
+    print_output(_jobs(name), job_id, follow=follow)
 
 
-def _print(jobs: Any, job_id: str, *, follow: bool, consume: bool = False) -> None:
+def print_output(jobs: "Jobs", job_id: str, *, follow: bool, consume: bool = False) -> None:
     """Print a job's output. With `consume`, stderr stays separate, and the host may discard what was printed."""
 
-    def tell(why: str) -> None:
+    def report_pending(why: str) -> None:
         click.echo(f"zmesh: job {job_id} is waiting: {why}", err=True)
 
-    merged = ((0, data) for data in jobs.output(job_id, follow=follow, tell=tell))
-    for stream, data in jobs.streams(job_id, tell) if consume else merged:
+    merged = ((0, data) for data in jobs.output(job_id, follow=follow, on_pending=report_pending))
+    for stream, data in jobs.streams(job_id, report_pending) if consume else merged:
         file = (sys.stdout, sys.stderr)[stream].buffer
         file.write(data)
         file.flush()
@@ -153,15 +157,15 @@ def _print(jobs: Any, job_id: str, *, follow: bool, consume: bool = False) -> No
 def wait(job_id: str, name: str, timeout: float | None) -> None:
     """Wait for a job to finish, and exit with its exit code, or with 124 on timeout."""
     record = _jobs(name).wait(job_id, timeout)
-    sys.exit(_exit_code(record) if record.over else 124)
+    sys.exit(_exit_code(record) if record.is_finished else 124)
 
 
-def _exit_code(record: Any) -> int:
+def _exit_code(record: "Record") -> int:
     """Return the exit code of a finished job. If it has none, print the reason and return 1."""
     if record.exit_code is None:
         click.echo(f"zmesh: job {record.job_id}: {record.why}", err=True)
         return 1
-    return int(record.exit_code)
+    return record.exit_code
 
 
 @job.command(short_help="Stop a job and all of its processes.")
@@ -182,11 +186,11 @@ def stop(job_id: str, name: str) -> None:
 @NODE
 def delete(job_id: str, name: str) -> None:
     """Delete a finished job and its output."""
-    if not _jobs(name).find(job_id, delete=True).over:
+    if not _jobs(name).find(job_id, delete=True).is_finished:
         raise ConfigError(f"job {job_id} has not finished: stop it first with `zmesh job stop {job_id}`")
 
 
-@click.command(context_settings=_WORDS)
+@click.command(context_settings=_COMMAND_SETTINGS)
 @click.option("--detach", is_flag=True, help="Submit the job, print its ID and exit.")
 @_submit_options
 def run(name: str, detach: bool, **options: Any) -> None:
@@ -204,36 +208,36 @@ def run(name: str, detach: bool, **options: Any) -> None:
     if detach:
         click.echo(_submit(jobs, **options))
         return
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:  # respect `nohup`
-            signal.signal(number, _exit_on_signal)
-    job_id = new_id()  # known before it is submitted, so that it can be stopped at any moment
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) != signal.SIG_IGN:  # respect `nohup`
+            signal.signal(signal_number, _exit_on_signal)
+    job_id = new_id()  # chosen before the submission, so that a signal can stop the job at any moment
     # If both streams go to one place, such as a terminal, a single descriptor keeps their exact order.
-    separate = not os.path.sameopenfile(1, 2)
+    has_separate_stderr = not os.path.sameopenfile(1, 2)
     try:
-        _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if separate else FOLLOWED: "1"}, **options)
+        _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if has_separate_stderr else FOLLOWED: "1"}, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
-        _print(jobs, job_id, follow=True, consume=True)
-        code = _exit_code(jobs.wait(job_id))
+        print_output(jobs, job_id, follow=True, consume=True)
+        exit_code = _exit_code(jobs.wait(job_id))
     except NodeDiedError:
         text = (
             f"the node on this host died, but other hosts have a record of the job: run `zmesh job logs -f {job_id}` "
             "on one of them to keep following it"
         )
         raise MeshError(text) from None
-    except (SystemExit, BrokenPipeError) as end:
+    except (SystemExit, BrokenPipeError) as error:
         with contextlib.suppress(JobNotFoundError):
             jobs.find(job_id, stop=True)
             jobs.wait(job_id, 15.0)
-        if isinstance(end, SystemExit):
+        if isinstance(error, SystemExit):
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the reader is gone: silence the interpreter's final flush
-        code = 128 + signal.SIGPIPE
+        exit_code = 128 + signal.SIGPIPE
     if _has_input():
         click.echo(
             "zmesh: a job gets no standard input, so it was not read. Use a file, or `zmesh map --pipe`", err=True
         )
-    sys.exit(code)
+    sys.exit(exit_code)
 
 
 def _has_input() -> bool:
@@ -247,6 +251,6 @@ def _has_input() -> bool:
         return False
 
 
-def _exit_on_signal(number: int, frame: object) -> None:
-    signal.signal(number, signal.SIG_IGN)  # `timeout` sends it twice, which must not interrupt stopping the job
-    raise SystemExit(128 + number)
+def _exit_on_signal(signal_number: int, frame: object) -> None:
+    signal.signal(signal_number, signal.SIG_IGN)  # `timeout` sends it twice, which must not interrupt stopping the job
+    raise SystemExit(128 + signal_number)

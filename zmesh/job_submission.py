@@ -80,9 +80,9 @@ class JobSubmissionClient:
     Methods that take a job ID raise a MeshError if no live host has that job.
 
     Args:
-        address: As for `zmesh.init`, or a URL such as "http://HOST:8265", which stands for the node of that host. None
+        address: As for `zmesh.init`, or a URL such as "http://HOST:8265", which refers to the node on that host. None
             uses the running node of this host.
-        create_cluster_if_needed: Ignored, as in Ray with these addresses.
+        create_cluster_if_needed: Ignored, as it is in Ray for such addresses.
         cookies: Ignored with a warning. The client uses the mesh's key instead of HTTP.
         metadata: Strings to store with every job.
         headers: Ignored with a warning.
@@ -194,7 +194,7 @@ class JobSubmissionClient:
         environment, submission_id = environments.check(runtime_env), submission_id or job_id
         if "env_vars" in environment and internal.has_ray_semantics():
             environment["env_vars"] = environments.expand(environment["env_vars"])
-        if submission_id and check_id(submission_id) in (one.job_id for one in self._jobs.all()):
+        if submission_id and check_id(submission_id) in (record.job_id for record in self._jobs.all()):
             raise ValueError(f"a job with the ID {submission_id!r} already exists")
         resources = {"GPU": entrypoint_num_gpus or 0.0, "memory": entrypoint_memory or 0.0}
         resources |= entrypoint_resources or {}
@@ -232,19 +232,19 @@ class JobSubmissionClient:
 
     async def tail_job_logs(self, job_id: str) -> AsyncIterator[str]:
         """Yield the output of a job as it is written, until the job finishes."""
-        given, over = 0, False
-        while not over:
-            over = bool((await asyncio.to_thread(self._jobs.find, job_id)).over)
+        offset, is_finished = 0, False
+        while not is_finished:
+            is_finished = (await asyncio.to_thread(self._jobs.find, job_id)).is_finished
             text = await asyncio.to_thread(self.get_job_logs, job_id)
-            if len(text) > given:
-                yield text[given:]
-                given = len(text)
-            if not over:
+            if len(text) > offset:
+                yield text[offset:]
+                offset = len(text)
+            if not is_finished:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     def stop_job(self, job_id: str) -> bool:
         """Request that a job stop, without waiting for it. Return whether it was still pending or running."""
-        return not self._jobs.find(job_id, stop=True).over
+        return not self._jobs.find(job_id, stop=True).is_finished
 
     def delete_job(self, job_id: str) -> bool:
         """Delete a finished job and its output. Returns True.
@@ -252,7 +252,7 @@ class JobSubmissionClient:
         Raises:
             RuntimeError: The job has not finished.
         """
-        if not self._jobs.find(job_id, delete=True).over:
+        if not self._jobs.find(job_id, delete=True).is_finished:
             raise RuntimeError(f"job {job_id} has not finished; call stop_job() first")
         return True
 

@@ -10,7 +10,7 @@ import click
 from zmesh.exceptions import MeshError
 from zmesh.job_submission import JobStatus, JobSubmissionClient
 
-from ..jobs import _print
+from ..jobs import print_output
 from .options import ADDRESS, F, ignored, json_object, output_options, pop_runtime_env, runtime_env_options
 
 _ID = click.argument("job_id")
@@ -33,7 +33,7 @@ def _report(client: JobSubmissionClient, job_id: str) -> JobStatus:
 
 
 def _follow(client: JobSubmissionClient, job_id: str) -> JobStatus:
-    _print(client._jobs, job_id, follow=True)
+    print_output(client._jobs, job_id, follow=True)
     click.echo()
     return _report(client, job_id)
 
@@ -87,7 +87,7 @@ def logs(address: str | None, job_id: str, follow: bool) -> None:
     if follow:
         _follow(client, job_id)
     else:
-        _print(client._jobs, job_id, follow=False)
+        print_output(client._jobs, job_id, follow=False)
 
 
 @job.command("list")
@@ -115,6 +115,6 @@ def stop(address: str | None, job_id: str, no_wait: bool) -> None:
 @_ID
 def delete(address: str | None, job_id: str) -> None:
     """Delete a finished job."""
-    if not JobSubmissionClient(address)._jobs.find(job_id, delete=True).over:
+    if not JobSubmissionClient(address)._jobs.find(job_id, delete=True).is_finished:
         raise MeshError(f"job {job_id} has not finished: stop it first with `ray job stop {job_id}`")
     click.echo(f"Job '{job_id}' deleted successfully")

@@ -1,4 +1,4 @@
-"""What the client makes of records and members, without a mesh."""
+"""The job client's handling of logs, job IDs, packages and members, without a mesh."""
 
 import os
 import platform
@@ -8,13 +8,13 @@ import pytest
 from zmesh._api import cluster
 from zmesh._jobs import client, log_directory
 from zmesh._jobs.client import Jobs
-from zmesh._jobs.record import FAILED, TAIL_BYTES, Attempt, Order, Record, monitoring_row
+from zmesh._jobs.record import FAILED, LOST, TAIL_BYTES, Attempt, Order, Record, monitoring_row
 from zmesh.exceptions import ArgumentError
 
 
-def test_logs_of_hosts_that_are_gone_mark_each_gap_and_attempt(monkeypatch):
+def test_the_log_marks_lost_output_and_restarts_after_a_host_has_died(monkeypatch):
     earlier = (Attempt(0, 3, b"one", "its host left"),)
-    record = Record(Order("job", "", "true"), 1, state=FAILED, over="lost", output=b"end\n", written=6, earlier=earlier)
+    record = Record(Order("job", "", "true"), 1, state=FAILED, over=LOST, output=b"end\n", written=6, earlier=earlier)
     monkeypatch.setattr(Jobs, "find", lambda self, job_id: record)
     monkeypatch.setattr(cluster, "compatible_node_ids", list)
     monkeypatch.setattr(cluster, "_members", list)
@@ -41,14 +41,14 @@ def test_an_id_that_cannot_become_a_file_name_is_rejected_before_anything_is_sen
 
 
 @pytest.mark.parametrize("job_id", ["../x", "/x", "..", "a.0@1", "%2F", "é ?"])
-def test_the_files_of_a_job_stay_in_the_log_directory_and_name_their_job(job_id):
+def test_log_file_names_cannot_escape_the_directory_and_map_back_to_the_job_id(job_id):
     name = log_directory.log_name(job_id, 3)
     assert not name.startswith(".")
     assert not {"/", "@"} & set(name)
-    assert {log_directory.job_of_file(name + end) for end in ("@0", "@0-streams", "-x_1-files")} == {job_id}
+    assert {log_directory.job_of_file(name + suffix) for suffix in ("@0", "@0-streams", "-x_1-files")} == {job_id}
 
 
-def test_an_id_that_an_older_node_would_take_for_a_path_is_refused(monkeypatch):
+def test_an_id_with_a_slash_is_rejected_if_an_older_node_would_use_it_as_a_path(monkeypatch):
     members = [{"state": "alive", "version": "0.3.0", "address": "old:1"}]
     monkeypatch.setattr(client.internal, "node_status", lambda: {"members": members})
     client._check_id_is_supported("llama-3.1")
@@ -64,7 +64,7 @@ def test_a_rayignore_applies_if_the_job_is_too_large_without_it(tmp_path, monkey
     assert len(client._pack(str(tmp_path), (), {}, as_ray=False)) < 1000
 
 
-def test_monitoring_shows_no_password_wherever_the_output_is_cut():
+def test_monitoring_redacts_passwords_wherever_the_output_is_truncated():
     url = "db://user:hunter2@host"
     for padding in range(TAIL_BYTES - len(url), TAIL_BYTES):
         record = Record(Order("id", url, f"load {url}"), output=url.encode() + b" " * padding)

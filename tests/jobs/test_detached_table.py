@@ -1,10 +1,10 @@
-"""When the holder of a detached actor's record starts another attempt."""
+"""The failover decisions of the hosts that hold a detached actor's record."""
 
 import pytest
 
 from zmesh._detached.table import ACTOR, DetachedTable, restarts_left
 from zmesh._jobs.job_table import Member
-from zmesh._jobs.record import RUNNING, Order, Record, ranked
+from zmesh._jobs.record import EXITED, RUNNING, Order, Record, Run, ranked
 
 LEADER, SECOND, HOME = ranked("00/key", "abc")
 RECORD = Record(Order("00/key", "00/name", ACTOR, 3, 0), node=HOME, state=RUNNING, started_s=1.0, written=1)
@@ -17,12 +17,12 @@ def table_of(node, record=RECORD):
 
 
 def step(table, now, *nodes):
-    table.step(dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0})), [("00/key", 0)], now)
+    table.step(dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0})), [Run("00/key", 0)], now)
     return table.records["00/key"]
 
 
 @pytest.mark.parametrize("lost_last", [SECOND, HOME])
-def test_an_isolated_holder_waits_for_a_request(lost_last):
+def test_an_isolated_holder_restarts_the_actor_only_on_request(lost_last):
     table = table_of(LEADER)
     step(table, 0.0, LEADER, SECOND, HOME)
     step(table, 1.0, LEADER, lost_last)
@@ -31,7 +31,7 @@ def test_an_isolated_holder_waits_for_a_request(lost_last):
     assert step(table, 1001.0, LEADER).attempt == 1
 
 
-def test_a_holder_that_rejoins_allows_time_to_meet_the_actors_host():
+def test_a_holder_that_rejoins_the_majority_delays_the_failover():
     table = table_of(LEADER)
     step(table, 0.0, LEADER, SECOND, HOME)
     step(table, 1.0, LEADER)
@@ -39,7 +39,7 @@ def test_a_holder_that_rejoins_allows_time_to_meet_the_actors_host():
     assert [step(table, now, LEADER, SECOND).attempt for now in (101.0, 120.0, 140.0)] == [0, 0, 1]
 
 
-def test_a_majority_restarts_it_and_counts_the_restarts_of_its_last_owner():
+def test_a_majority_restarts_the_actor_and_counts_the_previous_owners_restarts():
     table = table_of(LEADER)
     step(table, 0.0, LEADER, SECOND, HOME)
     step(table, 1.0, LEADER, SECOND)
@@ -47,7 +47,7 @@ def test_a_majority_restarts_it_and_counts_the_restarts_of_its_last_owner():
     assert (record.attempt, restarts_left(record)) == (1, 1)
 
 
-def test_a_drain_is_free_even_if_the_leader_did_not_see_it():
+def test_a_drain_uses_no_restart_even_if_the_leader_did_not_observe_it():
     home = table_of(HOME)
     home.mark_leaving([HOME])
     record = step(table_of(LEADER, step(home, 0.0, LEADER, HOME)), 1.0, LEADER)
@@ -58,14 +58,14 @@ def test_the_creators_node_gets_the_record_even_if_it_is_not_a_holder():
     *holders, _, creator = nodes = ranked("00/key", "abcde")
     record = Record(Order("00/key", "00/name", ACTOR, home=creator), node=holders[0], state=RUNNING)
     members = dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0}))
-    assert list(table_of(holders[0], record).step(members, [("00/key", 0)], 0.0).send) == [*holders[1:], creator]
+    assert list(table_of(holders[0], record).step(members, [Run("00/key", 0)], 0.0).send) == [*holders[1:], creator]
 
 
-def test_a_former_holder_learns_of_the_end_of_any_of_its_records():
+def test_a_former_holder_learns_through_probes_that_an_actor_has_exited():
     nodes = ranked("00/key", "wxyz")
     members = dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0}))
     later = Record(Order("00/later", "00/other", ACTOR, submitted_s=5.0), node=HOME, state=RUNNING)
-    former, holder = table_of(nodes[3]), table_of(nodes[0], RECORD.changed(over="ended"))
+    former, holder = table_of(nodes[3]), table_of(nodes[0], RECORD.changed(over=EXITED))
     former.merge([RECORD, later], nodes[0])
     holder.merge([later])
     probes = former.probes(members)[nodes[0]]

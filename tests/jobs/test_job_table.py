@@ -1,83 +1,84 @@
-"""Jobs on simulated hosts that die, come back, and lose each other. Seeds choose what happens."""
+"""Job tables on simulated hosts, with seeded message loss, host failures and partitions."""
 
 import random
 
 import pytest
 
-from zmesh._jobs.job_table import IDLE_PROBES, JobTable, Member, Run
-from zmesh._jobs.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEEDED, Order, Record, merged, ranked
+from zmesh._jobs.job_table import IDLE_PROBES_MAX, JobTable, Member
+from zmesh._jobs.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEEDED, Order, Record, Run, merged, ranked
 
 HOSTS = ["a", "b", "c", "d", "e"]
 
 
 class Mesh:
-    """Hosts with a job table each. What they tell each other arrives, is late or is lost; they see who is reachable."""
+    """Simulated hosts with one job table each. Every message and every reply is lost with probability `loss`."""
 
     def __init__(self, seed: int, hosts: list[str] = HOSTS, loss: float = 0.2) -> None:
         self.rng = random.Random(seed)
         self.loss = loss
         self.now = 0.0
         self.tables = {host: JobTable(host) for host in hosts}
-        self.runs: dict[str, dict[Run, float]] = {host: {} for host in hosts}  # {host: {run: when it ends}}
-        self.began: list[Run] = []
-        self.cut: list[str] = []  # hosts that the others do not see, nor they them
-        self.seconds = 5.0  # that a command takes
+        self.runs: dict[str, dict[Run, float]] = {host: {} for host in hosts}  # {host: {run: its exit time}}
+        self.started: list[Run] = []
+        self.partitioned: list[str] = []  # the hosts on one side of a partition
+        self.duration_s = 5.0  # how long each command runs
 
     def submit(self, job: str, restarts: int = 0, num_cpus: float = 1.0) -> None:
         order = Order(job, job, "true", restarts=restarts, num_cpus=num_cpus, package=b"zip", submitted_s=self.now)
-        first = self.tables[ranked(job, self.tables)[0]]
-        first.merge([Record(order)])
-        while first.copies(job) < COPIES:
+        leader = self.tables[ranked(job, self.tables)[0]]
+        leader.merge([Record(order)])
+        while leader.copies(job) < COPIES:
             self.step()
 
-    def sees(self, one: str, other: str) -> bool:
-        return one == other or (one in self.cut) == (other in self.cut)
+    def can_reach(self, host: str, other: str) -> bool:
+        return host == other or (host in self.partitioned) == (other in self.partitioned)
 
     def step(self) -> None:
         self.now += 1.0
         for host in self.rng.sample(list(self.tables), len(self.tables)):
             if host in self.tables:
-                self.look(host)
+                self.step_host(host)
 
-    def look(self, host: str) -> None:
+    def step_host(self, host: str) -> None:
         table, runs = self.tables[host], self.runs[host]
-        for run in [run for run, end in runs.items() if end <= self.now]:
+        for run in [run for run, exit_s in runs.items() if exit_s <= self.now]:
             del runs[run]
             table.on_exited(run, 0, self.now)
+        # Reported loads lag behind, so a host may appear to have one CPU less than it has.
         members = {
-            one: Member({"CPU": 4.0 - len(self.runs[one]) - self.rng.randrange(2)}, {"CPU": 4.0})  # loads come late
-            for one in self.tables
-            if self.sees(host, one)
+            member: Member({"CPU": 4.0 - len(self.runs[member]) - self.rng.randrange(2)}, {"CPU": 4.0})
+            for member in self.tables
+            if self.can_reach(host, member)
         }
         actions = table.step(members, runs, self.now)
         for record in actions.start:
-            run = record.job_id, record.attempt
-            runs[run] = self.now + self.seconds
-            self.began.append(run)
+            run = record.run
+            runs[run] = self.now + self.duration_s
+            self.started.append(run)
             table.on_started(run, self.now)
         for run in [*actions.stop, *actions.kill]:
             if runs.pop(run, None) is not None:
                 table.on_exited(run, 143, self.now)
-        questions = table.probes(members) if self.now % 5 == 0 else {}
-        for other, records in (questions | actions.send).items():
+        probes = table.probes(members) if self.now % 5 == 0 else {}
+        for peer, records in (probes | actions.send).items():
             if self.rng.random() < self.loss:
                 continue
-            reply = self.tables[other].merge(records, host)
-            if self.rng.random() >= self.loss:  # else it is lost
-                table.on_reply(other, records, reply)
+            reply = self.tables[peer].merge(records, host)
+            if self.rng.random() >= self.loss:  # otherwise the reply is lost
+                table.on_reply(peer, records, reply)
 
     def kill(self, host: str) -> None:
-        """A host dies with all that runs there."""
+        """Kill a host, and with it all of its runs."""
         del self.tables[host], self.runs[host]
 
-    def forget(self, host: str) -> None:
-        """The process that has the records of a host is killed, with what it runs; another takes its place."""
+    def restart_manager(self, host: str) -> None:
+        """Replace a host's job manager with a new one that has no records and no runs."""
         self.tables[host], self.runs[host] = JobTable(host), {}
 
     def states(self, job: str) -> list[str]:
-        """Return what the hosts say that should know the job."""
+        """Return the job's state on each of its holders."""
         holders = ranked(job, self.tables)[:COPIES]
-        return [self.tables[one].records[job].state if job in self.tables[one].records else "" for one in holders]
+        return [self.tables[host].records[job].state if job in self.tables[host].records else "" for host in holders]
 
     def run_until(self, job: str, *states: str) -> None:
         for _ in range(300):
@@ -88,17 +89,17 @@ class Mesh:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_any_two_hosts_die_at_any_step_and_a_job_with_restarts_ends_well(seed: int) -> None:
-    for first in range(8):
+def test_a_job_with_restarts_succeeds_if_any_two_hosts_die_at_any_step(seed: int) -> None:
+    for first_death in range(8):
         mesh = Mesh(seed)
         mesh.submit("job", restarts=2)
-        for step in range(first + 3):
-            if step in (first, first + 2):
+        for step in range(first_death + 3):
+            if step in (first_death, first_death + 2):
                 mesh.kill(mesh.rng.choice(list(mesh.tables)))
             mesh.step()
         mesh.run_until("job", SUCCEEDED)
-        attempts = [attempt for _, attempt in mesh.began]
-        assert attempts == sorted(set(attempts)), "no attempt is made twice"
+        attempts = [attempt for _, attempt in mesh.started]
+        assert attempts == sorted(set(attempts)), "no attempt runs twice"
         assert len(attempts) <= 3
 
 
@@ -111,23 +112,23 @@ def test_without_restarts_a_job_runs_once_at_most(seed: int) -> None:
     for _ in range(2):
         mesh.kill(mesh.rng.choice(list(mesh.tables)))
     mesh.run_until("job", SUCCEEDED, FAILED)
-    assert len(mesh.began) <= 1
-    (record,) = {table.records["job"].why for table in mesh.tables.values() if "job" in table.records}
-    assert record in ("", "its host died")
+    assert len(mesh.started) <= 1
+    (reason,) = {table.records["job"].why for table in mesh.tables.values() if "job" in table.records}
+    assert reason in ("", "its host died")
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_host_that_comes_back_ends_its_older_attempt_and_all_agree(seed: int) -> None:
+def test_the_older_attempt_is_killed_when_its_isolated_host_rejoins(seed: int) -> None:
     mesh = Mesh(seed)
-    mesh.seconds = 1000.0
+    mesh.duration_s = 1000.0
     mesh.submit("job", restarts=1)
     mesh.run_until("job", RUNNING)
     (runner,) = [host for host, runs in mesh.runs.items() if runs]
-    mesh.cut = [runner]
+    mesh.partitioned = [runner]
     for _ in range(10):
         mesh.step()
-    assert sorted(mesh.began) == [("job", 0), ("job", 1)], "both run, as neither knows of the other"
-    mesh.cut = []
+    assert sorted(mesh.started) == [("job", 0), ("job", 1)], "both run, as neither knows of the other"
+    mesh.partitioned = []
     for _ in range(30):
         mesh.step()
     assert [run for runs in mesh.runs.values() for run in runs] == [("job", 1)]
@@ -135,15 +136,15 @@ def test_a_host_that_comes_back_ends_its_older_attempt_and_all_agree(seed: int) 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_cut_through_the_middle_leaves_one_run_after_it(seed: int) -> None:
-    """Both halves may start a job that had not begun: then they agree which of the two goes on."""
+def test_exactly_one_run_remains_after_a_partition_heals(seed: int) -> None:
+    """Both sides may start a pending job. Afterwards, they must agree on which run continues."""
     mesh = Mesh(seed)
-    mesh.seconds = 60.0
+    mesh.duration_s = 60.0
     mesh.submit("job", restarts=3)
-    mesh.cut = mesh.rng.sample(HOSTS, 2)
+    mesh.partitioned = mesh.rng.sample(HOSTS, 2)
     for _ in range(mesh.rng.randrange(1, 20)):
         mesh.step()
-    mesh.cut = []
+    mesh.partitioned = []
     for _ in range(25):
         mesh.step()
     assert sum(len(runs) for runs in mesh.runs.values()) == 1
@@ -151,40 +152,40 @@ def test_a_cut_through_the_middle_leaves_one_run_after_it(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_process_that_is_killed_with_its_records_gets_them_again(seed: int) -> None:
+def test_a_restarted_manager_gets_its_records_back_from_its_peers(seed: int) -> None:
     mesh = Mesh(seed)
     mesh.submit("job", restarts=1)
     mesh.run_until("job", RUNNING)
     (runner,) = [host for host, runs in mesh.runs.items() if runs]
-    mesh.forget(runner)
+    mesh.restart_manager(runner)
     mesh.run_until("job", SUCCEEDED)
-    assert mesh.began == [("job", 0), ("job", 1)]
+    assert mesh.started == [("job", 0), ("job", 1)]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_process_that_is_killed_as_it_starts_a_job_runs_no_attempt_again(seed: int) -> None:
+def test_no_attempt_runs_twice_if_the_manager_is_killed_while_starting_it(seed: int) -> None:
     mesh = Mesh(seed, loss=0.5)
     mesh.submit("job", restarts=1)
-    while not mesh.began:
+    while not mesh.started:
         mesh.step()
     (runner,) = [host for host, runs in mesh.runs.items() if runs]
-    mesh.forget(runner)  # maybe before it has said that the job runs
+    mesh.restart_manager(runner)  # possibly before it has replicated the RUNNING state
     mesh.run_until("job", SUCCEEDED)
-    assert mesh.began == [("job", 0), ("job", 1)]
+    assert mesh.started == [("job", 0), ("job", 1)]
 
 
-def test_stopped_deleted_and_impossible_jobs_say_why() -> None:
+def test_infeasible_and_running_jobs_can_be_stopped_and_then_deleted() -> None:
     mesh = Mesh(1, loss=0.0)
     mesh.submit("large", num_cpus=5)
     mesh.submit("long")
-    mesh.seconds = 1000.0
+    mesh.duration_s = 1000.0
     mesh.run_until("long", RUNNING)
     (record, *_) = [table.records["large"] for table in mesh.tables.values() if "large" in table.records]
     assert (record.state, record.why) == (PENDING, "it needs 5 CPUs, but no host has more than 4")
     for job in ("large", "long"):
         holder = mesh.tables[ranked(job, HOSTS)[2]]
         assert holder.lookup(job, delete=True) is not None
-        assert not holder.records[job].deleted, "it has not ended"
+        assert not holder.records[job].deleted, "an unfinished job cannot be deleted"
         holder.lookup(job, stop=True)
         mesh.run_until(job, STOPPED)
         assert not any(mesh.runs.values()) or job == "large"
@@ -196,7 +197,7 @@ def test_stopped_deleted_and_impossible_jobs_say_why() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_records_merge_to_the_same_in_any_order(seed: int) -> None:
+def test_merging_records_gives_the_same_result_in_any_order(seed: int) -> None:
     rng = random.Random(seed)
     order = Order("job", "job", "true")
     draw = rng.choice
@@ -227,7 +228,7 @@ def test_records_merge_to_the_same_in_any_order(seed: int) -> None:
 @pytest.mark.parametrize("hands_over", [True, False])
 def test_a_rolling_upgrade_uses_up_no_restart(seed: int, hands_over: bool) -> None:
     mesh = Mesh(seed)
-    mesh.seconds = 1e6
+    mesh.duration_s = 1e6
     mesh.submit("job", restarts=1)
     for number in range(4):
         mesh.run_until("job", RUNNING)
@@ -238,7 +239,7 @@ def test_a_rolling_upgrade_uses_up_no_restart(seed: int, hands_over: bool) -> No
             for _ in range(mesh.rng.randrange(10)):
                 mesh.step()
         mesh.kill(runner)
-        mesh.forget(f"new{number}")
+        mesh.restart_manager(f"new{number}")
         for table in mesh.tables.values():
             table.mark_leaving([runner])
         for _ in range(40):
@@ -248,8 +249,8 @@ def test_a_rolling_upgrade_uses_up_no_restart(seed: int, hands_over: bool) -> No
     assert (record.attempt, record.moved) == (4, 4)
 
 
-def alone(record: Record, *other_pythons: str) -> Record:
-    """Return what host b makes of a record, after host a has left."""
+def step_alone(record: Record, *other_pythons: str) -> Record:
+    """Return a record after one step of host b, which is alone because host a has left."""
     table = JobTable("b")
     table.merge([record])
     table.mark_leaving(["a"])
@@ -257,28 +258,28 @@ def alone(record: Record, *other_pythons: str) -> Record:
     return table.records["job"]
 
 
-def test_without_restarts_only_a_job_that_has_not_begun_moves() -> None:
-    chosen = Record(Order("job", "", "true"), node="a")
-    assert alone(chosen).state == PENDING
-    failed = alone(chosen.changed(started_s=1.0))
+def test_a_job_without_restarts_moves_only_if_it_has_not_started() -> None:
+    assigned = Record(Order("job", "", "true"), node="a")
+    assert step_alone(assigned).state == PENDING
+    failed = step_alone(assigned.changed(started_s=1.0))
     assert (failed.state, failed.why) == (FAILED, "its host left")
 
 
-def test_a_job_is_left_to_the_hosts_with_its_python_while_there_are_any() -> None:
+def test_only_hosts_with_the_jobs_python_version_lead_it_while_any_exist() -> None:
     record = Record(Order("job", "", "true", restarts=1, python="3.11"), node="a", started_s=1.0)
-    assert alone(record, "3.11") == record
-    assert alone(record, "3.12").attempt == 1
+    assert step_alone(record, "3.11") == record
+    assert step_alone(record, "3.12").attempt == 1
 
 
-def test_the_end_of_the_output_of_earlier_attempts_is_kept() -> None:
+def test_a_record_keeps_the_most_recent_output_of_earlier_attempts() -> None:
     record = Record(Order("job", "", "true", restarts=1))
     for letter in (b"x", b"y", b"z"):
-        record = alone(record.changed(node="a", started_s=1.0, output=letter * 40_000, written=40_000))
+        record = step_alone(record.changed(node="a", started_s=1.0, output=letter * 40_000, written=40_000))
     assert (record.output, record.written) == (b"", 0)
-    assert [one.output for one in record.earlier] == [b"", b"y" * 25_536, b"z" * 40_000]
+    assert [attempt.output for attempt in record.earlier] == [b"", b"y" * 25_536, b"z" * 40_000]
 
 
-def test_only_a_message_without_news_is_a_probe():
+def test_a_message_counts_as_a_probe_only_if_it_changes_nothing():
     mesh = Mesh(1, loss=0.0)
     mesh.submit("job")
     for _ in range(20):
@@ -302,15 +303,15 @@ def test_peers_that_share_only_finished_jobs_are_probed_in_turn(count):
         mesh.submit(f"job{number}", num_cpus=0)
     for _ in range(20):
         mesh.step()
-    me = ranked("running", hosts)[0]
-    table = mesh.tables[me]
-    peers = {one for job in table.records for one in ranked(job, hosts)[:COPIES]} - {me}
-    assert len(peers) > IDLE_PROBES
-    rounds = [table.probes(hosts) for _ in range(count // IDLE_PROBES)]
-    assert {len(probes) for probes in rounds} == {IDLE_PROBES}
+    leader = ranked("running", hosts)[0]
+    table = mesh.tables[leader]
+    peers = {host for job in table.records for host in ranked(job, hosts)[:COPIES]} - {leader}
+    assert len(peers) > IDLE_PROBES_MAX
+    rounds = [table.probes(hosts) for _ in range(count // IDLE_PROBES_MAX)]
+    assert {len(probes) for probes in rounds} == {IDLE_PROBES_MAX}
     assert set().union(*rounds) >= peers
 
-    mesh.seconds = 1000
+    mesh.duration_s = 1000
     mesh.submit("running")
     mesh.run_until("running", RUNNING)
     mesh.step()

@@ -1,4 +1,4 @@
-"""Jobs on real nodes: hosts and the submitter are killed, and the command runs on."""
+"""Jobs on real nodes: they survive the loss of their submitter and hosts, and their output arrives complete."""
 
 import json
 import os
@@ -23,22 +23,21 @@ from zmesh.util.state import list_jobs
 pytestmark = pytest.mark.slow
 
 
-def told(*words: str, code: int = 0) -> str:
-    """Run a command of zmesh, and return what it prints."""
-    done = subprocess.run([*ZMESH, *words], capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == code, done.stderr
-    return done.stdout
+def run_zmesh(*arguments: str, code: int = 0) -> str:
+    """Run the `zmesh` command, check its exit code, and return its output."""
+    result = subprocess.run([*ZMESH, *arguments], capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == code, result.stderr
+    return result.stdout
 
 
-def row_of(job: str, node: str) -> dict[str, Any]:
-    """Return what a node says of a job; {} if it finds none, as the host that it asks is dying."""
-    return next((row for row in json.loads(told("job", "list", "--json", "--node", node)) if row["id"] == job), {})
+def job_row(job: str, node: str) -> dict[str, Any]:
+    """Return a job's row in `zmesh job list`, or {} if it is missing because a holder is just dying."""
+    return next((row for row in json.loads(run_zmesh("job", "list", "--json", "--node", node)) if row["id"] == job), {})
 
 
 def members(node: str) -> list[dict[str, Any]]:
-    """Return what a node knows of the members."""
-    told: list[dict[str, Any]] = lifecycle.status(node)["members"]
-    return told
+    """Return a node's list of members."""
+    return lifecycle.status(node)["members"]
 
 
 def test_a_job_outlives_its_submitter_and_the_hosts_that_ran_and_led_it(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
@@ -47,63 +46,64 @@ def test_a_job_outlives_its_submitter_and_the_hosts_that_ran_and_led_it(nodes: N
         nodes.await_members(node, 4)
     log = tmp_path / "log"
     command = f"echo $ZMESH_NODE >> {log}; echo begun; while [ ! -e {tmp_path}/end ]; do sleep 0.1; done; exit 7"
-    job = told("job", "submit", "--node", "n0", "--restarts", "2", "--name", "long", "--", command).split()[-1]
+    job = run_zmesh("job", "submit", "--node", "n0", "--restarts", "2", "--name", "long", "--", command).split()[-1]
     for deaths in range(2):
-        assert until(lambda: log.exists() and len(log.read_text().split()) == deaths + 1)  # noqa: B023  # called at once
+        assert until(lambda: log.exists() and len(log.read_text().split()) == deaths + 1)  # noqa: B023  # called immediately
         runs_on = log.read_text().split()[-1]
         (node,) = [node for node in started if node.name == runs_on]
         os.kill(node.pid, signal.SIGKILL)
         started.remove(node)
-    asked = started[0].name
+    survivor = started[0].name
     assert until(lambda: len(log.read_text().split()) == 3)
-    assert until(lambda: row_of(job, asked).items() >= {"state": "RUNNING", "attempt": 2}.items())
+    assert until(lambda: job_row(job, survivor).items() >= {"state": "RUNNING", "attempt": 2}.items())
     (tmp_path / "end").touch()
-    assert told("job", "wait", job, "--node", asked, code=7) == ""
-    logs = told("job", "logs", job, "--node", started[1].name)
+    assert run_zmesh("job", "wait", job, "--node", survivor, code=7) == ""
+    logs = run_zmesh("job", "logs", job, "--node", started[1].name)
     assert logs.endswith("[zmesh: its host died; restarting the job]\nbegun\n")
-    assert until(lambda: [one["busy"] for one in members(asked) if one["state"] == "alive"] == [0, 0]), "they may go"
-    told("job", "delete", job, "--node", asked)
-    assert json.loads(told("job", "list", "--json", "--node", asked)) == []
+    # No host stays busy after the job has finished, so an autoscaler could remove them.
+    assert until(lambda: [member["busy"] for member in members(survivor) if member["state"] == "alive"] == [0, 0])
+    run_zmesh("job", "delete", job, "--node", survivor)
+    assert json.loads(run_zmesh("job", "list", "--json", "--node", survivor)) == []
 
 
-def test_a_job_is_told_that_its_host_leaves_and_goes_on_elsewhere(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+def test_a_job_gets_sigterm_and_moves_when_its_host_leaves(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
     started = {node.name: node for node in (nodes.start(), nodes.start())}
     nodes.await_members(started["n0"], 2)
     log = tmp_path / "log"
     command = f"trap 'sleep 0.5; echo saved | tee -a {log}; exit 1' TERM; echo $ZMESH_NODE >> {log}; sleep 600 & wait"
-    job = told("job", "submit", "--node", "n0", "--restarts", "1", "--", command).split()[-1]
-    assert until(lambda: log.exists() and row_of(job, "n0").get("state") == "RUNNING")
+    job = run_zmesh("job", "submit", "--node", "n0", "--restarts", "1", "--", command).split()[-1]
+    assert until(lambda: log.exists() and job_row(job, "n0").get("state") == "RUNNING")
     first = log.read_text().split()[0]
     assert lifecycle.stop(started.pop(first).name).notes == []
     (second,) = started
     assert until(lambda: log.read_text().split() == [first, "saved", second])
-    assert until(lambda: row_of(job, second).get("state") == "RUNNING")
-    assert "started again 1 time(s)" in told("job", "list", "--node", second)
+    assert until(lambda: job_row(job, second).get("state") == "RUNNING")
+    assert "started again 1 time(s)" in run_zmesh("job", "list", "--node", second)
     moved = "[zmesh: its host left; restarting the job]\n"
-    assert told("job", "logs", job, "--node", second) == f"saved\n{moved}"
+    assert run_zmesh("job", "logs", job, "--node", second) == f"saved\n{moved}"
     for stops in (1, 2):  # now it is the only host
         lifecycle.stop(second)
         lifecycle.start(second, {"num_cpus": 1, "store_bytes": 1 << 28})
-        assert until(lambda: row_of(job, second).items() >= {"state": "RUNNING", "attempt": stops + 1}.items())  # noqa: B023  # called at once
-    assert told("job", "logs", job, "--node", second).count(moved) == 3
+        assert until(lambda: job_row(job, second).items() >= {"state": "RUNNING", "attempt": stops + 1}.items())  # noqa: B023  # called immediately
+    assert run_zmesh("job", "logs", job, "--node", second).count(moved) == 3
 
 
-def test_run_follows_its_command_and_a_client_stops_and_asks(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
-    node = nodes.start(num_cpus=1)  # a program of the mesh must not hold the CPU that its tasks need
+def test_run_follows_its_command_and_the_client_submits_stops_and_deletes_jobs(nodes, tmp_path):  # noqa: F811
+    node = nodes.start(num_cpus=1)  # a job that connects to the mesh must release its CPU for its own tasks
     (tmp_path / "work").mkdir()
     (tmp_path / "work" / "note").write_text("it came along\n")
     options = ("--node", node.name, "--working-dir", str(tmp_path / "work"))
-    assert told("run", *options, "--", "cat note; exit 3", code=3) == "it came along\n"
+    assert run_zmesh("run", *options, "--", "cat note; exit 3", code=3) == "it came along\n"
     program = "import zmesh; print(zmesh.get(zmesh.remote(abs).remote(-5)))"
-    assert told("run", "--node", node.name, "--", sys.executable, "-c", program).split() == ["5"]
-    assert told("run", "--node", node.name, "--", *ZMESH, "map", "echo", ":::", "6").split() == ["6"]
-    words = [*ZMESH, "run", "--node", node.name, "--", "echo begun; sleep 600"]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as running:
-        assert running.stdout is not None
-        assert running.stdout.readline() == "begun\n"
-        running.terminate()
-        running.terminate()  # as `timeout` does
-        assert running.wait(60) == 128 + signal.SIGTERM
+    assert run_zmesh("run", "--node", node.name, "--", sys.executable, "-c", program).split() == ["5"]
+    assert run_zmesh("run", "--node", node.name, "--", *ZMESH, "map", "echo", ":::", "6").split() == ["6"]
+    command = [*ZMESH, "run", "--node", node.name, "--", "echo begun; sleep 600"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == "begun\n"
+        process.terminate()
+        process.terminate()  # the `timeout` command sends SIGTERM twice
+        assert process.wait(60) == 128 + signal.SIGTERM
     zmesh.init(node.name)
     client = JobSubmissionClient()
     assert client.list_jobs()[-1].status == JobStatus.STOPPED
@@ -123,8 +123,8 @@ def test_run_follows_its_command_and_a_client_stops_and_asks(nodes: Nodes, tmp_p
         client.delete_job(job)
     assert client.stop_job(job)
     assert until(lambda: client.get_job_status(job).is_terminal())
-    told_of = client.get_job_info(job)
-    assert (told_of.status, told_of.entrypoint) == (JobStatus.STOPPED, "echo $A; sleep 600")
+    details = client.get_job_info(job)
+    assert (details.status, details.entrypoint) == (JobStatus.STOPPED, "echo $A; sleep 600")
     assert until(lambda: [row["state"] for row in list_jobs([("id", "=", "mine")])] == ["STOPPED"])
     assert client.delete_job(job)
     assert len(client.list_jobs()) == 4
@@ -132,19 +132,19 @@ def test_run_follows_its_command_and_a_client_stops_and_asks(nodes: Nodes, tmp_p
     assert until(lambda: "no host has more than 1" in client.get_job_info(large).message)
 
 
-def test_run_keeps_stderr_out_of_a_pipeline(nodes: Nodes) -> None:  # noqa: F811
+def test_run_keeps_stdout_and_stderr_separate(nodes: Nodes) -> None:  # noqa: F811
     node = nodes.start().name
     command = "echo early >&2; seq 200000; for n in 1 2 3; do echo e$n > /dev/stderr; echo o$n; done; exit 3"
-    done = subprocess.run([*ZMESH, "run", "--node", node, command], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 3
-    assert done.stdout.split() == [*map(str, range(1, 200001)), "o1", "o2", "o3"]
-    announcement, *errors = done.stderr.splitlines()
+    result = subprocess.run([*ZMESH, "run", "--node", node, command], capture_output=True, text=True, timeout=120)
+    assert result.returncode == 3
+    assert result.stdout.split() == [*map(str, range(1, 200001)), "o1", "o2", "o3"]
+    announcement, *errors = result.stderr.splitlines()
     assert errors == ["early", "e1", "e2", "e3"]
-    log = told("job", "logs", announcement.split()[3].rstrip(";"), "--node", node)
-    assert len(log) == len(done.stdout) + len("early e1 e2 e3 ")
+    log = run_zmesh("job", "logs", announcement.split()[3].rstrip(";"), "--node", node)
+    assert len(log) == len(result.stdout) + len("early e1 e2 e3 ")
 
 
-def test_run_keeps_the_order_of_streams_that_go_to_one_place(nodes: Nodes) -> None:  # noqa: F811
+def test_run_keeps_the_order_of_stdout_and_stderr_if_they_share_a_pipe(nodes: Nodes) -> None:  # noqa: F811
     command = [*ZMESH, "run", "--node", nodes.start().name, "echo 1 >&2; echo 2; echo 3 >&2; echo 4"]
     output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True, timeout=120)
     assert output.splitlines()[1:] == ["1", "2", "3", "4"]
@@ -155,7 +155,7 @@ def test_a_job_resumes_by_itself_after_a_reboot_and_its_old_files_are_removed(no
     node, starts, files = nodes.start(), tmp_path / "starts", tmp_path / "files"
     files.mkdir()
     (files / "job.sh").write_text(f"touch made; pwd >> {starts}; sleep 600")
-    told("job", "submit", "--node", "n0", "--restarts", "1", "--working-dir", str(files), "--", "sh job.sh")
+    run_zmesh("job", "submit", "--node", "n0", "--restarts", "1", "--working-dir", str(files), "--", "sh job.sh")
     until(lambda: starts.exists() and starts.read_text())
     processes = [node.pid, *(worker["pid"] for worker in lifecycle.status("n0")["workers"] if worker["pid"])]
     os.kill(node.pid, signal.SIGKILL)
@@ -171,13 +171,13 @@ def test_large_logs_are_kept_whole_and_their_directory_is_recreated(nodes, tmp_p
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     nodes.start()
     size, command = 70 << 20, f"head -c {70 << 20} /dev/zero"
-    assert len(told("run", "--node", "n0", "--", command)) == size
+    assert len(run_zmesh("run", "--node", "n0", "--", command)) == size
     (logs,) = tmp_path.glob("zmesh-job-logs-*")
     shutil.rmtree(logs)
-    job = told("job", "submit", "--node", "n0", "--", command).split()[-1]
-    told("job", "wait", job, "--node", "n0")
-    assert len(told("job", "logs", job, "--node", "n0")) == size
-    (logs / f"{job}.0@0").unlink()  # as rotation does
-    notice, _, rest = told("job", "logs", job, "--node", "n0").partition("\n")
+    job = run_zmesh("job", "submit", "--node", "n0", "--", command).split()[-1]
+    run_zmesh("job", "wait", job, "--node", "n0")
+    assert len(run_zmesh("job", "logs", job, "--node", "n0")) == size
+    (logs / f"{job}.0@0").unlink()  # as log rotation would
+    notice, _, rest = run_zmesh("job", "logs", job, "--node", "n0").partition("\n")
     assert notice[:100] == f"[zmesh: {size - len(rest):,} bytes of output are lost]"
     assert 32 << 20 <= len(rest) == sum(file.stat().st_size for file in logs.iterdir())

@@ -1,4 +1,4 @@
-"""What a job manager leaves in files: the output of jobs, and their records."""
+"""The files of a job manager: logs, job directories, and the saved records from which it resumes."""
 
 import os
 import pathlib
@@ -14,26 +14,26 @@ from zmesh._jobs import job_table, log_directory, record_files, streams
 from zmesh._jobs.job_table import JobTable, Member, SyncReply
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
 from zmesh._jobs.manager import JobManager
-from zmesh._jobs.record import Order, Record
+from zmesh._jobs.record import CANCELLED, EXITED, LOST, Order, Record
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._options import job_directories
 
 
-def test_the_output_of_a_manager_that_was_killed_is_removed(
+def test_the_log_directory_of_a_killed_manager_is_removed(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    (first, lock), (second, other) = create_log_directory(), create_log_directory()
+    (first, first_lock), (second, second_lock) = create_log_directory(), create_log_directory()
     os.utime(first, (0, 0))
     os.utime(second, (0, 0))
-    os.close(lock)  # as the end of its process does
-    third, last = create_log_directory()
+    os.close(first_lock)  # as if its process had exited
+    third, third_lock = create_log_directory()
     assert sorted(map(str, tmp_path.iterdir())) == sorted([second, third])
-    os.close(other)
-    os.close(last)
+    os.close(second_lock)
+    os.close(third_lock)
 
 
-def test_the_next_manager_of_a_host_goes_on_with_the_jobs_of_one_that_was_killed(tmp_path: pathlib.Path) -> None:
+def test_a_restarted_manager_resumes_jobs_from_the_saved_records(tmp_path: pathlib.Path) -> None:
     first, alone = JobTable("a"), {"a": Member({"CPU": 1.0}, {"CPU": 1.0})}
     files = RecordFiles(str(tmp_path / "node"))
     first.merge([Record(Order("job", "", "true", restarts=1, package=b"zip"))])
@@ -85,10 +85,10 @@ def test_a_log_directory_that_was_replaced_by_a_link_is_not_used(tmp_path, monke
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_log_keeps_its_end_through_rotation_and_deletion(tmp_path, monkeypatch, seed):
+def test_the_latest_output_stays_readable_through_log_rotation_and_deletion(tmp_path, monkeypatch, seed):
     rng, log, written = random.Random(seed), str(tmp_path / "logs/job.0"), []
 
-    def chunks(pipes, ended):
+    def chunks(pipes, pidfd):
         for _ in range(200):
             if rng.random() < 0.03:
                 shutil.rmtree(tmp_path / "logs", ignore_errors=True)
@@ -116,13 +116,15 @@ STARTED = Record(Order("job", "", "true"), node="b", started_s=1.0)
 
 @pytest.mark.parametrize(
     ("has_peers", "days", "expected"),
-    [(True, 1, [[""], ["lost"]]), (True, 8, [["stopped"], ["stopped"]]), (False, 8, [["lost"], ["lost"]])],
+    [(True, 1, [[""], [LOST]]), (True, 8, [[CANCELLED], [CANCELLED]]), (False, 8, [[LOST], [LOST]])],
 )
-def test_a_host_that_restarts_alone_defers_to_its_former_peers(tmp_path, has_peers, days, expected):
+def test_a_host_that_restarts_alone_waits_for_its_former_peers_before_failing_a_job(
+    tmp_path, has_peers, days, expected
+):
     files, now = RecordFiles(str(tmp_path / "node")), time.time() + days * 86400
     files.save({"job": STARTED})
-    files.note_peers(0.0, has_peers=True)
-    files.note_peers(0.0, has_peers=has_peers)
+    files.save_peers_seen(0.0, has_peers=True)
+    files.save_peers_seen(0.0, has_peers=has_peers)
     table = JobTable("a")
     table.restore(files.load(), now, files.peers_seen_s())
     for seconds, outcomes in zip((10, 310), expected, strict=True):
@@ -133,25 +135,25 @@ def test_a_host_that_restarts_alone_defers_to_its_former_peers(tmp_path, has_pee
 
 def test_an_expired_job_is_listed_without_affecting_a_run_on_another_host():
     table = JobTable("a")
-    table.restore([STARTED], job_table.KEPT_S, 0.0)
+    table.restore([STARTED], job_table.RETENTION_S, 0.0)
     assert "not resumed" in table.records["expired-job"].why
     assert table.merge([STARTED], "b").newer == []
     assert table.records["job"] == STARTED
 
 
 def test_a_finished_job_is_not_revived_after_its_record_was_evicted(monkeypatch):
-    monkeypatch.setattr(job_table, "KEPT_MAX", 0)
+    monkeypatch.setattr(job_table, "RECORDS_MAX", 0)
     table = JobTable("a")
-    table.merge([STARTED.changed(over="ended", ended_s=2.0)])
+    table.merge([STARTED.changed(over=EXITED, ended_s=2.0)])
     table.step(ALONE, [], 3.0)
     assert table.records == {}
-    assert [record.over for record in table.merge([STARTED], "b").newer] == ["ended"]
-    table.step(ALONE, [], 3.0 + job_table.KEPT_S)
+    assert [record.over for record in table.merge([STARTED], "b").newer] == [EXITED]
+    table.step(ALONE, [], 3.0 + job_table.RETENTION_S)
     assert table.merge([STARTED], "b").newer == []
 
 
-def test_a_job_whose_end_cannot_be_saved_is_not_resumed(tmp_path):
-    files, ended = RecordFiles(str(tmp_path / "node")), STARTED.changed(over="ended")
+def test_a_finished_job_is_not_resumed_if_its_final_record_cannot_be_saved(tmp_path):
+    files, ended = RecordFiles(str(tmp_path / "node")), STARTED.changed(over=EXITED)
     files.save({"job": STARTED})
     with mock.patch.object(record_files.Store, "save", side_effect=OSError("disk quota exceeded")):
         files.save({"job": ended})
@@ -168,7 +170,7 @@ def test_an_inaccessible_state_directory_has_no_records(tmp_path):
 
 def test_only_the_client_that_follows_a_job_discards_its_output(tmp_path, monkeypatch):
     monkeypatch.setattr(streams, "SEGMENT_BYTES", 1)
-    manager = mock.Mock(_log=lambda run: str(tmp_path / "log"))
+    manager = mock.Mock(_log_path=lambda run: str(tmp_path / "log"))
     for offset in range(4):
         (tmp_path / f"log@{offset}").write_text(str(offset))
     assert [JobManager.read(manager, ("job", 0), offset) for offset in (3, 0)] == [b"3", b"0"]

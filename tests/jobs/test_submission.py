@@ -1,4 +1,4 @@
-"""Ray's addresses and arguments work without the stand-in."""
+"""JobSubmissionClient accepts Ray's addresses and arguments, also outside `zmesh as-ray`."""
 
 from unittest.mock import Mock
 
@@ -13,7 +13,7 @@ from zmesh.job_submission import JobSubmissionClient
 
 
 @pytest.mark.slow
-def test_a_url_stands_for_the_node_of_its_host(caplog):
+def test_an_http_address_connects_to_the_node_on_that_host(caplog):
     node = lifecycle.start("submission", {"num_cpus": 1, "port": free_ports()})
     url = f"http://{node.address}"
     try:

@@ -1,4 +1,4 @@
-"""Jobs in a mesh with a host that is alive, but cannot run them properly."""
+"""Jobs in a mesh with a host that is alive but broken, outdated or out of sync."""
 
 import math
 import os
@@ -33,7 +33,7 @@ def start_broken(nodes, marker, defect):
 
 
 @pytest.mark.slow
-def test_a_host_that_cannot_start_its_supervisor_blocks_no_move(tmp_path_factory):
+def test_a_host_that_cannot_start_its_supervisor_does_not_block_actor_failover(tmp_path_factory):
     folder = tmp_path_factory.mktemp("three")
     with nodes_in(folder) as nodes:
         healthy, creator = nodes.start(resources={"disk": 1}), nodes.start(resources={"disk": 1})
@@ -49,7 +49,7 @@ def test_a_host_that_cannot_start_its_supervisor_blocks_no_move(tmp_path_factory
 
 @pytest.mark.slow
 @pytest.mark.parametrize("defect", DEFECTS)
-def test_a_host_that_cannot_start_its_manager_blocks_no_job(defect, tmp_path_factory):
+def test_a_host_that_cannot_start_its_job_manager_does_not_block_jobs(defect, tmp_path_factory):
     folder = tmp_path_factory.mktemp("two")
     marker = folder / "broken"
     with nodes_in(folder) as nodes:
@@ -57,16 +57,16 @@ def test_a_host_that_cannot_start_its_manager_blocks_no_job(defect, tmp_path_fac
         broken = start_broken(nodes, marker, defect)
         with zmesh.init(healthy.name):
             jobs = Jobs()
-            ids = {ranked(f"job{n}", [healthy.id, broken.id])[0]: f"job{n}" for n in range(50)}
-            jobs.submit("true", job_id=ids[healthy.id], resources={"scanner": 1})
-            jobs.submit("true", job_id=ids[broken.id])
-            until(lambda: jobs.find(ids[broken.id]).state == "SUCCEEDED")
-            until(lambda: f"{broken.id} cannot start a job manager" in jobs.find(ids[healthy.id]).why)
+            job_led_by = {ranked(f"job{n}", [healthy.id, broken.id])[0]: f"job{n}" for n in range(50)}
+            jobs.submit("true", job_id=job_led_by[healthy.id], resources={"scanner": 1})
+            jobs.submit("true", job_id=job_led_by[broken.id])
+            until(lambda: jobs.find(job_led_by[broken.id]).state == "SUCCEEDED")
+            until(lambda: f"{broken.id} cannot start a job manager" in jobs.find(job_led_by[healthy.id]).why)
             marker.unlink()
-            until(lambda: jobs.find(ids[healthy.id]).state == "SUCCEEDED")
+            until(lambda: jobs.find(job_led_by[healthy.id]).state == "SUCCEEDED")
 
 
-def test_an_environment_that_an_older_host_would_ignore_is_refused(monkeypatch):
+def test_a_runtime_env_that_an_older_host_would_ignore_is_rejected(monkeypatch):
     member = {"state": "alive", "total": {"CPU": 1}, "version": "0.2.0", "address": "old:27700"}
     monkeypatch.setattr(environment.internal, "node_status", lambda: {"members": [member]})
     environment.check_supported({"env_vars": {"A": "1"}})
@@ -74,7 +74,7 @@ def test_an_environment_that_an_older_host_would_ignore_is_refused(monkeypatch):
         environment.check_supported({"pip": ["numpy"]})
 
 
-def test_an_outdated_script_is_reported_among_too_many_others(tmp_path):
+def test_an_outdated_script_is_reported_even_if_not_all_checksums_fit(tmp_path):
     for number in range(900):
         (tmp_path / f"{number:080}.py").touch()
     (tmp_path / "run.sh").write_text("new")

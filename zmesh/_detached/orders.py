@@ -1,4 +1,4 @@
-"""Packs the order for a detached actor together with the objects that it needs, without deserializing user code."""
+"""Packs a detached actor's creation request, or *order*, with the objects that it needs. Unpickles no user code."""
 
 import pickle
 from typing import Any
@@ -10,35 +10,36 @@ from zmesh._runtime.session.session import Session
 from zmesh._wire.messages import INLINE, STORED
 from zmesh.exceptions import ConfigError
 
-NESTED_TIMEOUT_S = 1.0  # nested refs that have no value by then are not copied
+NESTED_TIMEOUT_S = 1.0  # how long to wait for the values of nested refs; those still pending are not copied
 
 Refs = list[ObjectRef[Any]]
 
 
 def pack(session: Session, order: dict[str, Any], deps: Refs, held: Refs) -> tuple[bytes, list[bytes]]:
-    """Return a package with the arguments of `Owner.make`, and the IDs of the refs that its holders must keep.
+    """Return a package with the arguments of `Owner.make`, and the IDs of the objects that its holders must pin.
 
-    Those include the objects that it copies, because the refs inside them live only as long as the originals.
+    The holders also pin the objects that were copied into the package. A copied value may contain further refs, which
+    stay valid only as long as the original object exists.
 
     Raises:
         MeshError: The arguments and files are too large, or lost.
     """
-    files = [package[1] for package in packages_in(order["spec"]["options"])]
-    required = {ref.binary(): ref._entry for ref in (*deps, *(ref for ref in held if ref.binary() in files))}
+    file_ids = [package[1] for package in packages_in(order["spec"]["options"])]
+    required = {ref.binary(): ref._entry for ref in (*deps, *(ref for ref in held if ref.binary() in file_ids))}
     nested = {ref.binary(): ref._entry for ref in held if ref.binary() not in required}
     for entries, timeout in (required, None), (nested, NESTED_TIMEOUT_S):
         if entries:
             session.wait(list(entries.values()), len(entries), timeout)
-    values, room = {}, ORDER_BYTES_MAX
+    values, remaining_bytes = {}, ORDER_BYTES_MAX
     for oid, entry in (required | nested).items():
         size = entry.value[1] if entry.status == STORED else len(entry.value) if entry.status == INLINE else 0
-        if oid in required and size > room:
+        if oid in required and size > remaining_bytes:
             raise ConfigError(f"its arguments and files are larger than {ORDER_BYTES_MAX >> 20} MiB")
-        if oid in required or 0 < size <= room:  # an actor handle has no value
+        if oid in required or 0 < size <= remaining_bytes:  # an actor handle has no value
             values[oid] = session.values.export(entry)
-            room -= size
+            remaining_bytes -= size
     package = pickle.dumps((pickle.dumps(order), [ref.binary() for ref in deps], values))
-    return package, [oid for oid in required | nested if oid not in files]
+    return package, [oid for oid in required | nested if oid not in file_ids]
 
 
 def unpack(session: Session, package: bytes) -> tuple[dict[str, Any], Refs, Refs]:

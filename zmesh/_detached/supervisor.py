@@ -1,7 +1,7 @@
 """The supervisor actor, which replicates records on one host, and recreates the actors and groups assigned to it.
 
-It is to them what the job manager is to jobs. It is a separate actor because the job managers of earlier releases would
-run its records as commands.
+It corresponds to the job manager, but is a separate actor because the job managers of earlier releases would run its
+records as commands.
 """
 
 import contextlib
@@ -22,10 +22,10 @@ from zmesh._core.shapes import group_of
 from zmesh._detached import orders
 from zmesh._detached.records import Records, record_id, record_name, supervisor_name
 from zmesh._detached.table import ACTOR, GROUP, DetachedTable, restarts_left
-from zmesh._jobs.job_table import Member, Run, SyncReply
+from zmesh._jobs.job_table import Member, SyncReply
 from zmesh._jobs.manager import BUSY_INTERVAL_S, HANDOVER_TIMEOUT_S, MIN_INTERVAL_S, POLL_INTERVAL_S
 from zmesh._jobs.peers import Peers
-from zmesh._jobs.record import COPIES, RUNNING, Order, Record
+from zmesh._jobs.record import COPIES, RUNNING, Order, Record, Run
 from zmesh._jobs.runner import NoStore
 from zmesh._runtime.session.detached import can_supervise, suitable_hosts
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -39,7 +39,7 @@ from zmesh.runtime_context import get_runtime_context
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 COPY_TIMEOUT_S = 20.0  # how long to wait for other hosts to start their supervisors and store a record
-START_TIMEOUT_S = 30.0  # how long to retry, for example while the previous instance still has the name
+START_TIMEOUT_S = 30.0  # how long to retry a start, for example while the previous instance still has the name
 GROUP_REMOVED = "ActorPlacementGroupRemovedError"
 
 _log = logging.getLogger("zmesh.detached")
@@ -47,7 +47,13 @@ _log = logging.getLogger("zmesh.detached")
 
 @dataclass(slots=True)
 class _Instance:
-    """An actor, with a ref that holds its handle, or a group of this node. It is neither while it is starting."""
+    """An actor or placement group that this node manages. All fields are empty while it is starting.
+
+    Attributes:
+        actor: The actor's state in the core.
+        ref: A reference that keeps the actor's handle alive.
+        group: The ID of the placement group.
+    """
 
     actor: Actor | None = None
     ref: ObjectRef[Any] | None = None
@@ -58,27 +64,27 @@ class Supervisor:
     """The supervisor actor. A background thread steps the table; one lock guards all state."""
 
     def __init__(self) -> None:
-        _system.set_oom_score(0)  # as for owners
+        _system.set_oom_score(0)  # do not be the OOM killer's first choice, which workers normally are
         self._session = current()
         self._core = self._session.core
-        self._core.actors.relocate = None  # it must see the end of each instance
+        self._core.actors.relocate = None  # observe each instance's death, instead of following it to its successor
         self._me: str = get_runtime_context().get_node_id()
         self._table = DetachedTable(self._me, self._suitable)
         self._changed = threading.Condition()
         self._peers = Peers(self._me, self._table, self._changed, ensure_supervisor, self._wake)
         self._members: dict[str, Member] = {}
         self._instances: dict[Run, _Instance] = {}
-        self._nested: dict[str, list[ObjectRef[Any]]] = {}  # {record: the refs among its arguments}
-        self._news = self._has_news_for_others = self._has_handed_over = False
-        threading.Thread(target=self._serve, daemon=True).start()
+        self._pinned: dict[str, list[ObjectRef[Any]]] = {}  # pins the objects in each record's arguments
+        self._is_step_requested = self._has_unacknowledged_updates = self._has_handed_over = False
+        threading.Thread(target=self._step_forever, daemon=True).start()
 
     # Remote methods. Supervisors and programs of different releases call them.
 
-    def add(self, one: bytes, order: dict[str, Any], deps: orders.Refs, held: orders.Refs) -> str:
+    def add(self, instance_id: bytes, order: dict[str, Any], deps: orders.Refs, held: orders.Refs) -> str:
         """Replicate a new actor or group of this node. Return "", or why that is impossible."""
-        if all(order.get("there", ())):
-            return self._add(one, order, deps, held)
-        threading.Thread(target=self._add, args=(one, order, deps, held), daemon=True).start()  # arguments are pending
+        if all(order.get("there", ())):  # all arguments are ready
+            return self._add(instance_id, order, deps, held)
+        threading.Thread(target=self._add, args=(instance_id, order, deps, held), daemon=True).start()
         return ""
 
     def merge(self, records: list[Record], sender: str) -> SyncReply:
@@ -88,10 +94,10 @@ class Supervisor:
                 self._wake()
             return self._table.merge(records, sender)
 
-    def request(self, wanted: str, *, stop: bool = False) -> list[Record]:
+    def request(self, id_or_name: str, *, stop: bool = False) -> list[Record]:
         """Look up records; see `DetachedTable.request`."""
         with self._changed:
-            if records := self._table.request(wanted, time.time(), stop=stop):
+            if records := self._table.request(id_or_name, time.time(), stop=stop):
                 self._wake()
             return records
 
@@ -109,46 +115,48 @@ class Supervisor:
                         self._core.actors.drain(instance.actor, seconds)
             self._wake()
             self._changed.wait_for(lambda: not self._core.actors.draining, seconds)
-            live = [key for key, record in self._table.records.items() if not record.over]
+            live = [key for key, record in self._table.records.items() if not record.is_finished]
             self._changed.wait_for(lambda: all(self._has_copies(key, 2) for key in live), COPY_TIMEOUT_S)
-            self._changed.wait_for(lambda: not self._has_news_for_others, HANDOVER_TIMEOUT_S)
+            self._changed.wait_for(lambda: not self._has_unacknowledged_updates, HANDOVER_TIMEOUT_S)
 
     def __zmesh_restore__(self, state: None) -> None:
-        """Do nothing, because its peers send it the records."""
+        """Do nothing, because a restarted supervisor gets its records from its peers."""
 
-    # Records.
+    # Replication.
 
-    def _add(self, one: bytes, order: dict[str, Any], deps: orders.Refs, held: orders.Refs) -> str:
-        key, name, now = record_id(one), record_name(order["called"]), time.time()
+    def _add(self, instance_id: bytes, order: dict[str, Any], deps: orders.Refs, held: orders.Refs) -> str:
+        key, name, now = record_id(instance_id), record_name(order["called"]), time.time()
         if "group" in order:
-            instance = _Instance(group=one)
-            fixed = Order(key, name, GROUP, INT32_MAX, 0, package=pickle.dumps(order), submitted_s=now)
+            instance = _Instance(group=instance_id)
+            job_order = Order(key, name, GROUP, INT32_MAX, 0, package=pickle.dumps(order), submitted_s=now)
         else:
             try:
                 package, nested = orders.pack(self._session, order, deps, held)
             except MeshError as error:
                 _log.warning("the detached actor %r cannot move to another node: %s", order["called"][1], error)
                 return str(error)
-            instance = self._watch(self._hold(one))
+            instance = self._watch_actor(self._pin(instance_id))
             restarts = order["spec"]["max_retries"] if order["spec"]["max_retries"] > 0 else INT32_MAX
             metadata = {"shapes": json.dumps(order["shapes"]), "nested": " ".join(oid.hex() for oid in nested)}
             home = order.get("home", "")
-            fixed = Order(key, name, ACTOR, restarts, 0, package=package, home=home, metadata=metadata, submitted_s=now)
+            job_order = Order(
+                key, name, ACTOR, restarts, 0, package=package, home=home, metadata=metadata, submitted_s=now
+            )
         with self._changed:
             if key not in self._table.records:
-                output = b"" if instance.group else one
-                self._table.merge([Record(fixed, node=self._me, state=RUNNING, started_s=now, output=output)])
-                self._instances[key, 0] = instance
+                output = b"" if instance.group else instance_id
+                self._table.merge([Record(job_order, node=self._me, state=RUNNING, started_s=now, output=output)])
+                self._instances[Run(key, 0)] = instance
             self._step()
             self._wake()
             self._changed.wait_for(lambda: self._has_copies(key, COPIES), COPY_TIMEOUT_S)
-            self._changed.wait_for(lambda: not self._has_news_for_others, HANDOVER_TIMEOUT_S)
+            self._changed.wait_for(lambda: not self._has_unacknowledged_updates, HANDOVER_TIMEOUT_S)
         return ""
 
     def _has_copies(self, key: str, count: int) -> bool:
         return self._table.copies(key) >= min(count, len(self._members.keys() - self._peers.unusable()))
 
-    def _hold(self, oid: bytes) -> ObjectRef[Any]:
+    def _pin(self, oid: bytes) -> ObjectRef[Any]:
         with self._session.reactor.turn():
             return ObjectRef(self._core.nested.claim_by_id(oid)[0], self._session)
 
@@ -159,14 +167,14 @@ class Supervisor:
     # The background thread.
 
     def _wake(self) -> None:
-        self._news = True
+        self._is_step_requested = True
         self._changed.notify_all()
 
-    def _serve(self) -> None:
+    def _step_forever(self) -> None:
         pause_s = MIN_INTERVAL_S
         while True:
             with self._changed:
-                self._news = False
+                self._is_step_requested = False
                 try:
                     self._step()
                 except MeshError as error:  # the node is busy or shutting down
@@ -175,41 +183,41 @@ class Supervisor:
                     _log.exception("unexpected error in the supervisor; retrying shortly")
                 is_busy = self._peers.is_busy or self._has_handed_over
                 pause_s = min(2 * pause_s, BUSY_INTERVAL_S if is_busy else POLL_INTERVAL_S)
-                if self._changed.wait_for(lambda: self._news, pause_s):
+                if self._changed.wait_for(lambda: self._is_step_requested, pause_s):
                     pause_s = MIN_INTERVAL_S
 
     def _step(self) -> None:
         self._members = self._peers.members(can_supervise)
         self._peers.receive()
-        self._resume()
+        self._adopt_running()
         has_groups = any(instance.group for instance in self._instances.values())
         groups = self._session.status()["placement_groups"] if has_groups else {}
         now = time.time()
         for run, instance in list(self._instances.items()):
             if instance.actor is not None:
-                self._follow_actor(run, instance.actor, now)
+                self._poll_actor(run, instance.actor, now)
             elif instance.group:
-                self._follow_group(run, groups.get(instance.group.hex()), now)
+                self._poll_group(run, groups.get(instance.group.hex()), now)
         actions = self._table.step(self._members, self._instances, now, unusable=self._peers.unusable())
         for run in actions.stop:
-            self._end(self._instances[run], superseded=False)
+            self._terminate(self._instances[run], superseded=False)
         for run in actions.kill:
-            self._end(self._instances.pop(run), superseded=True)
+            self._terminate(self._instances.pop(run), superseded=True)
         for record in actions.start:
-            self._instances[record.job_id, record.attempt] = _Instance()
+            self._instances[record.run] = _Instance()
             threading.Thread(target=self._start, args=(record,), daemon=True).start()
-        self._nested = {
-            key: self._nested.get(key) or [self._hold(bytes.fromhex(oid)) for oid in nested.split()]
+        self._pinned = {
+            key: self._pinned.get(key) or [self._pin(bytes.fromhex(oid)) for oid in nested.split()]
             for key, record in self._table.records.items()
-            if not record.over and (nested := record.order.metadata.get("nested"))
+            if not record.is_finished and (nested := record.order.metadata.get("nested"))
         }
-        self._has_news_for_others = bool(actions.send)
+        self._has_unacknowledged_updates = bool(actions.send)
         self._peers.send(actions.send, self._members, now)
         self._changed.notify_all()
 
     # Instances.
 
-    def _follow_actor(self, run: Run, actor: Actor, now: float) -> None:
+    def _poll_actor(self, run: Run, actor: Actor, now: float) -> None:
         with self._session.reactor.lock:
             version, failure = actor.version, actor.failure
         if failure is None:
@@ -218,42 +226,42 @@ class Supervisor:
         why = failure[1][1].split(" is dead: ", 1)[-1] if failure[0] == ERROR else "an argument of its __init__ failed"
         if why == OWNER_EXITED:  # the next step of the table restarts it
             del self._instances[run]
-        elif failure[0] == ERROR and failure[1][0] == GROUP_REMOVED and _group_of(self._table.records.get(run[0])):
-            self._ended(run, SUPERSEDED, now)  # the group may only be out of reach, which `_start` finds out
+        elif failure[0] == ERROR and failure[1][0] == GROUP_REMOVED and _group_of(self._table.records.get(run.job_id)):
+            self._on_ended(run, SUPERSEDED, now)  # the group may only be unreachable; `_start` checks that
         else:
-            self._ended(run, why, now)
+            self._on_ended(run, why, now)
 
-    def _follow_group(self, run: Run, row: dict[str, Any] | None, now: float) -> None:
+    def _poll_group(self, run: Run, row: dict[str, Any] | None, now: float) -> None:
         if row is None or row["state"] == "REMOVED":
-            self._ended(run, row["why"] if row else "it was removed", now)
+            self._on_ended(run, row["why"] if row else "it was removed", now)
         else:
             # Each node is listed once, because the outputs of earlier attempts are kept only up to 64 KiB.
-            places: dict[str, list[int]] = {}
+            placement: dict[str, list[int]] = {}
             for index, node in row["bundles_to_node_id"].items():
-                places.setdefault(node, []).append(index)
-            if any(places):
-                self._update(run, json.dumps(places, separators=(",", ":")).encode(), 0)
+                placement.setdefault(node, []).append(index)
+            if any(placement):
+                self._update(run, json.dumps(placement, separators=(",", ":")).encode(), 0)
 
     def _update(self, run: Run, output: bytes, written: int) -> None:
-        record = self._table.records.get(run[0])
+        record = self._table.records.get(run.job_id)
         if record is not None and (record.output, record.written) != (output, written):
             self._table.on_output(run, output, written)
 
-    def _ended(self, run: Run, why: str, now: float) -> None:
+    def _on_ended(self, run: Run, why: str, now: float) -> None:
         self._instances.pop(run, None)
         if why == SUPERSEDED:
             self._table.on_superseded(run, now)
         else:
             self._table.on_failed(run, why, now)
 
-    def _end(self, instance: _Instance, *, superseded: bool) -> None:
+    def _terminate(self, instance: _Instance, *, superseded: bool) -> None:
         with self._session.reactor.turn() as now:
             if instance.actor is not None:
                 self._core.actors.kill(instance.actor, now, no_restart=True, superseded=superseded)
             elif instance.group:
                 self._core.groups.remove(instance.group, superseded=superseded)
 
-    def _watch(self, ref: ObjectRef[Any]) -> _Instance:
+    def _watch_actor(self, ref: ObjectRef[Any]) -> _Instance:
         with self._session.reactor.turn():
             self._core.actors.set_current_id(ref.binary())
             return _Instance(self._core.actors.find(ref._entry, "detached actor", ordered=False), ref)
@@ -262,7 +270,7 @@ class Supervisor:
         instance, why, timeout_s = None, "its host died, and it has no restarts left", START_TIMEOUT_S
         if not self._wait_for_group(record):
             why, timeout_s = "its placement group was removed", 0.0
-        run, deadline = (record.job_id, record.attempt), time.monotonic() + timeout_s
+        run, deadline = record.run, time.monotonic() + timeout_s
         while (
             instance is None and restarts_left(record) >= 0 and run in self._instances and time.monotonic() < deadline
         ):
@@ -273,14 +281,17 @@ class Supervisor:
                 time.sleep(POLL_INTERVAL_S)
         with self._changed:
             if instance is None:
-                self._ended(run, why, time.time())
+                self._on_ended(run, why, time.time())
             else:
                 self._instances[run] = instance  # if it is obsolete by now, the next step ends it
                 self._table.on_started(run, time.time())
             self._wake()
 
     def _wait_for_group(self, record: Record) -> bool:
-        """Wait until an actor's group has a coordinator, or return False. A minority moves it only on request."""
+        """Wait until an actor's placement group has a coordinator. Return False if the group has been removed.
+
+        The lookup also counts as a request, without which a minority of the hosts would not move the group.
+        """
         group, records = _group_of(record), Records(self._session)
         with contextlib.suppress(MeshError):  # the node is shutting down
             node = records.locate_group(group) if group else None
@@ -298,15 +309,17 @@ class Supervisor:
         spec["max_retries"] = restarts_left(record) if spec["max_retries"] > 0 else -1
         spec["options"]["actor"]["earlier_attempts"] = record.attempt
         order |= {"there": [True] * len(deps), "fits_now": False}
-        owner = detached.new_owner(bytes.fromhex(self._me))  # of its own, as it takes on the settings of the program
+        # Each actor needs a new owner, because the owner adopts the settings of the program that created the actor.
+        owner = detached.new_owner(bytes.fromhex(self._me))
         try:
-            ref, _, made = detached.call(owner, "make", order, deps, held)
+            ref, _, created = detached.call(owner, "make", order, deps, held)
         finally:
             with session.reactor.turn():
                 self._core.references.drop(owner)
-        if made:
-            return self._watch(ref)
-        if detached_key(ref.binary()) == order["key"] and (record.job_id, record.attempt) in self._instances:
+        if created:
+            return self._watch_actor(ref)
+        # If a previous instance of this actor still has the name, kill that instance, so that a retry can succeed.
+        if detached_key(ref.binary()) == order["key"] and record.run in self._instances:
             with session.reactor.turn():
                 kill = KillActor(ref.binary(), no_restart=True, superseded=True)
                 self._core.effects.append(Send(home_of(kill.actor), kill))
@@ -316,8 +329,10 @@ class Supervisor:
         order = pickle.loads(record.order.package or b"")
         group, (name, strategy, bundles, description) = order["group"], order["creation"]
         nodes = [b""] * len(bundles)
-        last = next((one.output for one in reversed(record.earlier) if one.output.startswith(b"{")), b"{}")
-        for node, indexes in json.loads(last).items():
+        placement = next(
+            (attempt.output for attempt in reversed(record.earlier) if attempt.output.startswith(b"{")), b"{}"
+        )
+        for node, indexes in json.loads(placement).items():
             for index in indexes:
                 nodes[index] = bytes.fromhex(node)
         with self._session.reactor.turn():
@@ -326,10 +341,10 @@ class Supervisor:
         self._session.redeem(ticket)
         return _Instance(group=group)
 
-    def _resume(self) -> None:
-        """Follow what this node already runs. After a restart of the supervisor, only its peers know of that."""
-        for key, record in self._table.records.items():
-            run = key, record.attempt
+    def _adopt_running(self) -> None:
+        """Watch the instances that already run on this node. A restarted supervisor learns of them from its peers."""
+        for record in self._table.records.values():
+            run = record.run
             if (record.node, record.state) == (self._me, RUNNING) and run not in self._instances:
                 if record.order.command == GROUP:
                     group = pickle.loads(record.order.package or b"")["group"]
@@ -337,7 +352,7 @@ class Supervisor:
                         self._core.groups.relocated(group, bytes.fromhex(self._me))
                     self._instances[run] = _Instance(group=group)
                 elif record.output:
-                    self._instances[run] = self._watch(self._hold(record.output))
+                    self._instances[run] = self._watch_actor(self._pin(record.output))
 
 
 def _group_of(record: Record | None) -> bytes:

@@ -11,15 +11,27 @@ An attempt is the time under one owner or coordinator. The fields of a record ha
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import inf
+from typing import NamedTuple
 
-from zmesh._jobs.job_table import JobTable, Member, Run, brief
-from zmesh._jobs.record import Record
+from zmesh._jobs.job_table import JobTable, Member, without_payload
+from zmesh._jobs.record import Record, Run
 
 ACTOR, GROUP = "actor", "group"
-SIZE_WINDOW_S = 30.0  # hosts that disappear within this time count as one failure, which may be a partition
-SETTLE_S = 3.0  # by then the other hosts behind a partition are considered dead too
-REJOIN_S = 30.0  # a minority meets the other hosts one by one, and has met them all after this time
-WANTED_S = 5.0  # how long a request counts
+# Hosts that disappear within this time of each other count as a single failure, which may be a partition.
+FAILURE_WINDOW_S = 30.0
+# The delay before a missing host is replaced. By then, any other hosts behind the same partition are missing too.
+FAILOVER_DELAY_S = 3.0
+# The delay after this host was in a minority. It reconnects to the other hosts one by one, and may not yet have reached
+# the host on which the actor is still running.
+REJOIN_DELAY_S = 30.0
+REQUEST_VALID_S = 5.0  # how long a program's request overrides these delays
+
+
+class _MeshSize(NamedTuple):
+    """The largest recent number of members, and when it was last seen."""
+
+    hosts: int
+    seen_s: float
 
 
 class DetachedTable(JobTable):
@@ -32,47 +44,54 @@ class DetachedTable(JobTable):
     def __init__(self, me: str, suitable: Callable[[Record], tuple[list[str], dict[str, float]]]) -> None:
         super().__init__(me)
         self._suitable = suitable
-        self._sizes: dict[str, tuple[int, float]] = {}  # {record: (recent peak number of hosts, when)}
-        self._due_s: dict[str, float] = {}  # {record: when to replace its missing host}
-        self._wanted_s: dict[str, float] = {}  # {record: when a program last asked for it}
+        # The following tables are indexed by record ID.
+        self._mesh_sizes: dict[str, _MeshSize] = {}
+        self._failover_s: dict[str, float] = {}  # when to replace the record's missing host
+        self._requested_s: dict[str, float] = {}  # when a program last requested the record
 
-    def request(self, wanted: str, now: float, *, stop: bool = False) -> list[Record]:
-        """Return the record with this ID, or the unfinished ones with this name, for a program that needs them."""
-        found = [
-            key for key, one in self.records.items() if key == wanted or (one.order.name == wanted and not one.over)
+    def request(self, id_or_name: str, now: float, *, stop: bool = False) -> list[Record]:
+        """Return the record with this ID, or the unfinished ones with this name, and note that a program needs them."""
+        keys = [
+            key
+            for key, record in self.records.items()
+            if key == id_or_name or (record.order.name == id_or_name and not record.is_finished)
         ]
-        self._wanted_s |= dict.fromkeys(found, now)
-        return [brief(record) for key in found if (record := self.lookup(key, stop=stop)) is not None]
+        self._requested_s |= dict.fromkeys(keys, now)
+        return [without_payload(record) for key in keys if (record := self.lookup(key, stop=stop)) is not None]
 
     def on_superseded(self, run: Run, now: float) -> None:
-        """Record that an instance lost its name after a partition. If it was the latest, it restarts free of charge."""
-        record = self.records.get(run[0])
-        if record is not None and (record.attempt, record.node, record.over) == (run[1], self._me, ""):
-            self._lost(record, "it lost its name", now, moved=1)
-            self.records[run[0]] = replace(self.records[run[0]], leaver="")
+        """Record that an instance lost its name after a partition. The current one is replaced, using no restart."""
+        if self._is_current(run):
+            self._restart_or_fail(self.records[run.job_id], "it lost its name", now, moved=1)
+            self.records[run.job_id] = replace(self.records[run.job_id], leaver="")  # this host may be chosen again
 
     def _lead(self, job_id: str, members: Mapping[str, Member], free: dict[str, dict[str, float]], now: float) -> None:
-        """Do not let an idle minority start a second instance, which would replace the first after the partition."""
+        """Lead a record as for a job, but replace a missing host only if this host is in the majority, or on request.
+
+        When a partition heals, the later attempt wins. An isolated holder that started a second instance would
+        therefore replace the instance that all other hosts have been using.
+        """
         record = self.records[job_id]
-        if record.over:
-            for table in self._sizes, self._due_s, self._wanted_s:
+        if record.is_finished:
+            for table in self._mesh_sizes, self._failover_s, self._requested_s:
                 table.pop(job_id, None)
             return
-        # The record says so too, because a node that is restarted at once replaces its predecessor among the members.
-        if record.node == self._me != record.leaver and self._me in self._leavers:
-            self._note((job_id, record.attempt), leaver=self._me)
+        # Store a graceful departure in the record as well. The leader may never see it in the member list, because a
+        # node that restarts immediately replaces its predecessor there.
+        if record.node == self._me != record.leaver and self._me in self._leaving:
+            self._update_run(record.run, leaver=self._me)
         elif record.node and record.node == record.leaver:
             self.mark_leaving([record.node])
-        size, since_s = self._sizes.get(job_id, (0, now))
+        peak = self._mesh_sizes.get(job_id, _MeshSize(0, now))
         if not record.node or record.node in members:
-            self._due_s.pop(job_id, None)
-            if len(members) >= size or now - since_s > SIZE_WINDOW_S:
-                self._sizes[job_id] = len(members), now
-        elif record.node not in self._leavers and now - self._wanted_s.get(job_id, -inf) > WANTED_S:
-            # Half is enough for a group, because its surviving bundles expire.
-            if 2 * len(members) + (record.order.command == GROUP) <= size:
-                self._due_s[job_id] = now + REJOIN_S
-            if now < self._due_s.setdefault(job_id, now + SETTLE_S):
+            self._failover_s.pop(job_id, None)
+            if len(members) >= peak.hosts or now - peak.seen_s > FAILURE_WINDOW_S:
+                self._mesh_sizes[job_id] = _MeshSize(len(members), now)
+        elif record.node not in self._leaving and now - self._requested_s.get(job_id, -inf) > REQUEST_VALID_S:
+            # An actor needs a strict majority. Half is enough for a group, whose surviving bundles would expire.
+            if 2 * len(members) + (record.order.command == GROUP) <= peak.hosts:
+                self._failover_s[job_id] = now + REJOIN_DELAY_S
+            if now < self._failover_s.setdefault(job_id, now + FAILOVER_DELAY_S):
                 return
         super()._lead(job_id, members, free, now)
 
@@ -80,14 +99,14 @@ class DetachedTable(JobTable):
         """Include the creator's node, because all other holders may be spot instances that are preempted together."""
         return [*super()._recipients(record, members), record.order.home]
 
-    def _choose(self, record: Record, hosts: list[str], free: dict[str, dict[str, float]]) -> str:
+    def _choose_host(self, record: Record, hosts: list[str], free: dict[str, dict[str, float]]) -> str:
         """Prefer a host on which the actor itself can run. Any host can own it while it waits for resources."""
         suitable, needs = self._suitable(record)
         preferred = [host for host in hosts if host in suitable]
-        sized = replace(record, order=replace(record.order, resources=needs))
-        return super()._choose(sized, preferred, free) or next(iter(preferred or hosts), "")
+        with_needs = replace(record, order=replace(record.order, resources=needs))
+        return super()._choose_host(with_needs, preferred, free) or next(iter(preferred or hosts), "")
 
 
 def restarts_left(record: Record) -> int:
     """Return how many restarts the owner of the current attempt may use. If negative, the actor must not start."""
-    return record.order.restarts - (record.attempt - record.moved) - sum(one.written for one in record.earlier)
+    return record.order.restarts - (record.attempt - record.moved) - sum(attempt.written for attempt in record.earlier)

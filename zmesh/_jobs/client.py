@@ -1,6 +1,6 @@
 """The job client, which submits and queries jobs from any host.
 
-It finds a job without a directory: the record is on the first live hosts in the job's rendezvous order.
+No lookup service is needed to find a job: its record is on the first live hosts in the job's rendezvous order.
 """
 
 import itertools
@@ -26,12 +26,12 @@ from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE, is_amount, is_text
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 
-PACKAGE_BYTES_MAX = 64 << 20  # three hosts hold it in memory until the job has finished
-ID_BYTES_MAX = 200  # of an escaped job ID, which is a part of file names
+PACKAGE_BYTES_MAX = 64 << 20  # three hosts keep a package in memory until its job has finished
+ID_BYTES_MAX = 200  # the limit for an escaped job ID, which is used in file names
 POLL_INTERVAL_S = 0.2
-PENDING_NOTICE_S = 2.0  # the reason is reported for a job that is pending for longer
-CALL_TIMEOUT_S = 10.0  # a host that died silently has been declared dead by then
-TRIES = 3
+PENDING_NOTICE_S = 2.0  # if a job is pending for longer, the reason is reported
+CALL_TIMEOUT_S = 10.0  # long enough for an unresponsive host to be declared dead
+FIND_ATTEMPTS_MAX = 3
 _NO_REPLY = object()
 
 _log = logging.getLogger("zmesh.jobs")
@@ -53,9 +53,9 @@ class Jobs:
         restarts: int = 0,
         num_cpus: float = 1.0,
         working_dir: str | None = None,
-        environment: Mapping[str, str] = {},  # never changed
-        metadata: Mapping[str, str] = {},  # never changed
-        resources: Mapping[str, float] = {},  # never changed
+        environment: Mapping[str, str] = {},  # not mutated
+        metadata: Mapping[str, str] = {},  # not mutated
+        resources: Mapping[str, float] = {},  # not mutated
         excludes: Sequence[str] = (),
         runtime_env: Mapping[str, Any] | None = None,
         first_node: str = "",
@@ -75,7 +75,7 @@ class Jobs:
             resources: Other resources to reserve: {"GPU", "memory" or a custom name: amount}.
             excludes: Patterns of files in `working_dir` to leave out.
             runtime_env: The validated environment from which `working_dir`, `excludes` and `environment` were taken.
-            first_node: ID of the node for its first attempt. By default, any node with room is chosen.
+            first_node: ID of the node for its first attempt. By default, any node with free resources is chosen.
 
         Raises:
             ConfigError: An argument is invalid, or the directory is unreadable or too large.
@@ -92,10 +92,10 @@ class Jobs:
         if working_dir is None:
             environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
         job_id = check_id(job_id) if job_id else new_id()
-        own = internal.node_info().id
+        own_node = internal.node_info().id
         versions = cluster.python_versions()
-        python = next(iter(versions.values()), "")  # this program's, if any member has it
-        living = [node for node, version in versions.items() if version == python]
+        python = next(iter(versions.values()), "")  # this program's version, if any member has it
+        live_nodes = [node for node, version in versions.items() if version == python]
         _check_id_is_supported(job_id)
         job_environment.check_supported(runtime_env or {})
         variables = {name: value for name, value in os.environ.items() if name != JOB_CONFIG_VARIABLE}
@@ -110,24 +110,25 @@ class Jobs:
             os.getcwd(),
             package,
             internal.keep_stand_in(variables | dict(environment)),
-            own,
+            own_node,
             dict(metadata),
             time.time(),
             {key: amount for key, amount in resources.items() if amount},
             python,
         )
         record = Record(order, why="waiting to be scheduled")
-        if first_node in living:
+        if first_node in live_nodes:
             record = record.changed(node=first_node, why="starting")
         error: MeshError | None = None
-        for timeout_s, node in itertools.product((START_TIMEOUT_S, None), ranked(job_id, living)):
+        # The first pass skips hosts whose managers are slow to start. The second pass waits for them.
+        for timeout_s, node in itertools.product((START_TIMEOUT_S, None), ranked(job_id, live_nodes)):
             try:
                 manager = ensure_manager(node, timeout_s)
                 copies = api.get(manager.submit.remote(record))
-            except MeshError as found:  # the host has failed; submitting the same ID to the next one is idempotent
-                error = found
+            except MeshError as failure:  # try the next host, which is safe because submission is idempotent
+                error = failure
                 continue
-            if copies < min(COPIES, len(living)):
+            if copies < min(COPIES, len(live_nodes)):
                 _log.warning("job %s is recorded on only %s host(s) so far", job_id, copies)
             return job_id
         raise MeshError(f"no host accepted the job: {error}")
@@ -139,32 +140,33 @@ class Jobs:
             JobNotFoundError: No live host has the job.
         """
         self.resume()
-        for _ in range(TRIES):  # a host may die during the query
-            silent = False
+        for _ in range(FIND_ATTEMPTS_MAX):  # a host may die during the query
+            has_missing_reply = False
             versions = cluster.python_versions()
-            order = list(dict.fromkeys(versions.values()))
-            for node in sorted(ranked(job_id, list(versions)), key=lambda one: order.index(versions[one])):
+            python_order = list(dict.fromkeys(versions.values()))  # this program's version comes first
+            for node in sorted(ranked(job_id, list(versions)), key=lambda node: python_order.index(versions[node])):
                 record = self._call_manager(node, "lookup", job_id, stop=stop, delete=delete)
                 if isinstance(record, Record):
                     return record
-                silent = silent or record is _NO_REPLY
-            if not silent:
+                has_missing_reply = has_missing_reply or record is _NO_REPLY
+            if not has_missing_reply:
                 break
         raise JobNotFoundError(f"job {job_id!r} does not exist; run `zmesh job list` to see all jobs")
 
     def all(self) -> list[Record]:
         """Return the records of all jobs, oldest first."""
         self.resume()
-        found: dict[str, Record] = {}
-        for node in self._living():
+        records: dict[str, Record] = {}
+        for node in self._live_nodes():
             reported = self._call_manager(node, "all")
             for record in reported if isinstance(reported, list) else ():
-                known = found.get(record.job_id)
-                found[record.job_id] = record if known is None else merged(known, record)
-        return sorted((one for one in found.values() if not one.deleted), key=lambda one: one.order.submitted_s)
+                known = records.get(record.job_id)
+                records[record.job_id] = record if known is None else merged(known, record)
+        existing = [record for record in records.values() if not record.deleted]
+        return sorted(existing, key=lambda record: record.order.submitted_s)
 
     def output(
-        self, job_id: str, *, follow: bool = False, tell: Callable[[str], None] = lambda why: None
+        self, job_id: str, *, follow: bool = False, on_pending: Callable[[str], None] = lambda why: None
     ) -> Iterator[bytes]:
         """Yield the output of a job so far, or with `follow`, until the job finishes.
 
@@ -172,11 +174,11 @@ class Jobs:
         gap and each new attempt.
 
         Args:
-            tell: Called with the reason if the job stays pending, and again whenever the reason changes.
+            on_pending: Called with the reason if the job stays pending, and again whenever the reason changes.
         """
-        return (data for _, data in self._parts(job_id, self._read, follow, tell))
+        return (data for _, data in self._iterate_output(job_id, self._read, follow, on_pending))
 
-    def streams(self, job_id: str, tell: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
+    def streams(self, job_id: str, on_pending: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
         """Yield (STDOUT or STDERR, bytes) until a job finishes. Its host may then discard that output.
 
         The job must have SEPARATE_STDERR in its metadata, or FOLLOWED, with which all output counts as STDOUT.
@@ -184,46 +186,51 @@ class Jobs:
         Raises:
             MeshError: The job has finished, and the rest of its output was lost with its host.
         """
-        return self._parts(job_id, self._read_streams, True, tell)
+        return self._iterate_output(job_id, self._read_streams, True, on_pending)
 
-    def _parts(
+    def _iterate_output(
         self,
         job_id: str,
         read: Callable[[Record, int], list[tuple[int, bytes]] | int | None],
         follow: bool,
-        tell: Callable[[str], None],
+        on_pending: Callable[[str], None],
     ) -> Iterator[tuple[int, bytes]]:
-        attempt, offset, reported = -1, 0, ""
+        attempt, offset, reported_reason = -1, 0, ""
         while True:
             record = self.find(job_id)
             if (
                 record.state == PENDING
-                and record.why != reported
+                and record.why != reported_reason
                 and time.time() - record.order.submitted_s > PENDING_NOTICE_S
             ):
-                reported = record.why
-                tell(reported)
+                reported_reason = record.why
+                on_pending(reported_reason)
             if record.attempt != attempt:
-                for one in record.earlier:
-                    if one.number >= attempt:
-                        yield STDERR, _rest(one.output, one.written, offset if one.number == attempt else 0)
-                        line_end = "\n" if one.output[-1:] not in (b"", b"\n") else ""
-                        yield STDERR, f"{line_end}[zmesh: {one.why}; restarting the job]\n".encode()
+                for interrupted in record.earlier:
+                    if interrupted.number >= attempt:
+                        yield (
+                            STDERR,
+                            _output_after(
+                                interrupted.output, interrupted.written, offset if interrupted.number == attempt else 0
+                            ),
+                        )
+                        line_end = "\n" if interrupted.output[-1:] not in (b"", b"\n") else ""
+                        yield STDERR, f"{line_end}[zmesh: {interrupted.why}; restarting the job]\n".encode()
                 attempt, offset = record.attempt, 0
             while record.state != PENDING:
                 parts = read(record, offset)
                 if isinstance(parts, int):
-                    yield STDOUT, _rest(b"", parts, offset)
+                    yield STDOUT, _output_after(b"", parts, offset)
                     offset = parts
                     continue
                 if parts is None and record.written > offset:
-                    yield STDOUT, _rest(record.output, record.written, offset)
+                    yield STDOUT, _output_after(record.output, record.written, offset)
                     offset = record.written
                 if not parts:
                     break
                 offset += sum(len(data) for _, data in parts)
                 yield from parts
-            if record.over or not follow:
+            if record.is_finished or not follow:
                 return
             time.sleep(POLL_INTERVAL_S)
 
@@ -232,42 +239,42 @@ class Jobs:
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             record = self.find(job_id)
-            if record.over or (deadline is not None and time.monotonic() >= deadline):
+            if record.is_finished or (deadline is not None and time.monotonic() >= deadline):
                 return record
             time.sleep(POLL_INTERVAL_S)
 
     def _read(self, record: Record, offset: int) -> list[tuple[int, bytes]] | int | None:
-        """Return a chunk of output from an offset, all as stdout; otherwise see `JobManager.read`."""
-        found = self._ask_for_log(record, "read", offset)
-        if not isinstance(found, bytes):
-            return found if isinstance(found, int) else None
-        return [(STDOUT, found)] if found else []
+        """Call `JobManager.read`, and label the chunk that it returns as stdout."""
+        reply = self._request_log(record, "read", offset)
+        if not isinstance(reply, bytes):
+            return reply if isinstance(reply, int) else None
+        return [(STDOUT, reply)] if reply else []
 
     def _read_streams(self, record: Record, offset: int) -> list[tuple[int, bytes]] | int | None:
-        found = self._ask_for_log(record, "read_streams", offset)
-        if isinstance(found, list):
-            return found
+        reply = self._request_log(record, "read_streams", offset)
+        if isinstance(reply, list):
+            return reply
         if FOLLOWED in record.order.metadata:
             return self._read(record, offset)
-        if record.over and record.written > offset:  # the record's copy does not separate the streams
+        if record.is_finished and record.written > offset:  # the output in the record mixes both streams
             raise MeshError(
                 f"the output of job {record.job_id} is incomplete because its host is not responding or has lost the "
                 f"log; run `zmesh job logs {record.job_id}` to see the last part"
             )
         return []
 
-    def _ask_for_log(self, record: Record, method: str, offset: int) -> Any:
-        run = record.job_id, record.attempt
-        return self._call_manager(record.node, method, run, offset) if record.node in self._living() else None
+    def _request_log(self, record: Record, method: str, offset: int) -> Any:
+        run = record.job_id, record.attempt  # a plain tuple, which managers of all releases can unpickle
+        return self._call_manager(record.node, method, run, offset) if record.node in self._live_nodes() else None
 
     @staticmethod
     def resume() -> None:
         """Start this host's job manager if a previous node left job records behind."""
-        own = internal.node_info()
-        files = RecordFiles(own.run_dir)
-        if files.names() and find_manager(own.id) is None:
+        own_node = internal.node_info()
+        files = RecordFiles(own_node.run_dir)
+        if files.names() and find_manager(own_node.id) is None:
             list(files.load())  # raises for a record in a newer format, with which the manager could not start
-            ensure_manager(own.id)
+            ensure_manager(own_node.id)
 
     def _call_manager(self, node: str, method: str, *args: Any, **kwargs: Any) -> Any:
         """Call a host's job manager. Return None if it has none, or _NO_REPLY if it timed out or has just died."""
@@ -282,7 +289,7 @@ class Jobs:
             return _NO_REPLY
 
     @staticmethod
-    def _living() -> list[str]:
+    def _live_nodes() -> list[str]:
         return list(cluster.python_versions())
 
 
@@ -306,7 +313,7 @@ def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping
     )
 
 
-def _rest(tail: bytes, written: int, offset: int) -> bytes:
+def _output_after(tail: bytes, written: int, offset: int) -> bytes:
     """Return the output after `offset`, given its total size `written` and its surviving tail."""
     lost = written - len(tail) - offset
     return f"[zmesh: {lost:,} bytes of output are lost]\n".encode() + tail if lost > 0 else tail[-lost:]
@@ -332,7 +339,7 @@ def check_id(job_id: str) -> str:
     """
     if not (is_text(job_id) and job_id.isprintable() and job_id):
         raise ArgumentError(f"a job ID must be a non-empty string of printable characters; got {job_id!r}")
-    is_short_word = len(job_id) <= 100 and all(sign.isalnum() or sign in "-_" for sign in job_id)
+    is_short_word = len(job_id) <= 100 and all(character.isalnum() or character in "-_" for character in job_id)
     if not is_short_word and len(quote(job_id, safe="").replace(".", "%2E")) > ID_BYTES_MAX:
         raise ArgumentError(
             f"a job ID must have at most {ID_BYTES_MAX} bytes, of which all but ASCII letters, digits, '-' and '_' "

@@ -1,4 +1,4 @@
-"""The runtime environment of a job. It travels in a variable of the job's order, and its modules in the package."""
+"""The runtime environment of a job. It is sent in an environment variable, and its modules in the job's package."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from zmesh.exceptions import ConfigError, RuntimeEnvError
 VARIABLE = "ZMESH_JOB_RUNTIME_ENV"
 MODULES = ".zmesh-modules"  # the directory of `py_modules` in the package
 CONFIG_BYTES_MAX = 100_000  # above this, the user's metadata is omitted: Linux limits a variable to 128 KiB
-_OF_THE_COMMAND = ("env_vars", "excludes", "working_dir")
+_COMMAND_KEYS = ("env_vars", "excludes", "working_dir")  # on their own, these keys do not apply to the job's tasks
 
 
 def check_supported(runtime_env: Mapping[str, Any]) -> None:
@@ -24,7 +24,7 @@ def check_supported(runtime_env: Mapping[str, Any]) -> None:
             "the runtime_env of a job cannot install a uv.lock: use the command `uv run main.py`, and pass the lock "
             "file to zmesh.init in the program"
         )
-    keys = [key for key in runtime_env if key not in _OF_THE_COMMAND]
+    keys = [key for key in runtime_env if key not in _COMMAND_KEYS]
     for member in internal.node_status().get("members", ()) if keys else ():
         if member["state"] in ("alive", "suspect") and member["total"] and member["version"].startswith("0.2."):
             raise ConfigError(
@@ -35,8 +35,9 @@ def check_supported(runtime_env: Mapping[str, Any]) -> None:
 
 def encode(runtime_env: Mapping[str, Any]) -> str:
     """Return the value of VARIABLE for a validated environment."""
-    # Tasks of other jobs keep running in the command's own directory, and follow its changes to variables.
-    for_tasks = internal.has_ray_semantics() or any(key not in _OF_THE_COMMAND for key in runtime_env)
+    # If the environment does not apply to tasks, they run in the command's directory and follow its variables, like
+    # the tasks of any other program.
+    for_tasks = internal.has_ray_semantics() or any(key not in _COMMAND_KEYS for key in runtime_env)
     return json.dumps({"runtime_env": runtime_env, "for_tasks": for_tasks, "ray": internal.has_ray_semantics()})
 
 
@@ -89,8 +90,8 @@ def enter(variables: dict[str, str], unpacked: str, order: Order) -> str:
         runtime_env |= {"working_dir": unpacked, "excludes": [f"/{MODULES}/"]}
         prepend("PYTHONPATH", unpacked)
     config = {"runtime_env": runtime_env, "metadata": {"job_submission_id": order.job_id, "job_name": order.job_id}}
-    complete = json.dumps(config | {"metadata": config["metadata"] | order.metadata})
-    variables[JOB_CONFIG_VARIABLE] = complete if len(complete) <= CONFIG_BYTES_MAX else json.dumps(config)
+    with_metadata = json.dumps(config | {"metadata": config["metadata"] | order.metadata})
+    variables[JOB_CONFIG_VARIABLE] = with_metadata if len(with_metadata) <= CONFIG_BYTES_MAX else json.dumps(config)
     if "working_dir" in runtime_env:
         return unpacked
     return submitted_in if os.path.isdir(submitted_in) else os.path.expanduser("~")

@@ -13,14 +13,16 @@ from urllib.parse import unquote
 
 from zmesh._options.job_directories import FILES_SUFFIX, LOGS_PREFIX, remove_unless_held
 
-NEW_S = 60.0  # a younger log directory that is empty may not be locked yet
-KEPT_BYTES_MAX = 10 << 30  # of the files of finished runs
+LOCK_GRACE_S = 60.0  # an empty log directory that is younger than this may be in use, but not locked yet
+# The files of finished runs are limited to the smaller of this size and this fraction of the disk.
+KEPT_BYTES_MAX = 10 << 30
 KEPT_DISK_FRACTION_MAX = 0.1
-_ESCAPES = {ord(sign): f"%{ord(sign):02X}" for sign in "%./@"}  # the signs with a meaning in the names of these files
+# Characters that have a meaning in the names of log files, and are therefore percent-encoded in job IDs.
+_ESCAPES = {ord(character): f"%{ord(character):02X}" for character in "%./@"}
 
 
 def log_name(job_id: str, attempt: int) -> str:
-    """Return the name with which the files of an attempt begin."""
+    """Return the common prefix of the names of an attempt's files."""
     return f"{job_id.translate(_ESCAPES)}.{attempt}"
 
 
@@ -34,27 +36,28 @@ def create_log_directory() -> tuple[str, int]:
 
     A manager is killed when its node stops, so it cannot remove its own directory.
     """
-    prefix = f"{LOGS_PREFIX}{socket.gethostname()}+"  # NFS does not show the lock of a directory to other hosts
-    for old in glob.glob(glob.escape(os.path.join(tempfile.gettempdir(), prefix)) + "*"):
+    # Consider only this host's directories, because NFS does not share the lock of a directory with other hosts.
+    prefix = f"{LOGS_PREFIX}{socket.gethostname()}+"
+    for existing in glob.glob(glob.escape(os.path.join(tempfile.gettempdir(), prefix)) + "*"):
         with contextlib.suppress(OSError):  # it is in use, belongs to another user, or has just been removed
-            if os.listdir(old) or time.time() - os.stat(old).st_mtime > NEW_S:
-                lock = _locked(old)
-                if all(map(remove_unless_held, glob.glob(f"{glob.escape(old)}/*{FILES_SUFFIX}"))):
-                    shutil.rmtree(old, ignore_errors=True)
+            if os.listdir(existing) or time.time() - os.stat(existing).st_mtime > LOCK_GRACE_S:
+                lock = _open_and_lock(existing)
+                if all(map(remove_unless_held, glob.glob(f"{glob.escape(existing)}/*{FILES_SUFFIX}"))):
+                    shutil.rmtree(existing, ignore_errors=True)
                 os.close(lock)
     folder = tempfile.mkdtemp(prefix=prefix)
-    return folder, _opened(folder)
+    return folder, _open_and_try_lock(folder)
 
 
 def recreate(folder: str) -> None:
     """Create a log directory again if a cleaner of temporary files has removed it.
 
     Raises:
-        OSError: That is impossible, or another user has taken its name.
+        OSError: It cannot be created, or another user has taken its name.
     """
     os.makedirs(folder, 0o700, exist_ok=True)
-    found = os.lstat(folder)
-    if found.st_uid != os.getuid() or not stat.S_ISDIR(found.st_mode):
+    status = os.lstat(folder)
+    if status.st_uid != os.getuid() or not stat.S_ISDIR(status.st_mode):
         raise PermissionError(f"the directory for job logs, {folder}, has been replaced by another user")
 
 
@@ -64,7 +67,7 @@ def restore_log_directory(folder: str, lock: int) -> tuple[str, int]:
         recreate(folder)
         if os.path.samestat(os.stat(folder), os.fstat(lock)):
             return folder, lock
-        restored = folder, _opened(folder)
+        restored = folder, _open_and_try_lock(folder)
     except OSError:
         restored = create_log_directory()
     os.close(lock)
@@ -81,7 +84,7 @@ def evict_files(directories: set[str], sizes: dict[str, int]) -> None:
     for path in sizes.keys() - directories:
         del sizes[path]
     for path in directories - sizes.keys():
-        sizes[path] = _size(path)
+        sizes[path] = _directory_size(path)
     if len(sizes) > 1:
         *older, newest = sizes
         excess = sum(sizes.values()) - min(KEPT_BYTES_MAX, shutil.disk_usage(newest).total * KEPT_DISK_FRACTION_MAX)
@@ -90,7 +93,7 @@ def evict_files(directories: set[str], sizes: dict[str, int]) -> None:
                 excess -= sizes.pop(path)
 
 
-def _size(directory: str) -> int:
+def _directory_size(directory: str) -> int:
     total = 0
     for folder, _, names in os.walk(directory):
         for name in names:
@@ -99,14 +102,14 @@ def _size(directory: str) -> int:
     return total
 
 
-def _opened(folder: str) -> int:
+def _open_and_try_lock(folder: str) -> int:
     try:
-        return _locked(folder)
-    except OSError:  # the disk has no locks, so no other manager can lock and remove it either
+        return _open_and_lock(folder)
+    except OSError:  # the file system has no locks, so no other manager can lock and remove the directory either
         return os.open(folder, os.O_RDONLY)
 
 
-def _locked(folder: str) -> int:
+def _open_and_lock(folder: str) -> int:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

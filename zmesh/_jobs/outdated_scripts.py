@@ -1,4 +1,4 @@
-"""Detects that a job's directory on its host has other scripts than the directory from which it was submitted.
+"""Detects scripts that differ between the submitting host and the host on which a job runs.
 
 The checksums travel in the job's environment, which the hosts of all releases store and pass on.
 """
@@ -18,23 +18,32 @@ TEXT_BYTES_MAX = 32_000  # Linux limits a variable to 128 KiB
 
 
 def checksums(directory: str, command: str) -> str:
-    """Describe the scripts that a command names, then as many others of its directory as fit."""
+    """Return {name: checksum} as JSON, for the scripts that a command names and as many others as fit."""
     names = re.split(r"""[\s'";&|<>()=]+""", command)
     with contextlib.suppress(OSError):
         names += [file.name for file in files_beside(directory, ())] or os.listdir(directory)
-    found, room = {}, TEXT_BYTES_MAX
+    by_name, remaining_bytes = {}, TEXT_BYTES_MAX
     for name in dict.fromkeys(names):
-        if room > 0 and name.endswith(SUFFIXES) and (checksum := _checksum(Path(directory, name))) is not None:
-            found[name] = checksum
-            room -= len(json.dumps([name, checksum]))
-    return json.dumps(found)
+        if (
+            remaining_bytes > 0
+            and name.endswith(SUFFIXES)
+            and (checksum := _checksum(Path(directory, name))) is not None
+        ):
+            by_name[name] = checksum
+            remaining_bytes -= len(json.dumps([name, checksum]))
+    return json.dumps(by_name)
 
 
 def warning(directory: str, submitted: str, submitted_s: float) -> str:
-    """Return a line about the first script that differs from its `checksums` and was not edited since, or ""."""
+    """Return a warning about the first script that differs from the submitter's, or "".
+
+    Args:
+        submitted: The result of `checksums` on the submitting host.
+        submitted_s: When the job was submitted. Scripts that were edited later are not reported.
+    """
     for name, checksum in json.loads(submitted).items():
         path = Path(directory, name)
-        with contextlib.suppress(OSError):  # a missing script raises its own error
+        with contextlib.suppress(OSError):  # the command itself reports a missing script
             if path.stat().st_ctime < submitted_s and _checksum(path) not in (checksum, None):
                 return (
                     f"zmesh: {path} on {os.uname().nodename} differs from the file on the host that submitted this "

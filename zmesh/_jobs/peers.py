@@ -12,20 +12,20 @@ from zmesh._jobs.job_table import JobTable, Member
 from zmesh._jobs.record import Record
 from zmesh.runtime_context import get_runtime_context
 
-PROBE_INTERVAL_S = 5.0  # between probes of peers; a manager that was killed may leave a job unfinished
-START_TIMEOUT_S = 20.0  # a host whose actor has not started by then is passed over until it has
+PROBE_INTERVAL_S = 5.0  # how often peers are probed, to detect a manager that has lost its records
+START_TIMEOUT_S = 20.0  # a host whose actor takes longer to start is skipped until the actor replies
 NOT_READY = object()
 
 _log = logging.getLogger("zmesh.jobs")
 
 
 class Peers:
-    """The peers of one table. Call `send` and `receive` with the lock held.
+    """The connections of one job table to its peers. Call `send` and `receive` with the lock held.
 
     Args:
         me: The node ID of this host.
         lock: Guards the table.
-        connect: Returns a host's actor, which has the method `merge`, or None. It may block.
+        connect: Returns a handle to a host's actor, or None. The actor must have a `merge` method. It may block.
         wake: Requests a step of the table.
     """
 
@@ -43,41 +43,45 @@ class Peers:
         self._connect = connect
         self._wake = wake
         self.other_pythons: set[str] = set()  # minor Python versions of incompatible members
-        self._handles: dict[str, Any] = {}  # {node: its actor}
-        self._starting: set[str] = set()  # nodes whose actors are being looked up or created
+        self._handles: dict[str, Any] = {}  # actor handles, by node ID
+        self._connecting: set[str] = set()  # nodes whose actors are being looked up or created
         self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
-        self._sought_s: dict[str, float] = {}  # {node whose actor has yet to reply: since when, monotonic}
+        self._awaited_since_s: dict[str, float] = {}  # monotonic start of the wait for each first reply
         self._probed_s = 0.0
-        self._probes: dict[str, list[Record]] = {}  # {node: its probe}, until the node's actor is found
+        self._probes: dict[str, list[Record]] = {}  # probes that wait for the handle of their node's actor
 
     @property
     def is_busy(self) -> bool:
         """Whether a reply is pending."""
-        return bool(self._starting or self._in_flight)
+        return bool(self._connecting or self._in_flight)
 
-    def members(self, is_eligible: Callable[[dict[str, Any]], bool] = lambda member: True) -> dict[str, Member]:
-        """Return the live hosts that can run jobs. Also record which are leaving, and other Python versions."""
+    def members(self, is_eligible: Callable[[dict[str, Any]], bool] = lambda _: True) -> dict[str, Member]:
+        """Return the live hosts that can run jobs. Also mark leaving hosts in the table, and update `other_pythons`."""
         status = internal.node_status()
-        alone = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
-        known = [one for one in status.get("members") or [alone] if one["total"] and is_eligible(one)]
-        living = [one for one in known if one["state"] in ("alive", "suspect", "leaving")]
+        this_host = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
+        eligible = [
+            member for member in status.get("members") or [this_host] if member["total"] and is_eligible(member)
+        ]
+        live = [member for member in eligible if member["state"] in ("alive", "suspect", "leaving")]
         with self._lock:
-            self._table.mark_leaving(one["node"] for one in known if one["state"] in ("leaving", "left"))
+            self._table.mark_leaving(member["node"] for member in eligible if member["state"] in ("leaving", "left"))
             if get_runtime_context().leaving_in() is not None:
                 self._table.mark_leaving([self._me])
-            self.other_pythons = {cluster.other_python(one) for one in living} - {""}
+            self.other_pythons = {cluster.other_python(member) for member in live} - {""}
         members = {
-            one["node"]: Member(
-                {"CPU": 0.0, **one["available"]} if one["state"] != "leaving" else {"CPU": -1.0}, one["total"]
+            member["node"]: Member(
+                {"CPU": 0.0, **member["available"]} if member["state"] != "leaving" else {"CPU": -1.0}, member["total"]
             )
-            for one in living
-            if not cluster.other_python(one)
+            for member in live
+            if not cluster.other_python(member)
         }
         return {self._me: Member({"CPU": -1.0}, {})} | members
 
     def unusable(self) -> list[str]:
         """Return the hosts whose actors have not sent their first reply in time. They are probed until they do."""
-        return [node for node, since_s in self._sought_s.items() if time.monotonic() - since_s >= START_TIMEOUT_S]
+        return [
+            node for node, since_s in self._awaited_since_s.items() if time.monotonic() - since_s >= START_TIMEOUT_S
+        ]
 
     def receive(self) -> None:
         """Process the replies that have arrived."""
@@ -89,45 +93,45 @@ class Peers:
                     self._handles.pop(node, None)
                     self._table.reset_peer(node)
                 else:
-                    self._sought_s.pop(node, None)
+                    self._awaited_since_s.pop(node, None)
                     self._table.on_reply(node, records, reply)
 
-    def send(self, news: dict[str, list[Record]], members: Mapping[str, Member], now: float) -> None:
-        """Send {node: records} and due probes, except to hosts whose last reply is still pending."""
+    def send(self, updates: dict[str, list[Record]], members: Mapping[str, Member], now: float) -> None:
+        """Send {node: records} and any probes that are due. A host gets nothing while its previous reply is pending."""
         self._handles = {node: handle for node, handle in self._handles.items() if node in members}
-        self._sought_s = {node: since_s for node, since_s in self._sought_s.items() if node in members}
+        self._awaited_since_s = {node: since_s for node, since_s in self._awaited_since_s.items() if node in members}
         if now >= self._probed_s + PROBE_INTERVAL_S:
             self._probed_s = now
-            self._probes = {node: [] for node in self._sought_s} | self._table.probes(members)
-        for node, records in (self._probes | news).items():
+            self._probes = {node: [] for node in self._awaited_since_s} | self._table.probes(members)
+        for node, records in (self._probes | updates).items():
             peer = self._handles.get(node)
-            if peer is None and node not in self._starting:
-                self._starting.add(node)
-                self._sought_s.setdefault(node, time.monotonic())
-                threading.Thread(target=self._find, args=(node,), daemon=True).start()
+            if peer is None and node not in self._connecting:
+                self._connecting.add(node)
+                self._awaited_since_s.setdefault(node, time.monotonic())
+                threading.Thread(target=self._connect_to, args=(node,), daemon=True).start()
             elif peer is not None and node not in self._in_flight:
                 self._in_flight[node] = peer.merge.remote(records, self._me), records
-        self._probes = {node: records for node, records in self._probes.items() if node in self._starting}
+        self._probes = {node: records for node, records in self._probes.items() if node in self._connecting}
 
-    def _find(self, node: str) -> None:
-        """Get a handle of a host's actor. It runs in a thread of its own, because a silent host may delay it."""
+    def _connect_to(self, node: str) -> None:
+        """Get a handle to a host's actor. Runs in its own thread, because an unresponsive host would block it."""
         try:
             peer = self._connect(node)
         except Exception as error:  # a later step tries again
             _log.debug("%s", error)
             peer = None
         with self._lock:
-            self._starting.remove(node)
+            self._connecting.remove(node)
             if peer is not None:
                 self._handles[node] = peer
                 self._wake()
 
 
-def poll(ref: Any, failed: Callable[[Exception], Any]) -> Any:
-    """Return the value of a ref, `failed(error)` if it failed, or NOT_READY."""
+def poll(ref: Any, on_error: Callable[[Exception], Any]) -> Any:
+    """Return the value of a ref, `on_error(error)` if it failed, or NOT_READY."""
     if not api.wait([ref], timeout=0)[0]:
         return NOT_READY
     try:
         return api.get(ref)
     except Exception as error:
-        return failed(error)
+        return on_error(error)

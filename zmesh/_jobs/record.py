@@ -1,6 +1,7 @@
 """Job records. Any two records of one job can be merged, in any order, so all hosts converge on the same state.
 
-Stored pickles name Order, Attempt and Record and their fields, so these must not be renamed or moved.
+Stored files and the hosts of earlier releases refer to Order, Attempt and Record and their fields by name, so these
+must not be renamed or moved. For the same reason, states and outcomes are plain strings rather than enums.
 """
 
 import hashlib
@@ -11,14 +12,24 @@ from typing import Any, NamedTuple
 from zmesh._base.urls import redact
 
 PENDING, RUNNING, SUCCEEDED, FAILED, STOPPED = "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "STOPPED"
-COPIES = 3  # hosts that hold each record
-TAIL_BYTES = 2000  # of recent output, for monitoring
+# Outcomes, which are the values of `Record.over`: the command exited or could not start, a user stopped the job, or its
+# run was lost with no restarts left.
+EXITED, CANCELLED, LOST = "ended", "stopped", "lost"
+COPIES = 3  # the number of hosts that hold each record
+TAIL_BYTES = 2000  # how much recent output is reported to monitoring
 SEPARATE_STDERR = "zmesh.separate_stderr"  # metadata key: record which parts of the log came from stderr
 FOLLOWED = "zmesh.followed"  # metadata key: a client prints the whole log, so keep what it has not read
-OUTPUT_BYTES_MAX = 64 * 1024  # of recent output, replicated with the record
+OUTPUT_BYTES_MAX = 64 * 1024  # how much recent output is replicated with the record
 
 # Precedence of the outcomes in a merge. An observed exit is certain, whereas a host's death is only suspected.
-_AHEAD = {"": 0, "lost": 1, "stopped": 2, "ended": 3}
+_PRECEDENCE = {"": 0, LOST: 1, CANCELLED: 2, EXITED: 3}
+
+
+class Run(NamedTuple):
+    """Identifies one attempt of a job. Earlier releases lack this class, so it is sent to other hosts as a tuple."""
+
+    job_id: str
+    attempt: int
 
 
 @dataclass(slots=True, frozen=True)
@@ -68,13 +79,13 @@ class Record:
         attempt: Number of the current attempt, starting at 0.
         moved: Number of attempts that ended because their host left gracefully. They do not count as restarts.
         node: Node ID of the host that it is assigned to, or "" if there is none yet.
-        over: How it finished: "ended", "stopped" or "lost"; "" if it has not finished.
+        over: Its outcome, which is EXITED, CANCELLED or LOST, or "" if it has not finished.
         why: Why it is pending or has failed, or "".
-        stop, deleted: A user has asked to stop or to delete it. Once true, they stay true.
+        stop, deleted: Whether a user has asked to stop or to delete it. Once true, they stay true.
         output: The last OUTPUT_BYTES_MAX bytes of its output.
         written: Total size of its output in bytes.
         earlier: The previous attempts, with up to OUTPUT_BYTES_MAX bytes of output in total.
-        leaver: Node ID of the last host that gave the job up in order to leave. It must not be chosen again.
+        leaver: Node ID of the last host that handed the job over while leaving. It must not be chosen again.
     """
 
     order: Order
@@ -100,44 +111,54 @@ class Record:
         """The ID of the job."""
         return self.order.job_id
 
-    def changed(self, **facts: Any) -> "Record":
-        """Return the next version of the record, with these fields changed."""
-        return replace(self, version=self.version + 1, **facts)
+    @property
+    def run(self) -> Run:
+        """The current attempt."""
+        return Run(self.job_id, self.attempt)
 
-    def attempts(self, why: str) -> tuple[Attempt, ...]:
+    @property
+    def is_finished(self) -> bool:
+        """Whether the job has an outcome."""
+        return bool(self.over)
+
+    def changed(self, **fields: Any) -> "Record":
+        """Return the next version of the record, with these fields changed."""
+        return replace(self, version=self.version + 1, **fields)
+
+    def attempts_after_interruption(self, why: str) -> tuple[Attempt, ...]:
         """Return the value of `earlier` for the next attempt, given why this one was interrupted."""
         if not self.started_s:
             return self.earlier
         kept: list[Attempt] = []
-        room = OUTPUT_BYTES_MAX
-        for one in reversed((*self.earlier, Attempt(self.attempt, self.written, self.output, why))):
-            kept.append(one._replace(output=one.output[-room:] if room else b""))
-            room -= len(kept[-1].output)
+        remaining_bytes = OUTPUT_BYTES_MAX
+        for attempt in reversed((*self.earlier, Attempt(self.attempt, self.written, self.output, why))):
+            kept.append(attempt._replace(output=attempt.output[-remaining_bytes:] if remaining_bytes else b""))
+            remaining_bytes -= len(kept[-1].output)
         return tuple(reversed(kept))
 
     @property
     def rank(self) -> tuple[Any, ...]:
         """The sort key for merging: the record with the higher rank wins. Equal ranks mean equal records."""
-        runs = self.state == RUNNING
+        is_running = self.state == RUNNING
         # The node precedes the version, so two hosts that run the same attempt agree at once which one continues.
         return (
-            _AHEAD[self.over],
+            _PRECEDENCE[self.over],
             self.attempt,
-            runs,
+            is_running,
             self.node,
             self.version,
             self.why,
             self.written,
             self.ended_s,
             self.moved,
-            sum(one.written for one in self.earlier),
+            sum(attempt.written for attempt in self.earlier),
         )
 
 
-def merged(one: Record, other: Record) -> Record:
+def merged(first: Record, second: Record) -> Record:
     """Merge two records of the same job. The Order is taken from the first."""
-    best = max(one, other, key=lambda record: record.rank)
-    return replace(best, order=one.order, stop=one.stop or other.stop, deleted=one.deleted or other.deleted)
+    best = max(first, second, key=lambda record: record.rank)
+    return replace(best, order=first.order, stop=first.stop or second.stop, deleted=first.deleted or second.deleted)
 
 
 def ranked(job_id: str, nodes: Iterable[str]) -> list[str]:
@@ -171,5 +192,5 @@ def row(record: Record) -> dict[str, Any]:
 
 def monitoring_row(record: Record) -> dict[str, Any]:
     """Return a job as monitoring sees it: `row`, plus recent output and the rank that orders competing reports."""
-    tail = redact(record.output[-2 * TAIL_BYTES :].decode(errors="replace"))  # before cutting, which may split a URL
+    tail = redact(record.output[-2 * TAIL_BYTES :].decode(errors="replace"))  # first, as cutting may split a URL
     return row(record) | {"tail": tail.encode()[-TAIL_BYTES:].decode(errors="replace"), "rank": record.rank}

@@ -19,9 +19,10 @@ from zmesh._jobs.record import Attempt, Order, Record
 from zmesh.lifecycle import STOPPED_FILE, _job_folders
 from zmesh.util.checkpoint import Store
 
-_FORMAT_1 = "0.1.0.dev0"  # that format's directory, whose files hold pickled objects rather than dicts
-_PEERS_FILE = "peers"  # empty; exists if the mesh had other hosts, and is modified while it has
-_PEERS_INTERVAL_S = 60.0
+_FORMAT_1_FOLDER = "0.1.0.dev0"  # the directory of the first format, which pickles objects rather than dicts
+# An empty file whose modification time is when this host last saw other hosts. It is absent if the host was alone.
+_PEERS_FILE = "peers"
+_PEERS_INTERVAL_S = 60.0  # how often that time is updated
 
 _log = logging.getLogger("zmesh.jobs")
 
@@ -34,23 +35,23 @@ class RecordFiles:
     """
 
     def __init__(self, run_dir: str) -> None:
-        self._places = _job_folders(run_dir)
-        self._former = os.path.join(self._places[-1], _FORMAT_1)
-        self._transient = os.path.join(self._places[-1], "records")
+        self._roots = _job_folders(run_dir)  # the preferred one first, the one by the runtime directory last
+        self._format_1_folder = os.path.join(self._roots[-1], _FORMAT_1_FOLDER)
+        self._runtime_folder = os.path.join(self._roots[-1], "records")
         self._saved: dict[str, Record] = {}
-        self._works = True
-        self._noted: tuple[bool, float] | None = None
-        self._use(os.path.join(self._places[0], "records"))
+        self._last_save_succeeded = True
+        self._peers_state: tuple[bool, float] | None = None  # (has peers, interval) at the last update of _PEERS_FILE
+        self._use_folder(os.path.join(self._roots[0], "records"))
 
-    def _use(self, folder: str) -> None:
+    def _use_folder(self, folder: str) -> None:
         self._folder = folder
         self._orders = Store(os.path.join(self._folder, "orders"), keep=1)
         self._states = Store(os.path.join(self._folder, "states"), keep=1)
 
     def names(self) -> list[str]:
         """Return the IDs of the stored jobs."""
-        folders = self._folder, self._transient, self._former
-        return sorted({unquote(name) for folder in folders for name in _listed(folder, "states")})
+        folders = self._folder, self._runtime_folder, self._format_1_folder
+        return sorted({unquote(name) for folder in folders for name in _file_names(folder, "states")})
 
     def peers_seen_s(self) -> float | None:
         """Return when the manager that saved the records last saw other hosts, or None if it was alone."""
@@ -59,24 +60,24 @@ class RecordFiles:
         except OSError:
             return None
 
-    def note_peers(self, now: float, *, has_peers: bool) -> None:
+    def save_peers_seen(self, now: float, *, has_peers: bool) -> None:
         """Update what `peers_seen_s` returns."""
         state, path = (has_peers, now // _PEERS_INTERVAL_S), Path(self._folder, _PEERS_FILE)
-        if state != self._noted:
-            with contextlib.suppress(OSError):  # `save` warns of the same cause
+        if state != self._peers_state:
+            with contextlib.suppress(OSError):  # `save` fails for the same reason, and logs a warning
                 if has_peers:
                     path.touch()
                 else:
                     path.unlink(missing_ok=True)
-                self._noted = state
+                self._peers_state = state
 
-    def stopped(self) -> set[str]:
-        """Return the IDs of the earlier nodes of this name that were stopped on purpose."""
-        found: set[str] = set()
-        for place in self._places:
-            with contextlib.suppress(OSError), open(os.path.join(place, STOPPED_FILE), "rb") as file:
-                found.update(file.read().decode().split())
-        return found
+    def stopped_nodes(self) -> set[str]:
+        """Return the IDs of the earlier nodes with this name that were shut down gracefully."""
+        node_ids: set[str] = set()
+        for root in self._roots:
+            with contextlib.suppress(OSError), open(os.path.join(root, STOPPED_FILE), "rb") as file:
+                node_ids.update(file.read().decode().split())
+        return node_ids
 
     def load(self) -> Iterable[Record]:
         """Yield the most recently saved records.
@@ -84,39 +85,41 @@ class RecordFiles:
         Raises:
             ConfigError: A newer release of zmesh saved one of them.
         """
-        self._move_former()
-        self._move_transient()
+        self._migrate_format_1()
+        self._migrate_to_state_directory()
         for name in self.names():
-            order, record = self._orders.load(name), self._states.load(name)
-            if order is not None and record is not None:
-                found = Record(**_fields(record))
-                earlier = tuple(Attempt(*one) for one in found.earlier)
-                self._saved[name] = replace(found, order=Order(**_fields(order)), earlier=earlier)
+            order, state = self._orders.load(name), self._states.load(name)
+            if order is not None and state is not None:
+                record = Record(**_fields(state))
+                earlier = tuple(Attempt(*attempt) for attempt in record.earlier)
+                self._saved[name] = replace(record, order=Order(**_fields(order)), earlier=earlier)
                 yield self._saved[name]
 
-    def _move_former(self) -> None:
+    def _migrate_format_1(self) -> None:
         """Move the files of format 1 to the folder that all later releases use."""
         for kind in ("orders", "states"):
-            for name in _listed(self._former, kind):
-                with contextlib.suppress(OSError):  # the job is in both folders, and the later one counts
-                    os.renames(os.path.join(self._former, kind, name), os.path.join(self._transient, kind, name))
+            for name in _file_names(self._format_1_folder, kind):
+                with contextlib.suppress(OSError):  # the job is in both folders; the newer format wins
+                    os.renames(
+                        os.path.join(self._format_1_folder, kind, name), os.path.join(self._runtime_folder, kind, name)
+                    )
 
-    def _move_transient(self) -> None:
-        """Move the files from the runtime directory to the state directory, or keep using the former if that fails."""
-        if self._folder == self._transient:
+    def _migrate_to_state_directory(self) -> None:
+        """Move the files from the runtime directory to the state directory, or keep using them there if that fails."""
+        if self._folder == self._runtime_folder:
             return
         try:
-            os.makedirs(self._places[0], 0o700, exist_ok=True)
+            os.makedirs(self._roots[0], 0o700, exist_ok=True)
             os.makedirs(self._folder, exist_ok=True)
-            with open(os.path.join(self._places[0], STOPPED_FILE), "ab") as lock:
+            with open(os.path.join(self._roots[0], STOPPED_FILE), "ab") as lock:
                 with contextlib.suppress(OSError):  # a client may be moving them too; not every disk has locks
                     fcntl.flock(lock, fcntl.LOCK_EX)
-                if os.path.isdir(self._transient):
-                    shutil.copytree(self._transient, self._folder, dirs_exist_ok=True)
-                    shutil.rmtree(self._transient, ignore_errors=True)
+                if os.path.isdir(self._runtime_folder):
+                    shutil.copytree(self._runtime_folder, self._folder, dirs_exist_ok=True)
+                    shutil.rmtree(self._runtime_folder, ignore_errors=True)
         except OSError as error:
             _log.warning("job records will not survive a reboot; set XDG_STATE_HOME to a writable directory: %s", error)
-            self._use(self._transient)
+            self._use_folder(self._runtime_folder)
 
     def save(self, records: Mapping[str, Record]) -> None:
         """Save the records that have changed. If that fails, as on a full disk, warn once and let jobs continue."""
@@ -126,29 +129,30 @@ class RecordFiles:
                 self._orders.delete(name)
                 del self._saved[name]
             for name, record in records.items():
-                known = self._saved.get(name)
-                if known is None or known.order != record.order:  # large, and rarely changes
+                previous = self._saved.get(name)
+                if previous is None or previous.order != record.order:  # an order is large, and rarely changes
                     self._orders.save(name, _fields(record.order))
-                if known != record:
-                    earlier = [tuple(one) for one in record.earlier]
+                if previous != record:
+                    earlier = [tuple(attempt) for attempt in record.earlier]
                     self._states.save(name, _fields(record) | {"order": None, "earlier": earlier})
                     self._saved[name] = record
         except OSError as error:
-            if self._works:
+            if self._last_save_succeeded:
                 _log.warning("cannot save job records, so jobs may be lost if the job manager is killed: %s", error)
-            self._works = False
+            self._last_save_succeeded = False
             for name, saved in self._saved.items():
-                if not saved.over and (name not in records or records[name].over):  # it must not be resumed
+                # The file of a job that has finished since must go, or a restarted manager would resume the job.
+                if not saved.is_finished and (name not in records or records[name].is_finished):
                     with contextlib.suppress(OSError):
                         self._states.delete(name)
         else:
-            self._works = True
+            self._last_save_succeeded = True
 
 
-def _listed(folder: str, kind: str) -> list[str]:
+def _file_names(folder: str, kind: str) -> list[str]:
     try:
         return os.listdir(os.path.join(folder, kind))
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # `load` warns of an inaccessible directory
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # `load` logs a warning if it is inaccessible
         return []
 
 

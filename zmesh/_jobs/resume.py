@@ -13,9 +13,9 @@ from zmesh._jobs.record_files import RecordFiles
 
 if __name__ == "__main__":
     api.init(sys.argv[1])
-    living = cluster.python_versions()
+    live_nodes = cluster.python_versions()
     for record in RecordFiles(internal.node_info().run_dir).load():
-        may_start = not (record.over or record.stop) and (record.order.restarts or record.state == PENDING)
-        if may_start and record.node not in living:
+        may_start = not (record.is_finished or record.stop) and (record.order.restarts or record.state == PENDING)
+        if may_start and record.node not in live_nodes:
             print(record.job_id)
     Jobs.resume()

@@ -23,7 +23,7 @@ from zmesh._options.variables import GPUS, HOST_PATHS
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 
-TERM_S = 10.0  # from SIGTERM to SIGKILL
+TERMINATE_GRACE_S = 10.0  # the time between SIGTERM and SIGKILL
 
 
 class NoStore:
@@ -45,7 +45,7 @@ class JobRunner:
 
     def __init__(self) -> None:
         self._pid = 0
-        self._ended = -1  # a pidfd, readable once the command has exited
+        self._pidfd = -1  # becomes readable once the command has exited
         self._log = ""
         self._rotates = True
         self._pipes: list[int] = []  # its stdout, and its stderr if that is kept separate
@@ -64,14 +64,18 @@ class JobRunner:
         scripts = environment.pop(outdated_scripts.VARIABLE, "{}")
         explicit = job_environment.decode(environment)[0].get("env_vars", {})
         if order.home != node:
-            own = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
-            others = {key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"}
-            # `python` is the one that has zmesh: a node that ssh started has a bare PATH.
-            own["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), own.get("PATH", os.defpath)))
+            # Paths are specific to a host, so use this host's values unless the user has set them explicitly.
+            from_host = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
+            from_submitter = {
+                key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"
+            }
+            # Make `python` the node's interpreter, which has zmesh. A node started by ssh has only a minimal PATH.
+            from_host["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), from_host.get("PATH", os.defpath)))
             environment = with_local_stand_in(
-                others | own | {key: environment[key] for key in explicit if key in environment}
+                from_submitter | from_host | {key: environment[key] for key in explicit if key in environment}
             )
-        if job_environment.has_ray_semantics(environment):  # launch scripts set variables and GPUs for `ray start`
+        if job_environment.has_ray_semantics(environment):
+            # As in Ray, inherit the node's variables and GPUs, which launch scripts set before they call `ray start`.
             submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
             address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
             environment = node_variables() | submitted | {"RAY_ADDRESS": address}
@@ -83,7 +87,8 @@ class JobRunner:
         directory = ""
         if order.package:
             recreate(os.path.dirname(log))
-            uploaded_s = int(time.time()) - 1  # a write changes this time, however coarse the file system's clock is
+            # Backdate the files, so that any write changes their modification time even if the clock is coarse.
+            uploaded_s = int(time.time()) - 1
             # The name is unique, because actors may still use the files of a deleted job with the same ID.
             directory = tempfile.mkdtemp(suffix_for(uploaded_s), f"{os.path.basename(log)}-", os.path.dirname(log))
             with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
@@ -97,17 +102,17 @@ class JobRunner:
         self._log, self._pipes = log, [reader for reader, _ in pipes]
         # The output of `zmesh run` must be complete, so the manager rotates its log as the client reads it.
         self._rotates = not order.metadata.keys() & {FOLLOWED, SEPARATE_STDERR}
-        out, err = pipes[0][1], pipes[-1][1]
+        stdout, stderr = pipes[0][1], pipes[-1][1]
         if order.home != node and not order.package:
-            os.write(err, os.fsencode(outdated_scripts.warning(directory, scripts, order.submitted_s)))
+            os.write(stderr, os.fsencode(outdated_scripts.warning(directory, scripts, order.submitted_s)))
         self._pid = os.posix_spawn(
             "/bin/sh",
             ["sh", "-c", order.command],
             environment,
             file_actions=[
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                (os.POSIX_SPAWN_DUP2, out, 1),
-                (os.POSIX_SPAWN_DUP2, err, 2),
+                (os.POSIX_SPAWN_DUP2, stdout, 1),
+                (os.POSIX_SPAWN_DUP2, stderr, 2),
             ],
             setpgroup=0,
             setsigmask=[],
@@ -115,23 +120,23 @@ class JobRunner:
         )
         for _, writer in pipes:
             os.close(writer)
-        self._ended = _system.watch_process(self._pid)
+        self._pidfd = _system.watch_process(self._pid)
         return self._pid
 
     def wait(self) -> int:
         """Wait for the command to exit, and return its exit code, or 128 plus the signal that killed it."""
         lost_output = False
         try:
-            streams.copy_to_log(self._pipes, self._log, self._ended, rotates=self._rotates)
+            streams.copy_to_log(self._pipes, self._log, self._pidfd, rotates=self._rotates)
         except OSError:  # the disk is full
             lost_output = True
             self.stop()
-        select.select([self._ended], [], [])
-        if not _system.IS_LINUX:  # where the node cannot find what a worker leaves behind
+        select.select([self._pidfd], [], [])
+        if not _system.IS_LINUX:  # only on Linux can the node find and kill a worker's descendants
             with contextlib.suppress(ProcessLookupError):
                 _system.signal_group(self._pid, signal.SIGKILL)
-        code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(lost_output)
-        return code if code >= 0 else 128 - code
+        exit_code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(lost_output)
+        return exit_code if exit_code >= 0 else 128 - exit_code
 
     def lend(self, ended: list[ObjectRef[int]]) -> None:
         """Release the command's CPUs until it exits, in the same way as a task that waits for other tasks.
@@ -151,14 +156,14 @@ class JobRunner:
         """Do nothing: there is no state."""
 
     def stop(self) -> None:
-        """Send SIGTERM to the command's process group, and SIGKILL after TERM_S seconds."""
+        """Send SIGTERM to the command's process group, and SIGKILL after TERMINATE_GRACE_S seconds."""
         with contextlib.suppress(ProcessLookupError):
             _system.signal_group(self._pid, signal.SIGTERM)
-            select.select([self._ended], [], [], TERM_S)
+            select.select([self._pidfd], [], [], TERMINATE_GRACE_S)
             _system.signal_group(self._pid, signal.SIGKILL)
 
 
 def _head_address(node: str) -> str:
-    """Return HOST:PORT of the node of `ray start --head`, or else of the given node; "" if that does not listen."""
+    """Return HOST:PORT of the node of `ray start --head`, or else of the given node; "" if it has no port."""
     member = cluster.started_head() or next(member for member in cluster._members() if member["node"] == node)
     return "" if member["address"].endswith(":0") else str(member["address"])

@@ -1,7 +1,7 @@
 """Writes and reads the log of a job, rotates it, and keeps its stdout and stderr apart.
 
-A log consists of segments, whose file names end with their offset in the whole output. An index beside each lists the
-positions at which it switches from one stream to the other. Each segment starts with stdout.
+A log consists of segments, whose file names end with their offset in the whole output. Each segment has an index file
+of the positions at which it switches from one stream to the other. Each segment starts with stdout.
 """
 
 import bisect
@@ -16,7 +16,7 @@ from itertools import pairwise
 from zmesh._jobs.log_directory import recreate
 
 STDOUT, STDERR = 0, 1
-SEGMENT_BYTES = 32 << 20  # a rotated log has at least one full segment, and the current one
+SEGMENT_BYTES = 32 << 20  # rotation keeps at least one full segment and the current one
 # A log is rotated only beyond this size, or beyond this fraction of the free space on its disk.
 LOG_BYTES_MAX, LOG_FREE_FRACTION_MAX = 1 << 30, 0.1
 _PIPE_BYTES_MAX = 1 << 20  # Source: pipe(7), the default of pipe-max-size
@@ -35,13 +35,13 @@ def rotate(log: str, before: int) -> None:
                 os.unlink(path)
 
 
-def copy_to_log(pipes: list[int], log: str, ended: int, *, rotates: bool) -> None:
-    """Copy the pipes [stdout] or [stdout, stderr] of a command to its log, until the descriptor `ended` is readable.
+def copy_to_log(pipes: list[int], log: str, pidfd: int, *, rotates: bool) -> None:
+    """Copy the pipes [stdout] or [stdout, stderr] of a command to its log, until its `pidfd` is readable.
 
     Raises:
-        OSError: the log cannot be written.
+        OSError: The log cannot be written.
     """
-    chunks, offset = _chunks(pipes, ended), 0
+    chunks, offset = _chunks(pipes, pidfd), 0
     chunk = next(chunks, None)
     while chunk is not None:
         recreate(os.path.dirname(log))
@@ -53,7 +53,7 @@ def copy_to_log(pipes: list[int], log: str, ended: int, *, rotates: bool) -> Non
             current = STDOUT
             while chunk is not None and file.tell() < SEGMENT_BYTES and os.path.exists(file.name):
                 stream, data = chunk
-                if stream != current:  # the index comes first, so that it covers all that a reader finds
+                if stream != current:  # write the index first, so that it covers all data that a reader sees
                     current = stream
                     array("Q", [file.tell()]).tofile(index)
                     index.flush()
@@ -62,10 +62,10 @@ def copy_to_log(pipes: list[int], log: str, ended: int, *, rotates: bool) -> Non
                 chunk = next(chunks, None)
 
 
-def _chunks(pipes: list[int], ended: int) -> Iterator[tuple[int, bytes]]:
-    streams, is_over = {pipe: stream for stream, pipe in enumerate(pipes)}, False
-    while not is_over:
-        is_over = ended in select.select([ended, *streams], [], [])[0]
+def _chunks(pipes: list[int], pidfd: int) -> Iterator[tuple[int, bytes]]:
+    streams, has_exited = {pipe: stream for stream, pipe in enumerate(pipes)}, False
+    while not has_exited:
+        has_exited = pidfd in select.select([pidfd, *streams], [], [])[0]
         for pipe in select.select(list(streams), [], [], 0)[0]:
             if data := os.read(pipe, _PIPE_BYTES_MAX):
                 yield streams[pipe], data

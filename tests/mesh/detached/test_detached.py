@@ -52,18 +52,18 @@ def descendants(pid: int) -> list[int]:
     return pids
 
 
-MAKE = 'counter = Counter.options(name="kept", lifetime="detached", max_restarts={restarts}).remote({arguments})'
+CREATE = 'counter = Counter.options(name="kept", lifetime="detached", max_restarts={restarts}).remote({arguments})'
 ADD = 'print(zmesh.get(zmesh.get_actor("kept").add.remote(), timeout=60))'
 
 
-def make(arguments: str = "", restarts: int = 0) -> str:
-    return MAKE.format(arguments=arguments, restarts=restarts)
+def creation_code(arguments: str = "", restarts: int = 0) -> str:
+    return CREATE.format(arguments=arguments, restarts=restarts)
 
 
 def test_a_detached_actor_and_its_arguments_outlive_the_driver(node: lifecycle.RunningNode, programs: Programs) -> None:
     arguments = "numpy.full(300_000, 2.0).sum(), inside=[zmesh.put(numpy.ones(200_000))]"
-    done = programs.run(node, f"{make(arguments, 1)}\nprint(zmesh.get(counter.add.remote()), flush=True)")
-    assert done == "600001.0"
+    output = programs.run(node, f"{creation_code(arguments, 1)}\nprint(zmesh.get(counter.add.remote()), flush=True)")
+    assert output == "600001.0"
     assert programs.run(node, ADD) == "600002.0"
     zmesh.init(node.name)
     kept = zmesh.get_actor("kept")
@@ -76,8 +76,10 @@ def test_a_detached_actor_and_its_arguments_outlive_the_driver(node: lifecycle.R
         node.id,
     )
     assert list_named_actors() == ["kept"]
-    shown = subprocess.run([*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True).stdout
-    assert "detached   1 actor(s)\n    kept  Counter  alive" in shown
+    status_text = subprocess.run(
+        [*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True
+    ).stdout
+    assert "detached   1 actor(s)\n    kept  Counter  alive" in status_text
     assert all(row["size"] for row in list_objects()), "actor handles are not listed as objects"
     assert list_objects()[0]["size"] >= 1_600_000, "an owner lists its objects like any client"
     os.kill(zmesh.get(kept.pid.remote()), signal.SIGKILL)  # it restarts with its original arguments
@@ -103,7 +105,7 @@ def result_or_none(method: Any) -> Any:
 
 
 def test_output_of_a_detached_actor_goes_to_the_node_log(node: lifecycle.RunningNode, programs: Programs) -> None:
-    assert programs.run(node, f"{make()}\nprint(zmesh.get(counter.add.remote()))") == "1"
+    assert programs.run(node, f"{creation_code()}\nprint(zmesh.get(counter.add.remote()))") == "1"
     log = pathlib.Path(os.environ["XDG_RUNTIME_DIR"], "zmesh", node.name, "detached.log")
     until(lambda: log.exists() and "count is 1" in log.read_text())
     assert "(Counter pid=" in log.read_text()
@@ -111,15 +113,15 @@ def test_output_of_a_detached_actor_goes_to_the_node_log(node: lifecycle.Running
 
 @pytest.mark.slow
 def test_exit_actor_releases_the_actor_name(node: lifecycle.RunningNode, programs: Programs) -> None:
-    programs.run(node, make())
-    ended = """
+    programs.run(node, creation_code())
+    code = """
 try:
     zmesh.get(zmesh.get_actor("kept").end.remote(), timeout=60)
 except zmesh.exceptions.ActorDiedError as error:
     print("exit_actor()" in str(error))
 """
-    assert programs.run(node, ended) == "True"
-    assert programs.run(node, f"{make('5')}\nprint(zmesh.get(counter.add.remote()))") == "6"
+    assert programs.run(node, code) == "True"
+    assert programs.run(node, f"{creation_code('5')}\nprint(zmesh.get(counter.add.remote()))") == "6"
 
 
 def test_an_error_in_the_actor_constructor_reaches_the_creator(node: lifecycle.RunningNode) -> None:
@@ -165,9 +167,9 @@ except zmesh.exceptions.ActorAlreadyExistsError:
     for process in drivers:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-    outs = [process.communicate("\n", timeout=60)[0].split() for process in drivers]
-    assert sorted(int(out[-2]) for out in outs) == [1, 2, 3]
-    assert [out[-1] for out in outs] == ["taken"] * 3
+    outputs = [process.communicate("\n", timeout=60)[0].split() for process in drivers]
+    assert sorted(int(output[-2]) for output in outputs) == [1, 2, 3]
+    assert [output[-1] for output in outputs] == ["taken"] * 3
 
 
 @pytest.mark.slow
@@ -189,11 +191,11 @@ zmesh.get(task.remote())
     assert programs.run(node, ADD) == "8"
     status = lifecycle.status(node.name)
     assert len({row["owner"] for row in status["detached"]}) == 2, "one owner per creating process"
-    end = """
+    kill_both = """
 for name in ("kept", "maker"):
     zmesh.kill(zmesh.get_actor(name))
 """
-    programs.run(node, end)
+    programs.run(node, kill_both)
     until(lambda: is_idle(node))
 
 
@@ -228,7 +230,7 @@ def count(frame, event, argument):
     return count
 data = [zmesh.put(numpy.ones(200_000))]
 sys.settrace(count)
-{make("3, inside=data")}
+{creation_code("3, inside=data")}
 sys.settrace(None)
 print("made", flush=True)
 os.kill(os.getpid(), 9)
@@ -253,13 +255,15 @@ os.kill(os.getpid(), 9)
 def test_zmesh_down_stops_detached_actors_and_leaves_no_process(
     node: lifecycle.RunningNode, programs: Programs
 ) -> None:
-    programs.run(node, f"{make()}\nprint(zmesh.get(counter.add.remote()))")
+    programs.run(node, f"{creation_code()}\nprint(zmesh.get(counter.add.remote()))")
     processes = descendants(node.pid)
     assert len(processes) >= 2, "the forkserver and the actor"
     group = 'group = zmesh.util.placement_group([{"CPU": 1}], name="places", lifetime="detached")\ngroup.wait(60)'
     programs.run(node, f"{group}\nzmesh.util.placement_group([{{'CPU': 1}}], lifetime='detached')")
-    shown = subprocess.run([*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True).stdout
-    assert "2 placement group(s)\n    places  PACK  CREATED" in shown
+    status_text = subprocess.run(
+        [*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True
+    ).stdout
+    assert "2 placement group(s)\n    places  PACK  CREATED" in status_text
     actors, groups = lifecycle.stop(node.name).notes
     assert actors == "1 detached actor will stop with this node: kept"
     assert groups.startswith("2 detached placement groups will stop with this node: places, ")
@@ -274,9 +278,9 @@ def test_a_detached_actor_requires_a_name_and_a_valid_lifetime(private: None) ->
 
     with pytest.raises(ConfigError, match="requires a name"):
         Plain.remote()
-    for wrong in ("for ever", 7, True):
+    for invalid in ("for ever", 7, True):
         with pytest.raises(ConfigError, match="lifetime must be None, 'non_detached' or 'detached'"):
-            Plain.options(lifetime=wrong)
+            Plain.options(lifetime=invalid)
     with pytest.raises(SerializationError, match=r"args\[0\]"):
         Plain.options(name="x").remote(threading.Lock())
     assert not list_named_actors()
@@ -366,8 +370,8 @@ print(group.id.hex())
         get_placement_group("gone")
     with pytest.raises(ConfigError, match="named 'g' already"):
         placement_group([{"CPU": 1}], name="g", lifetime="detached")
-    inside = PlacementGroupSchedulingStrategy(group, 0)
-    assert zmesh.get(zmesh.remote(lambda: 7).options(scheduling_strategy=inside).remote(), timeout=60) == 7
+    in_group = PlacementGroupSchedulingStrategy(group, 0)
+    assert zmesh.get(zmesh.remote(lambda: 7).options(scheduling_strategy=in_group).remote(), timeout=60) == 7
     remove = 'zmesh.util.remove_placement_group(zmesh.util.get_placement_group("g"))'
     programs.run(node, remove)
     with pytest.raises(TaskPlacementGroupRemovedError):
@@ -425,7 +429,7 @@ group = zmesh.util.placement_group([{{"CPU": 1}}], name="g", lifetime="detached"
     zmesh.init(three[0].name)
     actors = [zmesh.get_actor(name) for name in ("here", "there", "must")]
     where = zmesh.get([actor.where.remote() for actor in actors], timeout=60)
-    assert where == [three[1].id, three[2].id, three[2].id], "the last needs what only that node has"
+    assert where == [three[1].id, three[2].id, three[2].id], "the last actor needs a resource that only that node has"
     assert list_named_actors() == ["here", "must", "there"]
     assert get_placement_group("g").wait(60)
     with pytest.raises(ConfigError, match="named 'g' already"):

@@ -37,9 +37,10 @@ def get(ref):
     return zmesh.get(ref, timeout=90)
 
 
-def kill(nodes, node, left):
+def kill(nodes, node, remaining_members):
+    """Kill a node, and wait until the first node has noticed."""
     os.kill(node.pid, signal.SIGKILL)
-    nodes.await_members(nodes.all[0], left)
+    nodes.await_members(nodes.all[0], remaining_members)
 
 
 def test_failover_preserves_actor_arguments_and_files_and_a_drain_uses_no_restart(nodes, programs, tmp_path):
@@ -66,21 +67,21 @@ def test_failover_preserves_actor_arguments_and_files_and_a_drain_uses_no_restar
 
 
 def test_draining_the_creators_node_neither_resets_live_actors_nor_restarts_dead_ones(nodes, programs):
-    server, desk = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
+    server, laptop = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
     code = """
 Counter.options(name="plain", lifetime="detached").remote()
-Saved.options(name="owned by the desk", scheduling_strategy="SPREAD").remote()
+Saved.options(name="owned by the laptop", scheduling_strategy="SPREAD").remote()
 zmesh.kill(Saved.options(name="killed", num_cpus=0).remote())
 zmesh.wait([Saved.options(name="exited", num_cpus=0).remote().end.remote()])
 """
-    programs.run(desk, SAVED + code)
+    programs.run(laptop, SAVED + code)
     zmesh.init(server.name)
-    actors = [zmesh.get_actor(name) for name in ("plain", "owned by the desk")]
+    actors = [zmesh.get_actor(name) for name in ("plain", "owned by the laptop")]
     assert get([actor.add.remote() for actor in actors]) == [1, 1]
-    lifecycle.stop(desk.name)
+    lifecycle.stop(laptop.name)
     assert get([actor.add.remote() for actor in actors]) == [2, 2]
     zmesh.kill(actors[1])
-    for name in "killed", "exited", "owned by the desk":
+    for name in "killed", "exited", "owned by the laptop":
         with pytest.raises(ActorNotFoundError):
             zmesh.get_actor(name)
 
@@ -195,9 +196,9 @@ def test_actor_handles_work_after_a_remote_client_was_suspended_and_considered_d
 
 
 def test_refs_nested_in_a_constructor_argument_survive_the_death_of_the_actors_host(nodes, programs):
-    desk, first = nodes.start(num_cpus=0), nodes.start()
-    programs.run(desk, f"{SAVED}Saved.options(name='kept').remote((), zmesh.put([zmesh.put(numpy.ones(50_000))]))")
-    zmesh.init(desk.name)
+    laptop, first = nodes.start(num_cpus=0), nodes.start()
+    programs.run(laptop, f"{SAVED}Saved.options(name='kept').remote((), zmesh.put([zmesh.put(numpy.ones(50_000))]))")
+    zmesh.init(laptop.name)
     kept = zmesh.get_actor("kept")
     assert get(kept.read.remote()) == 50_000.0
     kill(nodes, first, 1)
@@ -206,8 +207,8 @@ def test_refs_nested_in_a_constructor_argument_survive_the_death_of_the_actors_h
 
 
 def test_a_detached_actor_created_during_a_drain_runs_on_a_host_that_joins_later(nodes, programs, tmp_path):
-    desk, leaving = nodes.start(num_cpus=0), nodes.start(num_cpus=2)
-    zmesh.init(desk.name)
+    laptop, leaving = nodes.start(num_cpus=0), nodes.start(num_cpus=2)
+    zmesh.init(laptop.name)
     busy = tmp_path / "busy"
 
     @zmesh.remote(max_retries=0)  # fails if the creation outlasts the drain
@@ -223,7 +224,7 @@ def test_a_detached_actor_created_during_a_drain_runs_on_a_host_that_joins_later
         pool.submit(lifecycle.stop, leaving.name, tell=notices.append)
         until(lambda: notices)
         try:
-            programs.run(desk, "Counter.options(name='kept', lifetime='detached').remote()")
+            programs.run(laptop, "Counter.options(name='kept', lifetime='detached').remote()")
         finally:
             busy.unlink()
     get(running)
@@ -253,14 +254,14 @@ zmesh.get(inside.add.remote())
 
 
 def test_an_actor_created_with_a_pending_argument_outlives_the_creating_node(nodes, programs):
-    server, desk = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
+    server, laptop = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
     code = """
 slowly = zmesh.remote(lambda seconds: time.sleep(seconds) or 5)
 zmesh.get(slowly.remote(0))
 zmesh.get(Counter.options(name="kept", lifetime="detached", max_restarts=1).remote(slowly.remote(0.5)).add.remote())
 """
-    programs.run(desk, code)
-    lifecycle.stop(desk.name)
+    programs.run(laptop, code)
+    lifecycle.stop(laptop.name)
     zmesh.init(server.name)
     assert get(zmesh.get_actor("kept").add.remote()) == 7
 

@@ -52,14 +52,14 @@ ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for pending arguments, in order to
 HOSTS_QUERIED_MAX = 16  # the most hosts to query for free resources when placing a detached actor
 
 
-def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
+def new_key(full_name: tuple[str, str], *, durable: bool) -> bytes:
     """Return the unique part of a detached actor's or group's ID: a type prefix, a hash of its name, random bytes."""
-    return (DURABLE_MARK if durable else DETACHED_MARK) + name_hash(called) + os.urandom(4)
+    return (DURABLE_MARK if durable else DETACHED_MARK) + name_hash(full_name) + os.urandom(4)
 
 
-def name_hash(called: tuple[str, str]) -> bytes:
+def name_hash(full_name: tuple[str, str]) -> bytes:
     """Return a one-byte hash of (namespace, name), which selects the hosts that replicate that name's records."""
-    return bytes([zlib.crc32("\0".join(called).encode()) & 0xFF])
+    return bytes([zlib.crc32("\0".join(full_name).encode()) & 0xFF])
 
 
 def can_supervise(member: dict[str, Any]) -> bool:
@@ -85,7 +85,9 @@ def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[li
     """
     for shape in map(without_environment, shapes):
         hosts = [
-            host_of(total) for total in totals if total and all(amount_of(n, total) >= a for n, a in shape.items())
+            host_of(total)
+            for total in totals
+            if total and all(amount_of(name, total) >= amount for name, amount in shape.items())
         ]
         if hosts:
             return hosts, amounts_of(shape)
@@ -275,6 +277,7 @@ class Detached:
         spec_fields = {
             name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")
         }
+        # Owners and supervisors of other releases read these keys, so they must not be renamed.
         order = {
             "spec": spec_fields | {"shape": shape, "fallbacks": fallbacks},
             "shapes": shapes,
@@ -286,7 +289,7 @@ class Detached:
             "called": called,
             "description": description,
             "ordered": ordered,
-            "there": [entry.status != PENDING for entry in inputs.deps],
+            "there": [entry.status != PENDING for entry in inputs.deps],  # whether each argument is ready
         }
         refs_of = session.tasks.refs_of
         ref, holder_description, created, *warnings = self.call(
