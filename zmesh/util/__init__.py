@@ -11,7 +11,7 @@ from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh.exceptions import ConfigError
 from zmesh.remote_function import RemoteFunction
 
-# As in Ray, `zmesh.util.placement_group` is the function; the module of that name is what imports name.
+# As in Ray, the attribute `zmesh.util.placement_group` is the function. `from` imports still find the module.
 from zmesh.util import scheduling_strategies
 from zmesh.util.actor_pool import ActorPool
 from zmesh.util.placement_group import (

@@ -19,7 +19,7 @@ from zmesh.remote_function import remote
 
 
 class StoreLease:
-    """The store of one computation, which takes over the actor of an earlier one if that is idle."""
+    """One computation's use of a ShuffleStore. It reuses the idle actor of an earlier computation, if there is one."""
 
     _idle: ClassVar[deque[tuple[Any, Any]]] = deque(maxlen=1)  # (session, actor)
 
@@ -27,7 +27,7 @@ class StoreLease:
         self._store: Any = None
 
     def get(self, directory: str | None) -> Any:
-        """Return the actor, which is found or started at the first call."""
+        """Return the actor, which is reused or started on the first call."""
         if self._store is None:
             self._store = self._reuse(directory) or remote(ShuffleStore).options(num_cpus=0).remote(directory)
         return self._store
@@ -50,7 +50,7 @@ class StoreLease:
 
 def replace_partds(graph: dict[Any, Any], lease: StoreLease) -> None:
     """Make the tasks of `graph` that open a partd return a `Shuffle` instead."""
-    import dask  # not at the top: the actor has no use for it
+    import dask  # imported here, so that the ShuffleStore actor need not import dask
     from dask.task_spec import Task
     from dask.utils import key_split
 
@@ -73,9 +73,10 @@ class ShuffleStore:
         """Start with an empty file."""
         if directory:
             os.makedirs(directory, exist_ok=True)
-        self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # until `close`
-        self._extents: dict[tuple[Any, Any], list[tuple[int, int]]] = defaultdict(list)  # {(shuffle, partition): ...}
-        self._writers: set[tuple[Any, Any]] = set()  # {(shuffle, task key)}
+        self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # closed by `close`
+        # The (offset, length) of each block in the file, by (shuffle, partition).
+        self._extents: dict[tuple[Any, Any], list[tuple[int, int]]] = defaultdict(list)
+        self._writers: set[tuple[Any, Any]] = set()  # the (shuffle, task key) of each completed write
 
     def close(self) -> None:
         """Free the rows."""
@@ -84,7 +85,7 @@ class ShuffleStore:
         self._writers.clear()
 
     def write(self, shuffle: Any, writer: Any, blocks: list[tuple[Any, bytes]]) -> None:
-        """Store all (partition, block) of one task. A task that runs again after a failure adds nothing."""
+        """Store one task's (partition, block) pairs. Idempotent, so a retried task does not duplicate its rows."""
         if (shuffle, writer) in self._writers:
             return
         offset = self._file.seek(0, os.SEEK_END)
@@ -118,7 +119,7 @@ class Shuffle:
         self._blocks += [(partition, self._encode(rows)) for partition, rows in data.items()]
 
     def commit(self, writer: Any) -> None:
-        """Send what the task with key `writer` has appended to the store, all or nothing."""
+        """Atomically send the rows that the task with the key `writer` has appended to the store."""
         blocks, self._blocks = self._blocks, []
         if blocks:
             api.get(self._store.write.remote(self._name, writer, blocks))

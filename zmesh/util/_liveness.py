@@ -15,7 +15,8 @@ from zmesh.actor import ActorHandle
 from zmesh.exceptions import MeshError
 from zmesh.remote_function import remote
 
-_OPTIONS = {"num_cpus": 0, "max_concurrency": 1_000_000}  # each caller has an unfinished call
+# Every connected caller has an unfinished call, so the concurrency is effectively unlimited.
+ACTOR_OPTIONS = {"num_cpus": 0, "max_concurrency": 1_000_000}
 
 
 class CallerTracker:
@@ -35,9 +36,13 @@ class CallerTracker:
         """Finish the `stay_connected` call of the caller with this token."""
         self._connections.setdefault(token, asyncio.Event()).set()
 
-    async def call(self, method: str, held: list[Any], *args: Any) -> Any:
-        """Assign the caller a number, and call `method(held, number, *args)` on this actor."""
-        return await getattr(self, method)(held, next(self._numbers), *args)
+    async def call(self, method: str, connection: list[Any], *args: Any) -> Any:
+        """Assign the caller a number, and call `method(connection, number, *args)` on this actor.
+
+        Args:
+            connection: The ref of the caller's `stay_connected` call, in a list so that it arrives unresolved.
+        """
+        return await getattr(self, method)(connection, next(self._numbers), *args)
 
     def monitor(self, connection: Any, number: int) -> None:
         """Call `on_disconnect(number)` when the ref of a `stay_connected` call resolves or its owner dies."""
@@ -47,7 +52,7 @@ class CallerTracker:
         try:
             await connection
         except MeshError:
-            pass  # the process of the caller died
+            pass  # the caller's process has died
         finally:
             del self._monitors[number]
         self.on_disconnect(number)
@@ -68,7 +73,7 @@ def start_actor(cls: type[CallerTracker], name: str, count: Any, actor_options: 
     """
     check_integer(name, count, 1, INT32_MAX)
     factory: Any = remote(cls)
-    actor: ActorHandle = factory.options(**(_OPTIONS | (actor_options or {}))).remote(count)
+    actor: ActorHandle = factory.options(**(ACTOR_OPTIONS | (actor_options or {}))).remote(count)
     return actor
 
 

@@ -31,7 +31,7 @@ _ADVICE = (
 
 CHECK_SHARE_MAX = 0.05  # of a worker's time, for a copy that outlives its batch
 
-_thread = threading.local()  # `pickle`: the pickle of this thread in which memmaps are sent by reference
+_thread = threading.local()  # its attribute `pickle` identifies the pickle in which memmaps are sent by reference
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class ByReference:
     def __init__(self, value: Any) -> None:
         self._value = value
         numpy = sys.modules.get("numpy")
-        if numpy is not None:  # `__reduce__` would be too late: the pickler has its table by then
+        if numpy is not None:  # not in `__reduce__`: the pickler has already read its dispatch table by then
             pickling.register(numpy.memmap, _reduce_memmap)
             pickling.VIEW_REDUCERS.add(_reduce_view)
 
@@ -166,7 +166,11 @@ def _boot_id() -> str:
 
 
 def _file_identity(path: Any) -> tuple[str, int, int] | None:
-    """Return what identifies a file within one kernel. Maps of a network file on two hosts overwrite each other."""
+    """Return (boot ID, device, inode) of a file, or None if it does not exist.
+
+    The identity differs between hosts even on a network file system, because two hosts that map the same file would
+    overwrite each other's writes.
+    """
     try:
         status = os.stat(path)
     except (OSError, TypeError):
@@ -182,9 +186,9 @@ def _map_again(path: str, identity: Any, offset: int, nbytes: int, cls: Any, lay
             f"a call on host {socket.gethostname()} cannot share the writable numpy.memmap of {path}, which is a file "
             f"of the caller's host. {_ADVICE}"
         )
-    whole = numpy.memmap(path, numpy.uint8, "r+", offset, (nbytes,))
+    mapping = numpy.memmap(path, numpy.uint8, "r+", offset, (nbytes,))
     shape, dtype, start, strides = layout
-    array = numpy.ndarray.__new__(cls, shape, dtype, whole, start, strides)
+    array = numpy.ndarray.__new__(cls, shape, dtype, mapping, start, strides)
     if cls is numpy.memmap:
-        vars(array).update(vars(whole))
+        vars(array).update(vars(mapping))
     return array

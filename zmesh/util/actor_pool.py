@@ -37,11 +37,11 @@ class ActorPool:
     def __init__(self, actors: Iterable[Any]) -> None:
         # Subclasses in other libraries use these attributes and `_return_actor`, so the names are Ray's.
         self._idle_actors: list[Any] = list(actors)
-        self._future_to_actor: dict[Any, tuple[int, Any]] = {}  # {first ref of a call: (its number, actor)}
-        self._index_to_future: dict[int, Any] = {}  # {number of a call: its ref or refs}, until its result is taken
+        self._future_to_actor: dict[Any, tuple[int, Any]] = {}  # {first ref of a call: (its index, its actor)}
+        self._index_to_future: dict[int, Any] = {}  # {index of a call: its ref or refs}, until it is retrieved
         self._pending_submits: deque[tuple[Callable[[Any, Any], Any], Any]] = deque()  # waiting for an idle actor
         self._next_task_index = 0
-        self._next_return_index = 0  # number of the call whose result get_next returns
+        self._next_return_index = 0  # the index of the call whose result `get_next` returns
 
     def submit(self, function: Callable[[Any, Any], Any], value: Any) -> None:
         """Call `function(actor, value)` as soon as an actor is idle. Does not block."""
@@ -61,8 +61,8 @@ class ActorPool:
 
     def _take(self, ref: Any) -> Any:
         """Forget the call with this first ref, give its actor the next call, and return its ref or refs."""
-        number, actor = self._future_to_actor.pop(ref)
-        refs = self._index_to_future.pop(number)
+        index, actor = self._future_to_actor.pop(ref)
+        refs = self._index_to_future.pop(index)
         self._return_actor(actor)
         return refs
 
@@ -119,7 +119,7 @@ class ActorPool:
     def _results(
         self, function: Callable[[Any, Any], Any], values: Iterable[Any], take: Callable[[], Any]
     ) -> Iterator[Any]:
-        while self._future_to_actor:  # results of earlier calls that were not taken are dropped, as in Ray
+        while self._future_to_actor:  # as in Ray, discard the unretrieved results of earlier calls
             self._take(next(iter(self._future_to_actor)))
         self._next_return_index = self._next_task_index
         for value in values:

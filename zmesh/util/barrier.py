@@ -24,11 +24,11 @@ class _BarrierActor(CallerTracker):
         self._parties = parties
         self._waiting: dict[int, asyncio.Future[int]] = {}  # {caller's number: its arrival index, or -1 if broken}
 
-    async def wait(self, held: list[Any], number: int, timeout: float | None) -> int:
+    async def wait(self, connection: list[Any], number: int, timeout: float | None) -> int:
         """Wait for all parties. Return the number that arrived before this caller, or -1 on timeout."""
         arrival: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._waiting[number] = arrival
-        self.monitor(held[0], number)
+        self.monitor(connection[0], number)
         if len(self._waiting) == self._parties:
             self._release_all(list(range(self._parties)))
         try:

@@ -64,16 +64,19 @@ class Store:
             OSError: The checkpoint cannot be written. Earlier checkpoints are unaffected.
             ConfigError: The latest checkpoint of this name was saved by a newer release of zmesh.
         """
-        before = self.steps(name)
-        if before:
-            self._folder.check_format(self._file(name, before[-1]))
+        existing = self.steps(name)
+        if existing:
+            self._folder.check_format(self._file(name, existing[-1]))
         if step is None:
-            step = before[-1] + 1 if before else 0
+            step = existing[-1] + 1 if existing else 0
         step = as_integer("step", step, 0, INT32_MAX)
         self._folder.write(self._file(name, step), value)
-        earlier = [one for one in before if one < step]
-        for one in (*earlier[: max(0, len(earlier) + 1 - self._keep)], *(one for one in before if one > step)):
-            self._folder.remove(self._file(name, one))
+        earlier = [old_step for old_step in existing if old_step < step]
+        for old_step in (
+            *earlier[: max(0, len(earlier) + 1 - self._keep)],
+            *(old_step for old_step in existing if old_step > step),
+        ):
+            self._folder.remove(self._file(name, old_step))
         return step
 
     def load(self, name: str, default: Any = None) -> Any:
@@ -89,9 +92,9 @@ class Store:
         # List again after each failure: another process may have saved later checkpoints and removed this one.
         while steps := [step for step in self.steps(name) if step not in tried]:
             file = self._file(name, steps[-1])
-            found = self._folder.read(file)
-            if found is not None:
-                return found[0]
+            loaded = self._folder.read(file)
+            if loaded is not None:
+                return loaded[0]
             tried.add(steps[-1])
             if self._folder.has(file):
                 _log.warning("checkpoint %s is damaged and was skipped", self._folder.describe(file))
@@ -128,7 +131,7 @@ def _origin_of(path: str) -> tuple[str, stamps.Stamp] | None:
     return None
 
 
-@functools.lru_cache(maxsize=64)  # once for each store
+@functools.lru_cache(maxsize=64)  # so that each store warns only once
 def _warn_unless_shared(path: str, host: str, stamp: stamps.Stamp) -> None:
     if socket.gethostname() != host and not stamps.is_shared(stamp):
         _log.warning(

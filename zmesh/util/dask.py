@@ -31,13 +31,10 @@ with private_api("dask", "2026.11"):
 
 __all__ = ["get", "persist"]
 
-_RESOURCE_OPTIONS = {
-    "CPU": "num_cpus",
-    "GPU": "num_gpus",
-    "memory": "memory",
-}  # {resource of an annotation: option of a task}
+# The task option for each resource in a dask annotation. All other resources are custom resources.
+_RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
 _COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
-_GROUPING = ("shuffle-group", "groupby-part")  # tasks of Bag.groupby that choose the partition of a key
+_GROUPING = ("shuffle-group", "groupby-part")  # the tasks of Bag.groupby that assign keys to partitions
 _STORE_WARNING = (
     "dask.array.store into a numpy array or memmap leaves it unchanged, as workers write to their own copies. Use "
     "`target[...] = array.compute()`, or store into a Zarr array that all hosts can reach"
@@ -70,13 +67,13 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
     """
     with local_callbacks() as callbacks:
         lease = StoreLease()
-        refs, ends = _submit(dsk, list(flatten([keys])), lease)
+        refs, completions = _submit(dsk, list(flatten([keys])), lease)
         try:
             if callbacks:
-                _report(ends, *unpack_callbacks(callbacks))
+                _report_progress(completions, *unpack_callbacks(callbacks))
             values = api.get(list(refs.values()))
         except BaseException:
-            for ref in ends.values():
+            for ref in completions.values():
                 api.cancel(ref)
             raise
         lease.release()
@@ -91,34 +88,35 @@ def persist(collections: Iterable[Any], **options: Any) -> list[Any]:
     return list(dask.persist(*collections, traverse=False, scheduler=_get_lazily, **options))
 
 
-normalize_token.register(ObjectRef, ObjectRef.hex)  # dask names what it computes after the tasks of a graph
+# dask derives keys by hashing the tasks of a graph, and the tasks of a persisted collection contain refs.
+normalize_token.register(ObjectRef, ObjectRef.hex)
 get.persist = persist  # type: ignore[attr-defined]  # where `dask.persist` looks for it
 
 
-def _report(
-    ends: dict[Any, ObjectRef[Any]], start: Any, start_state: Any, pretask: Any, posttask: Any, finish: Any
+def _report_progress(
+    completions: dict[Any, ObjectRef[Any]], start: Any, start_state: Any, pretask: Any, posttask: Any, finish: Any
 ) -> None:
     """Wait for all tasks, and report progress to callbacks such as dask's ProgressBar."""
     del start_state, posttask
-    keys = {ref: key for key, ref in ends.items()}
-    state: dict[str, Any] = {"waiting": dict.fromkeys(ends), "ready": (), "running": (), "finished": {}}
+    keys = {ref: key for key, ref in completions.items()}
+    state: dict[str, Any] = {"waiting": dict.fromkeys(completions), "ready": (), "running": (), "finished": {}}
     for callback in start:
-        callback(ends)
+        callback(completions)
     try:
-        for ref in api.as_completed(ends.values()):
+        for ref in api.as_completed(completions.values()):
             api.get(ref)  # raises the error of the task
             key = keys[ref]
             state["finished"][key] = state["waiting"].pop(key)
             for callback in pretask:
-                callback(key, ends, state)
+                callback(key, completions, state)
     finally:
         for callback in finish:
-            callback(ends, state, bool(state["waiting"]))
+            callback(completions, state, bool(state["waiting"]))
 
 
 def _get_lazily(dsk: Any, keys: list[Any], **_: Any) -> list[Task]:
-    """Return tasks that fetch the results. Other schedulers can run them, and dask may make them part of others."""
-    refs, _ends = _submit(dsk, keys, StoreLease())
+    """Return tasks that fetch the results. Other schedulers can run them, and dask may fuse them with others."""
+    refs, _completions = _submit(dsk, keys, StoreLease())
     return [_Persisted(key, api.get, refs[key]) for key in keys]
 
 
@@ -132,7 +130,7 @@ class _Persisted(Task):  # type: ignore[misc]  # dask has no types
         return self({})
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        if current_pickle() is None:  # the program pickles a collection itself, and the copy must outlive the ref
+        if current_pickle() is None:  # user code is pickling the collection, and that pickle may outlive the ref
             return DataNode, (self.key, self.result())
         return super().__reduce_ex__(protocol)
 
@@ -154,17 +152,18 @@ def _submit(
         warnings.warn(_STORE_WARNING, RuntimeWarning, stacklevel=2)
     hashes_keys = _hashes_keys_on_several_hosts(graph)
     replace_partds(graph, lease)
-    # A shuffle starts further workers, for its actor and for tasks that wait for it. These are forked with the imports.
+    # A shuffle needs additional workers, for its actor and for the tasks that wait for it. Preloading lets those
+    # workers start with dask already imported.
     _run.__preload__ = [name for name in _COLLECTIONS if name in sys.modules]  # type: ignore[attr-defined]
-    if not annotations:  # it would hold for other keys
-        graph = fuse_linear_task_spec(graph, keys)  # a chain is one task: no value passes between its parts
-    users = Counter(needed for node in graph.values() for needed in node.dependencies)
-    users.update(keys)  # these are never freed
+    if not annotations:  # annotations apply to keys, which fusion would merge
+        graph = fuse_linear_task_spec(graph, keys)  # a linear chain becomes one task, which saves transfers
+    dependents = Counter(dependency for node in graph.values() for dependency in node.dependencies)
+    dependents.update(keys)  # the requested values are never freed
     values: dict[Any, ObjectRef[Any]] = {}
-    ends: dict[Any, ObjectRef[Any]] = {}
+    completions: dict[Any, ObjectRef[Any]] = {}
     for key in sorted(graph, key=order(graph).__getitem__):
         node = graph[key]
-        needs = tuple(node.dependencies)
+        dependencies = tuple(node.dependencies)
         if isinstance(node, Alias):
             values[key] = values[node.target]
         elif isinstance(node, DataNode):
@@ -173,13 +172,15 @@ def _submit(
             (values[key],) = node.args
         else:
             required = tuple(resources.get(key, {}).items())
-            run = _runner(_name_of(node), bool(needs), required, retries.get(key, 0), hashes_keys)
-            values[key], ends[key] = run.remote(node, needs, *(values[one] for one in needs))
-        for one in needs:
-            users[one] -= 1
-            if not users[one]:
-                del values[one]
-    return {key: values[key] for key in keys}, ends
+            run = _remote_function_for(_name_of(node), bool(dependencies), required, retries.get(key, 0), hashes_keys)
+            values[key], completions[key] = run.remote(
+                node, dependencies, *(values[dependency] for dependency in dependencies)
+            )
+        for dependency in dependencies:
+            dependents[dependency] -= 1
+            if not dependents[dependency]:
+                del values[dependency]
+    return {key: values[key] for key in keys}, completions
 
 
 def _hashes_keys_on_several_hosts(graph: Mapping[Any, Any]) -> bool:
@@ -189,11 +190,13 @@ def _hashes_keys_on_several_hosts(graph: Mapping[Any, Any]) -> bool:
     """
     if "dask.bag" not in sys.modules or not any(key_split(key).startswith(_GROUPING) for key in graph):
         return False
-    return len(members := nodes()) > 1 or members[0]["NodeManagerPort"] != 0  # only a private node stays alone
+    return (
+        len(members := nodes()) > 1 or members[0]["NodeManagerPort"] != 0
+    )  # other hosts may join any node with a port
 
 
 def _with_key(node: GraphNode, key: Any) -> GraphNode:
-    """Return `node` named `key`. dask files some nodes under another key than their own, and fusion uses their own."""
+    """Return `node` named `key`. A node's own key may differ from its key in the graph, which breaks fusion."""
     if node.key == key:
         return node
     return Alias(key, node.target) if isinstance(node, Alias) else node.substitute({}, key=key)
@@ -205,8 +208,8 @@ def _stores_into_memory(node: Any, scope: Mapping[Any, Any]) -> bool:
         return False
     if node.has_subgraph():
         inner, _, names, *inputs = node.args
-        scope = ChainMap(inner, {name: _resolve(one, scope) for name, one in zip(names, inputs, strict=True)})
-        return any(_stores_into_memory(one, scope) for one in inner.values())
+        scope = ChainMap(inner, {name: _resolve(value, scope) for name, value in zip(names, inputs, strict=True)})
+        return any(_stores_into_memory(inner_node, scope) for inner_node in inner.values())
     if getattr(node.func, "__name__", None) != "load_store_chunk" or len(node.args) < 2:
         return False
     return isinstance(_resolve(node.args[1], scope), sys.modules["numpy"].ndarray)
@@ -219,30 +222,32 @@ def _resolve(argument: Any, scope: Mapping[Any, Any]) -> Any:
 
 
 def _name_of(node: Task) -> str:
-    """Return a task's name for logs and errors. Collections have keys such as "sum-0c3f"; other keys say little."""
+    """Return a task's name for logs and errors. That is "sum" for the key "sum-0c3f", or else its function's name."""
     name = str(key_split(node.key))
     return name if name != node.key else str(funcname(node.func))
 
 
 @lru_cache(1000)
-def _runner(
-    name: str, needs: bool, resources: tuple[tuple[str, float], ...], retries: int, hashes_keys: bool
+def _remote_function_for(
+    name: str, has_dependencies: bool, resources: tuple[tuple[str, float], ...], retries: int, hashes_keys: bool
 ) -> RemoteFunction[..., Any]:
     """Return the remote function that runs a task. Tasks with inputs have priority, because they free memory."""
-    options: dict[str, Any] = {_RESOURCE_OPTIONS[one]: amount for one, amount in resources if one in _RESOURCE_OPTIONS}
-    options["resources"] = {one: amount for one, amount in resources if one not in _RESOURCE_OPTIONS}
+    options: dict[str, Any] = {
+        _RESOURCE_OPTIONS[resource]: amount for resource, amount in resources if resource in _RESOURCE_OPTIONS
+    }
+    options["resources"] = {resource: amount for resource, amount in resources if resource not in _RESOURCE_OPTIONS}
     if retries:
         options |= {"max_retries": retries, "retry_exceptions": True}
     if hashes_keys:
         options["runtime_env"] = {"env_vars": {"PYTHONHASHSEED": "1"}}
-    return remote(_run).options(name=name, num_returns=2, priority=int(needs), **options)
+    return remote(_run).options(name=name, num_returns=2, priority=int(has_dependencies), **options)
 
 
-def _run(node: GraphNode, needs: tuple[Any, ...], *values: Any) -> tuple[Any, None]:
-    result = node(dict(zip(needs, values, strict=True)))
+def _run(node: GraphNode, dependencies: tuple[Any, ...], *values: Any) -> tuple[Any, None]:
+    result = node(dict(zip(dependencies, values, strict=True)))
     for value in values:
         if type(value) is Shuffle:
             value.commit(node.key)
-    if isinstance(result, weakref.ProxyTypes):  # what keeps the object alive may end with this call
+    if isinstance(result, weakref.ProxyTypes):  # the referent may be freed when this call returns, so return it instead
         result = result.__repr__.__self__
     return result, None

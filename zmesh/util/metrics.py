@@ -26,7 +26,7 @@ from typing import Any
 from zmesh._api import observer
 from zmesh.exceptions import ConfigError
 
-_NAME = "only letters, digits and underscores, and do not start with a digit"
+_NAME_RULE = "only letters, digits and underscores, and do not start with a digit"
 _lock = threading.Lock()
 
 
@@ -40,14 +40,14 @@ class Metric:
             raise TypeError("Metric cannot be instantiated directly: use Counter, Gauge or Histogram")
         for text in (name, *(tag_keys or ())):
             if not isinstance(text, str) or not text.isascii() or not text.isidentifier():
-                raise ConfigError(f"{text!r} is not a valid metric or tag name: use {_NAME}")
+                raise ConfigError(f"{text!r} is not a valid metric or tag name: use {_NAME_RULE}")
         if isinstance(tag_keys, str):
             raise ConfigError(f'tag_keys must be a list or tuple such as ("host",); got {tag_keys!r}')
         self._name = name
         self._description = str(description)
         self._tag_keys = tuple(tag_keys or ())
         self._default_tags: dict[str, str] = {}
-        self._entries: dict[Any, int] = {}  # {(process, part, tags): where the number is}
+        self._entries: dict[Any, int] = {}  # {(ID of the series table, part, tag values): entry in that table}
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_entries": {}}  # another process may have a different table at the same address
@@ -78,7 +78,7 @@ class Metric:
         return dict(tags)
 
     def _record(self, amount: float, tags: dict[str, str], *, add: bool, part: str = "") -> None:
-        """Add to one series, or set it."""
+        """Add `amount` to a series, or set it. `part` is a histogram's bucket label or "sum"."""
         with _lock:
             table = observer.series()
             key = id(table), part, tuple(tags.values()) if tags else ()
@@ -96,13 +96,13 @@ class Metric:
         """Return the value of each tag, in the order of tag_keys."""
         if not self._tag_keys and not tags:
             return {}
-        given = self._default_tags | self._check(tags)
-        missing = [key for key in self._tag_keys if key not in given]
+        values = self._default_tags | self._check(tags)
+        missing = [key for key in self._tag_keys if key not in values]
         if missing:
             raise ConfigError(
                 f"metric {self._name!r} needs a value for {', '.join(missing)}: tags={{{missing[0]!r}: ...}}"
             )
-        return {key: given[key] for key in self._tag_keys}
+        return {key: values[key] for key in self._tag_keys}
 
 
 def _number(value: Any) -> float:
@@ -201,13 +201,14 @@ class Histogram(Metric):
         Raises:
             ValueError: The value is NaN, or `times` is negative. Nothing is recorded.
         """
-        amount, given = _number(value), self._all_tags(tags) | self._bounds_tag
+        amount, all_tags = _number(value), self._all_tags(tags) | self._bounds_tag
         if math.isnan(amount):
             raise ValueError(f"histogram {self._name!r} cannot observe NaN, which belongs in no bucket. Use a Gauge")
         if not 0 <= times < math.inf:
             raise ValueError(f"times must be a non-negative integer; got {times!r}")
-        at = bisect_left(self._boundaries, amount)
-        for number, bound in enumerate(self._labels):  # so that all bounds are there from the first value on
-            if number == at or (id(observer.series()), bound, tuple(given.values())) not in self._entries:
-                self._record(float(times * (number == at)), given, add=True, part=bound)
-        self._record(amount * times if times else 0.0, given, add=True, part="sum")
+        bucket = bisect_left(self._boundaries, amount)
+        # The first observation also creates all other buckets, so that an exported histogram is always complete.
+        for index, label in enumerate(self._labels):
+            if index == bucket or (id(observer.series()), label, tuple(all_tags.values())) not in self._entries:
+                self._record(float(times * (index == bucket)), all_tags, add=True, part=label)
+        self._record(amount * times if times else 0.0, all_tags, add=True, part="sum")

@@ -66,7 +66,7 @@ class PlacementGroup:
         return True
 
     def _strategy(self, bundle_index: int, captures: bool | None) -> Any:
-        """Return the scheduling strategy that the option `placement_group=` stands for."""
+        """Return the scheduling strategy that is equivalent to the option `placement_group=`."""
         from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
         return PlacementGroupSchedulingStrategy(self, bundle_index, captures)
@@ -123,7 +123,7 @@ def placement_group(
     if not isinstance(selectors, list | tuple) or len(selectors) != len(specs):
         raise ConfigError(f"bundle_label_selector must be a list with one dict for each bundle; got {selectors!r:.200}")
     constraints = [dict.fromkeys(labels.constraints(selector), 1) for selector in selectors]
-    shapes = [shape | wanted for shape, wanted in zip(_shapes(specs), constraints, strict=True)]
+    shapes = [shape | constraint for shape, constraint in zip(_shapes(specs), constraints, strict=True)]
     group_id = api.auto_init().groups.create(name, strategy, shapes, detached=lifetime == "detached")
     return PlacementGroup(group_id, specs)
 
@@ -153,14 +153,14 @@ def validate_bundles(bundles: Any, strategy: Any) -> list[dict[str, float]]:
         raise ConfigError(f"strategy must be one of {', '.join(STRATEGIES)}; got {strategy!r}")
     if not isinstance(bundles, list | tuple) or not 0 < len(bundles) <= BUNDLES_MAX:
         raise ConfigError(f"bundles must be a list of 1 to {BUNDLES_MAX:,} dicts of resources; got {bundles!r:.200}")
-    return [_bundle(index, bundle) for index, bundle in enumerate(bundles)]
+    return [_validate_bundle(index, bundle) for index, bundle in enumerate(bundles)]
 
 
 def _shapes(specs: list[dict[str, float]]) -> list[dict[str, int]]:
-    return resolve_addresses([{one: max(1, round(amount * UNIT)) for one, amount in spec.items()} for spec in specs])
+    return resolve_addresses([{name: max(1, round(amount * UNIT)) for name, amount in spec.items()} for spec in specs])
 
 
-def _bundle(index: int, bundle: Any) -> dict[str, float]:
+def _validate_bundle(index: int, bundle: Any) -> dict[str, float]:
     """Validate a bundle and return it without zero amounts."""
     if not isinstance(bundle, Mapping) or not bundle:
         raise ConfigError(f'bundle {index} must be a dict such as {{"CPU": 1}}; got {bundle!r}')
@@ -187,11 +187,11 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
         >>> group = zmesh.util.placement_group([{"CPU": 1}])
         >>> zmesh.util.remove_placement_group(group)
     """
-    _check(placement_group)
+    _check_group(placement_group)
     api.auto_init().groups.remove(placement_group.id)
 
 
-def _check(group: Any) -> None:
+def _check_group(group: Any) -> None:
     if not isinstance(group, PlacementGroup):
         raise ConfigError(f"expected a PlacementGroup, as returned by placement_group(); got {group!r}")
 
@@ -209,13 +209,13 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
     """
     if not is_text(placement_group_name) or not placement_group_name:
         raise ConfigError(f"a placement group name must be a non-empty string; got {placement_group_name!r}")
-    found = api.auto_init().groups.find(placement_group_name)
-    if found is None:
+    id_and_bundles = api.auto_init().groups.find(placement_group_name)
+    if id_and_bundles is None:
         raise ConfigError(
             f"there is no placement group named {placement_group_name!r}: it has not been created yet, has been "
             "removed, or ended with its program. zmesh.util.placement_group_table() lists all groups"
         )
-    return PlacementGroup(*found)
+    return PlacementGroup(*id_and_bundles)
 
 
 def placement_group_table(placement_group: PlacementGroup | None = None) -> dict[str, Any]:
@@ -231,23 +231,25 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
         'training'
     """
     if placement_group is not None:
-        _check(placement_group)
+        _check_group(placement_group)
     session = api.auto_init()
     coordinator = "" if placement_group is None else session.groups.coordinator(placement_group.id).hex()
-    here = session.status()
-    alive = [one["node"] for one in here.get("members", ()) if one["state"] in ("alive", "suspect")] or [here["node"]]
+    local_status = session.status()
+    alive = [
+        member["node"] for member in local_status.get("members", ()) if member["state"] in ("alive", "suspect")
+    ] or [local_status["node"]]
     if placement_group is not None:
         alive = [node for node in alive if node == coordinator]
     tables: dict[str, Any] = {}
     for node in alive:
-        status = here if node == here["node"] else session.status(node=node)
+        status = local_status if node == local_status["node"] else session.status(node=node)
         for group, row in status.get("placement_groups", {}).items():
             if group not in tables or row["state"] != "REMOVED":  # a former coordinator may list it too
                 tables[group] = row
     if placement_group is None:
         return tables
     specs = dict(enumerate(placement_group.bundle_specs))
-    gone = {
+    unknown_group = {
         "placement_group_id": placement_group.id.hex(),
         "name": "",
         "strategy": "",
@@ -256,8 +258,8 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
         "bundles": specs,
         "bundles_to_node_id": dict.fromkeys(specs, ""),
     }
-    found: dict[str, Any] = tables.get(placement_group.id.hex(), gone)
-    return found
+    table: dict[str, Any] = tables.get(placement_group.id.hex(), unknown_group)
+    return table
 
 
 def get_current_placement_group() -> PlacementGroup | None:
@@ -269,5 +271,7 @@ def get_current_placement_group() -> PlacementGroup | None:
     """
     group = runtime_context.current_group()
     return (
-        None if group is None else PlacementGroup(bytes.fromhex(group["id"]), [dict(one) for one in group["bundles"]])
+        None
+        if group is None
+        else PlacementGroup(bytes.fromhex(group["id"]), [dict(bundle) for bundle in group["bundles"]])
     )

@@ -32,11 +32,11 @@ class NodeAffinitySchedulingStrategy:
             raise ConfigError(f"node_id must be the hexadecimal ID of a node; got {self.node_id!r}")
 
     def hard_constraints(self) -> tuple[str, ...]:
-        """Return the constraints a node must have."""
+        """Return the constraints that the node must satisfy."""
         return () if self.soft else (f"{NODE}{self.node_id}",)
 
     def soft_constraints(self) -> tuple[str, ...]:
-        """Return the constraints a node should have, if there is one."""
+        """Return the constraints that the node should satisfy, if such a node exists."""
         return (f"{NODE}{self.node_id}",) if self.soft else ()
 
 
@@ -47,7 +47,7 @@ class In:
         self.values = values
 
     def constraint(self, key: str) -> str:
-        """Return the constraint of nodes that meet this condition for the label `key`."""
+        """Return the scheduling constraint that applies this condition to the label `key`."""
         return label_selectors.any_of(key, self.values)
 
 
@@ -58,7 +58,7 @@ class NotIn:
         self.values = values
 
     def constraint(self, key: str) -> str:
-        """Return the constraint of nodes that meet this condition for the label `key`."""
+        """Return the scheduling constraint that applies this condition to the label `key`."""
         return label_selectors.none_of(key, self.values)
 
 
@@ -66,7 +66,7 @@ class Exists:
     """A label condition: the node has the label, with any value."""
 
     def constraint(self, key: str) -> str:
-        """Return the constraint of nodes that meet this condition for the label `key`."""
+        """Return the scheduling constraint that applies this condition to the label `key`."""
         return f"{LABEL}{key}"
 
 
@@ -74,7 +74,7 @@ class DoesNotExist:
     """A label condition: the node does not have the label."""
 
     def constraint(self, key: str) -> str:
-        """Return the constraint of nodes that meet this condition for the label `key`."""
+        """Return the scheduling constraint that applies this condition to the label `key`."""
         return label_selectors.absent(key)
 
 
@@ -100,20 +100,22 @@ class NodeLabelSchedulingStrategy:
     soft: Mapping[str, _Condition] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        for wanted in (self.hard, self.soft):
-            if not isinstance(wanted, Mapping) or not all(isinstance(one, _Condition) for one in wanted.values()):
-                raise ConfigError(f'hard= and soft= must be dicts such as {{"zone": In("a", "b")}}; got {wanted!r}')
-            _constraints(wanted)
+        for conditions in (self.hard, self.soft):
+            if not isinstance(conditions, Mapping) or not all(
+                isinstance(condition, _Condition) for condition in conditions.values()
+            ):
+                raise ConfigError(f'hard= and soft= must be dicts such as {{"zone": In("a", "b")}}; got {conditions!r}')
+            _constraints(conditions)
 
     def __hash__(self) -> int:
         return hash((tuple(sorted(self.hard_constraints())), tuple(sorted(self.soft_constraints()))))
 
     def hard_constraints(self) -> tuple[str, ...]:
-        """Return the constraints a node must have."""
+        """Return the constraints that the node must satisfy."""
         return _constraints(self.hard)
 
     def soft_constraints(self) -> tuple[str, ...]:
-        """Return the constraints a node should have, if there is one."""
+        """Return the constraints that the node should satisfy, if such a node exists."""
         return _constraints(self.soft)
 
 
@@ -166,13 +168,16 @@ class PlacementGroupSchedulingStrategy:
         return options.in_bundle(plain, group.id.hex(), group.bundle_specs, self.placement_group_bundle_index)
 
     def hard_constraints(self) -> tuple[str, ...]:
-        """Return no constraints: only the node that has the bundle has its resources."""
+        """Return no constraints, because only the bundle's node has the bundle's resources."""
         return ()
 
     def soft_constraints(self) -> tuple[str, ...]:
-        """Return the constraints a node should have."""
+        """Return no constraints, because the bundle determines the node."""
         return ()
 
 
-def _constraints(wanted: Mapping[str, _Condition]) -> tuple[str, ...]:
-    return tuple((In(one) if isinstance(one, str) else one).constraint(key) for key, one in wanted.items())
+def _constraints(conditions: Mapping[str, _Condition]) -> tuple[str, ...]:
+    return tuple(
+        (In(condition) if isinstance(condition, str) else condition).constraint(key)
+        for key, condition in conditions.items()
+    )

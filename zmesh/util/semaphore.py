@@ -19,15 +19,15 @@ class _SemaphoreActor(CallerTracker):
         super().__init__()
         self._free = permits
         self._waiting: dict[int, asyncio.Event] = {}  # {caller's number: set when it gets a permit}, in order
-        self._holders: dict[int, bool] = {}  # {number of a caller that has a permit: True}
+        self._holders: set[int] = set()  # the numbers of the callers that have a permit
 
-    async def acquire(self, held: list[Any], number: int, timeout: float | None) -> bool:
+    async def acquire(self, connection: list[Any], number: int, timeout: float | None) -> bool:
         """Wait for a permit, and return whether one was granted in time."""
-        turn = self._waiting[number] = asyncio.Event()
-        self.monitor(held[0], number)
+        granted = self._waiting[number] = asyncio.Event()
+        self.monitor(connection[0], number)
         self._grant()
         try:
-            await asyncio.wait_for(turn.wait(), None if turn.is_set() else timeout)
+            await asyncio.wait_for(granted.wait(), None if granted.is_set() else timeout)
         except TimeoutError:
             self.on_disconnect(number)
         return number in self._holders
@@ -36,13 +36,14 @@ class _SemaphoreActor(CallerTracker):
         while self._free and self._waiting:
             number = next(iter(self._waiting))
             self._waiting.pop(number).set()
-            self._holders[number] = True
+            self._holders.add(number)
             self._free -= 1
 
     def on_disconnect(self, number: int) -> None:
         """Free the permit of a caller that released it, died or stopped waiting."""
         self._waiting.pop(number, asyncio.Event()).set()
-        if self._holders.pop(number, False):
+        if number in self._holders:
+            self._holders.remove(number)
             self._free += 1
             self._grant()
 

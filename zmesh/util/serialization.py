@@ -79,12 +79,12 @@ def inspect_serializability(
         False
     """
     del depth
-    called = name or str(getattr(base_obj, "__qualname__", "") or type(base_obj).__qualname__)
+    display_name = name or str(getattr(base_obj, "__qualname__", "") or type(base_obj).__qualname__)
     stream = print_file or sys.stdout
     try:
-        serialization.pack(base_obj, called)
+        serialization.pack(base_obj, display_name)
     except SerializationError as error:
-        print(f"{called} cannot be pickled: {error}", file=stream)
+        print(f"{display_name} cannot be pickled: {error}", file=stream)
         return False, {Failure(error.path, str(error).removeprefix(f"{error.path}: "))}
-    print(f"{called} can be pickled", file=stream)
+    print(f"{display_name} can be pickled", file=stream)
     return True, set()

@@ -35,12 +35,21 @@ def list_tasks(filters: Filters = None, limit: int = 100) -> list[TaskRow]:
         >>> list_tasks(filters=[("state", "=", "FAILED")])
         []
     """
-    wanted = check_filters(filters, TaskRow.__annotations__)
-    wanted = [(key, how, check_state(value) if key == "state" else value) for key, how, value in wanted]
-    asked = {key: value for key, how, value in wanted if how == "=" and key in ("state", "function", "job", "node")}
-    rest = [one for one in wanted if one[1] != "=" or one[0] not in asked]
-    found = Watch().tasks(**asked, limit=ROWS_MAX if rest else limit)["rows"]
-    return [row for row in found if passes(row, rest)][:limit]
+    conditions = check_filters(filters, TaskRow.__annotations__)
+    conditions = [
+        (key, operator, check_state(value) if key == "state" else value) for key, operator, value in conditions
+    ]
+    # The nodes apply these equality filters themselves. All other filters are applied here.
+    node_filters = {
+        key: value
+        for key, operator, value in conditions
+        if operator == "=" and key in ("state", "function", "job", "node")
+    }
+    local_filters = [
+        (key, operator, value) for key, operator, value in conditions if operator != "=" or key not in node_filters
+    ]
+    rows = Watch().tasks(**node_filters, limit=ROWS_MAX if local_filters else limit)["rows"]
+    return [row for row in rows if passes(row, local_filters)][:limit]
 
 
 def get_task(id: str) -> dict[str, Any] | None:  # noqa: A002  # Ray's name
@@ -105,38 +114,38 @@ def list_failures(limit: int = 100) -> list[FailureRow]:
 def list_actors(filters: Filters = None, limit: int = 100) -> list[ActorRow]:
     """Return a dict for each actor of the running programs, starting with those that are not alive."""
     limit = as_integer("limit", limit, 1, INT32_MAX)
-    wanted = check_filters(filters, ActorRow.__annotations__)
-    return [row for row in Watch().actors(limit=ROWS_MAX)["rows"] if passes(row, wanted)][:limit]
+    conditions = check_filters(filters, ActorRow.__annotations__)
+    return [row for row in Watch().actors(limit=ROWS_MAX)["rows"] if passes(row, conditions)][:limit]
 
 
 def list_workers(filters: Filters = None, limit: int = 100) -> list[WorkerRow]:
     """Return a dict for each worker process, starting with the busy ones."""
     limit = as_integer("limit", limit, 1, INT32_MAX)
-    wanted = check_filters(filters, WorkerRow.__annotations__)
-    return [row for row in Watch().workers(limit=ROWS_MAX)["rows"] if passes(row, wanted)][:limit]
+    conditions = check_filters(filters, WorkerRow.__annotations__)
+    return [row for row in Watch().workers(limit=ROWS_MAX)["rows"] if passes(row, conditions)][:limit]
 
 
 def list_nodes(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]]:
     """Return a dict for each member of the mesh, as `zmesh.status()["members"]`."""
     limit = as_integer("limit", limit, 1, INT32_MAX)
     rows = Watch().members()
-    wanted = check_filters(filters, rows[0])
-    return [row for row in rows if passes(row, wanted)][:limit]
+    conditions = check_filters(filters, rows[0])
+    return [row for row in rows if passes(row, conditions)][:limit]
 
 
 def list_jobs(filters: Filters = None, limit: int = 100) -> list[JobRow]:
     """Return a dict for each program that is connected to the mesh."""
     limit = as_integer("limit", limit, 1, INT32_MAX)
-    wanted = check_filters(filters, JobRow.__annotations__)
-    return [row for row in Watch().jobs()["rows"] if passes(row, wanted)][:limit]
+    conditions = check_filters(filters, JobRow.__annotations__)
+    return [row for row in Watch().jobs()["rows"] if passes(row, conditions)][:limit]
 
 
 def list_placement_groups(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]]:
     """Return a dict for each placement group, as `zmesh.util.placement_group_table()`."""
     limit = as_integer("limit", limit, 1, INT32_MAX)
     keys = ("placement_group_id", "name", "strategy", "state", "why", "bundles", "bundles_to_node_id")
-    wanted = check_filters(filters, keys)
-    return [row for row in Watch().groups() if passes(row, wanted)][:limit]
+    conditions = check_filters(filters, keys)
+    return [row for row in Watch().groups() if passes(row, conditions)][:limit]
 
 
 def list_objects(*, limit: int = 100) -> list[dict[str, Any]]:

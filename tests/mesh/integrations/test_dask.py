@@ -28,25 +28,25 @@ def mesh() -> Iterator[None]:
 
 
 class TestGet(GetFunctionTestMixin):  # type: ignore[misc]  # dask has no types
-    """What dask expects of any scheduler, with a chain of 10,000 tasks."""
+    """dask's own tests for schedulers, which include a chain of 10,000 tasks."""
 
     get = staticmethod(get)
 
 
-def an_array() -> Any:
+def make_array() -> Any:
     import dask.array
 
     numbers = dask.array.ones((100, 100), chunks=(10, 50)).cumsum(axis=0)
     return (numbers - numbers.mean(axis=0)).std(axis=1)
 
 
-def a_bag() -> Any:
+def make_bag() -> Any:
     import dask.bag
 
     return dask.bag.from_sequence(range(1000), npartitions=7).map(lambda x: x % 10).frequencies(sort=True)
 
 
-def a_frame() -> Any:
+def make_dataframe() -> Any:
     import dask.dataframe
     import pandas
 
@@ -54,17 +54,17 @@ def a_frame() -> Any:
     return dask.dataframe.from_pandas(table, npartitions=5).groupby("kind").value.mean()
 
 
-def a_call() -> Any:
+def make_delayed() -> Any:
     add = dask.delayed(lambda *values, scale=1: scale * sum(values))
     return add(add(1, 2), [add(3)][0], scale=add(2))
 
 
-@pytest.mark.parametrize("make", [an_array, a_bag, a_frame, a_call])
+@pytest.mark.parametrize("make", [make_array, make_bag, make_dataframe, make_delayed])
 def test_collections_match_the_threaded_scheduler_before_and_after_persist(make: Any) -> None:
     collection = make()
     expected = collection.compute(scheduler="threads")
-    kept = collection.persist()
-    for value in (collection.compute(), kept.compute(), kept.compute(scheduler="threads")):
+    persisted = collection.persist()
+    for value in (collection.compute(), persisted.compute(), persisted.compute(scheduler="threads")):
         assert type(value) is type(expected)
         assert str(value) == str(expected)
 
@@ -83,24 +83,24 @@ class WorkerOnly:
 def test_intermediate_results_do_not_reach_the_driver() -> None:
     part = dask.delayed(WorkerOnly)(os.getpid())
     assert dask.delayed(lambda result: result.driver)(part).compute() == os.getpid()
-    kept = part.persist()
-    assert dask.delayed(lambda result: result.driver)(kept).compute() == os.getpid()
+    persisted = part.persist()
+    assert dask.delayed(lambda result: result.driver)(persisted).compute() == os.getpid()
     with pytest.raises(AssertionError):
-        kept.compute()
+        persisted.compute()
 
 
-def note(folder: pathlib.Path) -> int:
+def record_call(folder: pathlib.Path) -> int:
     (folder / str(len(list(folder.iterdir())))).touch()
     return 1
 
 
 def test_a_persisted_value_is_computed_once(tmp_path: pathlib.Path) -> None:
-    kept = dask.delayed(note)(tmp_path).persist()
-    assert [(kept + number).compute() for number in range(3)] == [1, 2, 3]
+    persisted = dask.delayed(record_call)(tmp_path).persist()
+    assert [(persisted + number).compute() for number in range(3)] == [1, 2, 3]
     assert len(list(tmp_path.iterdir())) == 1
 
 
-def stay(folder: pathlib.Path) -> None:
+def block_until_cancelled(folder: pathlib.Path) -> None:
     (folder / "began").touch()
     try:
         until((folder / "never").exists)
@@ -115,24 +115,24 @@ def fail(folder: pathlib.Path) -> None:
 
 def test_a_task_error_propagates_and_cancels_the_other_tasks(tmp_path: pathlib.Path) -> None:
     with pytest.raises(LookupError, match="of a task"):
-        dask.compute(dask.delayed(stay)(tmp_path), dask.delayed(fail)(tmp_path))
+        dask.compute(dask.delayed(block_until_cancelled)(tmp_path), dask.delayed(fail)(tmp_path))
     until((tmp_path / "ended").exists)
 
 
 def test_annotations_set_resources_and_retries(tmp_path: pathlib.Path) -> None:
-    def second(folder: pathlib.Path) -> Any:
-        note(folder)
+    def succeed_on_retry(folder: pathlib.Path) -> Any:
+        record_call(folder)
         assert len(list(folder.iterdir())) == 2
         return zmesh.get_runtime_context().get_assigned_resources()
 
     with dask.annotate(resources={"CPU": 2}, retries=1):
-        call = dask.delayed(second)(tmp_path)
+        call = dask.delayed(succeed_on_retry)(tmp_path)
     assert call.compute()["CPU"] == 2
 
 
 def test_the_dask_progress_bar_counts_finished_tasks(capsys: pytest.CaptureFixture[str]) -> None:
     with ProgressBar():
-        an_array().compute()
+        make_array().compute()
     assert "100% Completed" in capsys.readouterr().out
 
 
@@ -157,7 +157,7 @@ def test_a_dask_graph_key_may_differ_from_the_key_of_its_task_object():
 def test_dask_array_assertion_helper_works_with_the_zmesh_scheduler():
     from dask.array.utils import assert_eq
 
-    assert assert_eq(an_array(), an_array().compute(scheduler="sync"), scheduler=get)
+    assert assert_eq(make_array(), make_array().compute(scheduler="sync"), scheduler=get)
 
 
 @pytest.mark.parametrize("size", [4, 200_000])

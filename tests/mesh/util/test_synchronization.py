@@ -27,20 +27,20 @@ class Log:
     """Counts the concurrent holders."""
 
     def __init__(self) -> None:
-        self.inside = self.most = self.times = 0
+        self.holders = self.max_holders = self.entries = 0
         self.pids: list[int] = []
 
     def enter(self, pid: int) -> None:
         self.pids.append(pid)
-        self.times += 1
-        self.inside += 1
-        self.most = max(self.most, self.inside)
+        self.entries += 1
+        self.holders += 1
+        self.max_holders = max(self.max_holders, self.holders)
 
     def leave(self) -> None:
-        self.inside -= 1
+        self.holders -= 1
 
     def summary(self) -> tuple[int, int, list[int]]:
-        return self.most, self.times, self.pids
+        return self.max_holders, self.entries, self.pids
 
 
 @zmesh.remote(num_cpus=0.25, max_retries=0)
@@ -59,7 +59,7 @@ def hold(semaphore: Semaphore, log: zmesh.ActorHandle) -> None:
 
 
 @zmesh.remote(num_cpus=0.25, max_retries=0)
-def queue_up(semaphore: Semaphore, log: zmesh.ActorHandle) -> None:
+def wait_for_permit(semaphore: Semaphore, log: zmesh.ActorHandle) -> None:
     zmesh.get(log.enter.remote(os.getpid()))
     semaphore.acquire()
 
@@ -67,9 +67,9 @@ def queue_up(semaphore: Semaphore, log: zmesh.ActorHandle) -> None:
 def test_a_semaphore_limits_concurrent_holders() -> None:
     semaphore, log = Semaphore(2), Log.remote()
     zmesh.get([work.remote(semaphore, log, 5) for _ in range(4)])
-    most, times, _ = zmesh.get(log.summary.remote())
-    assert times == 20
-    assert most <= 2
+    max_holders, entries, _ = zmesh.get(log.summary.remote())
+    assert entries == 20
+    assert max_holders <= 2
 
 
 def test_acquire_respects_its_timeout() -> None:
@@ -87,22 +87,22 @@ def test_acquire_respects_its_timeout() -> None:
 
 def test_coroutines_share_a_semaphore() -> None:
     semaphore = Semaphore(2)
-    inside: list[int] = []
-    most = 0
+    holders: list[int] = []
+    max_holders = 0
 
     async def use_permit(number: int) -> None:
-        nonlocal most
+        nonlocal max_holders
         async with semaphore:
-            inside.append(number)
-            most = max(most, len(inside))
+            holders.append(number)
+            max_holders = max(max_holders, len(holders))
             await asyncio.sleep(0)
-            inside.remove(number)
+            holders.remove(number)
 
-    async def all_of_them() -> None:
+    async def run_all() -> None:
         await asyncio.gather(*[use_permit(number) for number in range(8)])
 
-    asyncio.run(all_of_them())
-    assert most <= 2
+    asyncio.run(run_all())
+    assert max_holders <= 2
     assert semaphore.acquire(timeout=60)
 
 
@@ -110,19 +110,19 @@ def test_a_coroutine_that_is_cancelled_while_it_waits_takes_no_permit() -> None:
     semaphore = Semaphore()
     assert semaphore.acquire()
 
-    async def give_up() -> None:
+    async def cancel_a_waiter() -> None:
         waiting = asyncio.ensure_future(semaphore.acquire_async())
         await asyncio.sleep(0.01)
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
 
-    asyncio.run(give_up())
+    asyncio.run(cancel_a_waiter())
     semaphore.release()
     assert semaphore.acquire(timeout=60)
 
 
-def pid_in(log: zmesh.ActorHandle) -> int:
+def last_logged_pid(log: zmesh.ActorHandle) -> int:
     assert until(lambda: bool(zmesh.get(log.summary.remote())[2]))
     pid: int = zmesh.get(log.summary.remote())[2][-1]
     return pid
@@ -131,7 +131,7 @@ def pid_in(log: zmesh.ActorHandle) -> int:
 def test_a_semaphore_permit_is_released_when_its_holder_is_killed() -> None:
     semaphore, log = Semaphore(), Log.remote()
     ref = hold.remote(semaphore, log)
-    os.kill(pid_in(log), signal.SIGKILL)
+    os.kill(last_logged_pid(log), signal.SIGKILL)
     assert semaphore.acquire(timeout=60)
     with pytest.raises(zmesh.exceptions.WorkerDiedError):
         zmesh.get(ref)
@@ -140,8 +140,8 @@ def test_a_semaphore_permit_is_released_when_its_holder_is_killed() -> None:
 def test_a_killed_waiter_takes_no_permit() -> None:
     semaphore, log = Semaphore(), Log.remote()
     assert semaphore.acquire()
-    ref = queue_up.remote(semaphore, log)
-    os.kill(pid_in(log), signal.SIGKILL)
+    ref = wait_for_permit.remote(semaphore, log)
+    os.kill(last_logged_pid(log), signal.SIGKILL)
     with pytest.raises(zmesh.exceptions.WorkerDiedError):
         zmesh.get(ref)
     semaphore.release()
@@ -159,18 +159,18 @@ def test_a_barrier_releases_all_parties_and_is_reusable() -> None:
     for _ in range(2):
         refs = [meet.remote(barrier, log) for _ in range(2)]
         assert zmesh.wait(refs, timeout=0.01)[0] == []
-        mine = asyncio.run(barrier.wait_async())
-        assert sorted([mine, *zmesh.get(refs)]) == [0, 1, 2]
+        own_index = asyncio.run(barrier.wait_async())
+        assert sorted([own_index, *zmesh.get(refs)]) == [0, 1, 2]
 
 
 def test_a_timeout_breaks_the_barrier_for_all_parties() -> None:
     barrier = Barrier(3)
 
-    async def two() -> list[object]:
+    async def wait_twice() -> list[object]:
         waits = barrier.wait_async(), barrier.wait_async(timeout=0.05)
         return await asyncio.gather(*waits, return_exceptions=True)
 
-    assert [type(error) for error in asyncio.run(two())] == [BrokenBarrierError] * 2
+    assert [type(error) for error in asyncio.run(wait_twice())] == [BrokenBarrierError] * 2
     with pytest.raises(BrokenBarrierError, match="fewer than 3 callers"):
         barrier.wait(timeout=0)
 
@@ -178,7 +178,7 @@ def test_a_timeout_breaks_the_barrier_for_all_parties() -> None:
 def test_a_killed_waiter_does_not_count_towards_the_barrier() -> None:
     barrier, log = Barrier(2), Log.remote()
     ref = meet.remote(barrier, log)
-    os.kill(pid_in(log), signal.SIGKILL)
+    os.kill(last_logged_pid(log), signal.SIGKILL)
     with pytest.raises(zmesh.exceptions.WorkerDiedError):
         zmesh.get(ref)
     others = [meet.remote(barrier, Log.remote()) for _ in range(2)]

@@ -2,7 +2,7 @@
 
 Operations take torch tensors or NumPy arrays, block, and write their results in place. All members must make the same
 calls in the same order, with equal shapes and dtypes, from one thread at a time. If a member exits without having
-destroyed the group, all operations of the others raise RuntimeError. Destroy the group in each, and create it again.
+destroyed the group, all operations of the others raise RuntimeError. To recover, destroy and recreate it everywhere.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from zmesh._base.extras import require
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh.exceptions import ArgumentError, ConfigError, LocalProtocolError
 from zmesh.util.collective._group import Group
-from zmesh.util.collective._rendezvous import LISTED
+from zmesh.util.collective._rendezvous import EXPLICIT_SCOPE_PREFIX
 from zmesh.util.collective.types import Backend, ReduceOp
 
 __all__ = [
@@ -107,7 +107,7 @@ def create_collective_group(
         )
     # The timeout should include neither the start of an actor nor its import of torch.
     api.get([actor.__zmesh_call__.remote(lambda _: gloo_available()) for actor in actors])
-    scope = LISTED + os.urandom(8)
+    scope = EXPLICIT_SCOPE_PREFIX + os.urandom(8)
 
     def init(_: object, *arguments: Any) -> None:  # sent by value, because the actor's release may lack `_init`
         module = importlib.import_module("zmesh.util.collective")
@@ -123,7 +123,7 @@ def create_collective_group(
     api.get(calls)
 
 
-def _init_in_actor(_: object, *arguments: Any) -> None:  # drivers of zmesh 0.3 send it by name
+def _init_in_actor(_: object, *arguments: Any) -> None:  # drivers of zmesh 0.3 refer to this function by name
     init_collective_group(*arguments)
 
 
@@ -151,12 +151,12 @@ def get_collective_group_size(group_name: str = "default") -> int:
 def allreduce(tensor: Any, group_name: str = "default", op: ReduceOp = ReduceOp.SUM) -> None:
     """Replace every member's tensor with the element-wise reduction of all."""
     with _output(tensor) as buffer:
-        _joined(group_name).run("allreduce", buffer, _torch_op(op))
+        _get_group(group_name).run("allreduce", buffer, _torch_op(op))
 
 
 def reduce(tensor: Any, dst_rank: int = 0, group_name: str = "default", op: ReduceOp = ReduceOp.SUM) -> None:
     """Replace the tensor of `dst_rank` with the element-wise reduction of all. The others stay unchanged."""
-    group = _joined(group_name)
+    group = _get_group(group_name)
     dst_rank = as_integer("dst_rank", dst_rank, 0, group.size - 1)
     with _output(tensor if group.rank == dst_rank else _input(tensor).clone()) as buffer:
         group.run("reduce", buffer, dst_rank, _torch_op(op))
@@ -164,7 +164,7 @@ def reduce(tensor: Any, dst_rank: int = 0, group_name: str = "default", op: Redu
 
 def broadcast(tensor: Any, src_rank: int = 0, group_name: str = "default") -> None:
     """Replace every member's tensor with that of `src_rank`."""
-    group = _joined(group_name)
+    group = _get_group(group_name)
     src_rank = as_integer("src_rank", src_rank, 0, group.size - 1)
     with _output(_input(tensor) if group.rank == src_rank else tensor) as buffer:
         group.run("broadcast", buffer, src_rank)
@@ -172,7 +172,7 @@ def broadcast(tensor: Any, src_rank: int = 0, group_name: str = "default") -> No
 
 def allgather(tensor_list: Sequence[Any], tensor: Any, group_name: str = "default") -> None:
     """Copy the tensor of rank i into `tensor_list[i]` on every member."""
-    group = _joined(group_name)
+    group = _get_group(group_name)
     _check_list(group, tensor_list, tensor)
     with contextlib.ExitStack() as outputs:
         group.run("allgather", [outputs.enter_context(_output(item)) for item in tensor_list], _input(tensor))
@@ -182,42 +182,42 @@ def reducescatter(
     tensor: Any, tensor_list: Sequence[Any], group_name: str = "default", op: ReduceOp = ReduceOp.SUM
 ) -> None:
     """Replace the tensor of rank i with the element-wise reduction of every member's `tensor_list[i]`."""
-    group = _joined(group_name)
+    group = _get_group(group_name)
     _check_list(group, tensor_list, tensor)
-    own = _input(tensor_list[group.rank]).clone()
+    own_part = _input(tensor_list[group.rank]).clone()
     with _output(tensor) as buffer:
         for rank, item in enumerate(tensor_list):
-            reduce(own if rank == group.rank else item, rank, group_name, op)
-        buffer.copy_(own)
+            reduce(own_part if rank == group.rank else item, rank, group_name, op)
+        buffer.copy_(own_part)
 
 
 def barrier(group_name: str = "default") -> None:
     """Wait until every member has called this function."""
     import torch
 
-    allreduce(torch.zeros(1, device="cuda" if _joined(group_name).backend is Backend.NCCL else "cpu"), group_name)
+    allreduce(torch.zeros(1, device="cuda" if _get_group(group_name).backend is Backend.NCCL else "cpu"), group_name)
 
 
 def send(tensor: Any, dst_rank: int, group_name: str = "default") -> None:
     """Send a tensor to another member, which must call `recv`."""
-    group = _joined(group_name)
-    group.run("send", [_input(tensor)], _peer(group, "dst_rank", dst_rank), 0)
+    group = _get_group(group_name)
+    group.run("send", [_input(tensor)], _check_peer(group, "dst_rank", dst_rank), 0)
 
 
 def recv(tensor: Any, src_rank: int, group_name: str = "default") -> None:
     """Replace a tensor with the one that another member sends."""
-    group = _joined(group_name)
+    group = _get_group(group_name)
     with _output(tensor) as buffer:
-        group.run("recv", [buffer], _peer(group, "src_rank", src_rank), 0)
+        group.run("recv", [buffer], _check_peer(group, "src_rank", src_rank), 0)
 
 
-def _joined(name: str) -> Group:
+def _get_group(name: str) -> Group:
     if name not in _groups:
         raise LocalProtocolError(f"this process is not in the group {name!r}. Call init_collective_group() first")
     return _groups[name]
 
 
-def _peer(group: Group, name: str, rank: int) -> int:
+def _check_peer(group: Group, name: str, rank: int) -> int:
     if rank == group.rank:
         raise ConfigError(f"{name} must be another member; got this member's own rank, {rank}")
     return as_integer(name, rank, 0, group.size - 1)

@@ -1,4 +1,4 @@
-"""One process's membership of a group: a torch.distributed backend, apart from the default process group."""
+"""One process's membership in a group. It uses its own torch.distributed backend, not the default process group."""
 
 import contextlib
 import logging
@@ -19,16 +19,17 @@ from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 from zmesh.train._execution import network
 from zmesh.train.torch import TorchConfig, _gloo_on, _start_store_server
-from zmesh.util._liveness import _OPTIONS
+from zmesh.util._liveness import ACTOR_OPTIONS
 from zmesh.util.collective._rendezvous import TOKEN_BYTES, Rendezvous
 from zmesh.util.collective.types import Backend
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-GRACE_S = 3.0  # how long an operation may continue after a member has died, which may have done its part
-RETRY_S = 0.05  # between attempts to join while the previous rendezvous actor exits
+# How long an operation may continue after a member has died. It can still succeed if that member had done its part.
+FAILURE_GRACE_S = 3.0
+JOIN_RETRY_S = 0.05  # the pause between attempts to join while the previous rendezvous actor exits
 NCCL_POLL_S = 0.0002
 OPERATION_TIMEOUT = timedelta(seconds=TorchConfig.timeout_s)
-SLOW_S = 60.0  # warn about an operation that takes longer
+SLOW_WARNING_S = 60.0  # warn about an operation that takes longer
 
 _log = logging.getLogger("zmesh")
 
@@ -46,9 +47,9 @@ class Group:
         self._transport: Any = None
         self._actor: Any = None
         try:
-            knows_scopes = self._join()
+            supports_scopes = self._join()
             self._connect()
-            if knows_scopes and self._spans_programs():
+            if supports_scopes and self._spans_programs():
                 _log.warning(
                     "the collective group %r has members of several programs, because none of them completed it "
                     "alone. If that is intended, pass the same namespace to zmesh.init in each, and it forms at "
@@ -60,31 +61,33 @@ class Group:
             raise
 
     def _join(self) -> bool:
-        here = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), soft=False)
+        """Register with the rendezvous actor, and return whether that actor's release supports scopes."""
+        this_node = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), soft=False)
         factory: Any = remote(Rendezvous).options(
-            name=f"collective:{self.name}", get_if_exists=True, lifetime="detached", scheduling_strategy=here
+            name=f"collective:{self.name}", get_if_exists=True, lifetime="detached", scheduling_strategy=this_node
         )
         deadline = time.monotonic() + self._timeout_s
         while True:
             try:
-                self._actor = factory.options(**_OPTIONS).remote()
-                stay = self._actor.stay.remote(self._token)
-                stay.future()  # marks its error as handled
-                knows_scopes = api.get(
-                    self._actor.join.remote(self._token, [stay], self.rank, self.size, str(self.backend))
+                self._actor = factory.options(**ACTOR_OPTIONS).remote()
+                connection = self._actor.stay.remote(self._token)
+                connection.future()  # marks its error as handled
+                supports_scopes = api.get(
+                    self._actor.join.remote(self._token, [connection], self.rank, self.size, str(self.backend))
                 )
                 break
             except ActorError:
                 if time.monotonic() > deadline:
                     raise
-                time.sleep(RETRY_S)
+                time.sleep(JOIN_RETRY_S)
         self._failure: futures.Future[str] = self._actor.failure.remote(self._token).future()
-        return bool(knows_scopes)
+        return bool(supports_scopes)
 
     def _spans_programs(self) -> bool:
         return bool(api.get(self._actor.spans_programs.remote(self._token)))
 
     def _exchange(self, step: str, value: Any) -> list[Any]:
+        """Contribute a value to a step of the setup, and return the values of all ranks."""
         values: list[Any] | str = api.get(self._actor.exchange.remote(self._token, step, value, self._timeout_s))
         if isinstance(values, str):
             raise self._fail(values)
@@ -94,16 +97,16 @@ class Group:
         """Connect as the ranks of Train do: through a private file and loopback on one node, otherwise over TCP."""
         from torch import distributed
 
-        here, *others = cluster.nodes()
+        this_node, *others = cluster.nodes()
         timeout = timedelta(seconds=self._timeout_s)
         store: Any = None
-        if len(set(self._exchange("node", here["NodeID"]))) == 1:
+        if len(set(self._exchange("node", this_node["NodeID"]))) == 1:
             address = network.LOOPBACK
             folder = None if self.rank else self._resources.enter_context(scratch.folder())
             store = distributed.FileStore(os.path.join(self._exchange("store", folder)[0], "store"))
         else:
             peers = [node["NodeManagerAddress"] for node in others if node["Alive"]]
-            address = network.local_address(here["NodeManagerAddress"], peers)
+            address = network.local_address(this_node["NodeManagerAddress"], peers)
             store = None if self.rank else _start_store_server(address, 0)
             host, port = self._exchange("store", None if self.rank else (address, store.port))[0]
             if self.rank:
@@ -115,7 +118,7 @@ class Group:
             self._transport = distributed.ProcessGroupNCCL(store, self.rank, self.size)
         else:
             with _gloo_on(address):
-                self._transport = self._watch(
+                self._transport = self._call_in_thread(
                     lambda: distributed.ProcessGroupGloo(store, self.rank, self.size, OPERATION_TIMEOUT),
                     self._timeout_s,
                 )
@@ -123,27 +126,33 @@ class Group:
 
     def run(self, operation: str, *arguments: Any) -> None:
         """Call a method of the torch backend, and wait for its completion."""
-        if reason := self._error or self._reason():
+        if reason := self._error or self._failure_reason():
             raise self._fail(reason)
         transport = self._transport
         try:
-            if self.backend is Backend.GLOO:  # the thread keeps the backend, whose destructor waits for its operations
-                self._watch(lambda: getattr(transport, operation)(*arguments).wait())
+            if self.backend is Backend.GLOO:
+                # The thread holds a reference to the backend, so that `leave` does not run the backend's destructor,
+                # which would block until the operation has finished.
+                self._call_in_thread(lambda: getattr(transport, operation)(*arguments).wait())
             else:
                 work = getattr(transport, operation)(*arguments)  # on the caller's CUDA stream
                 while not work.is_completed():
                     if futures.wait([self._failure], NCCL_POLL_S).done:
                         transport.abort()
-                        raise self._fail(self._reason())
+                        raise self._fail(self._failure_reason())
                 work.wait()
         except BaseException as error:
             if not self._error and isinstance(error, RuntimeError):
-                futures.wait([self._failure], GRACE_S)  # a broken connection is usually noticed before its cause
-                raise self._fail(self._reason() or f"{operation} raised on rank {self.rank}: {error}") from error
+                futures.wait(
+                    [self._failure], FAILURE_GRACE_S
+                )  # a broken connection is usually noticed before its cause
+                raise self._fail(
+                    self._failure_reason() or f"{operation} raised on rank {self.rank}: {error}"
+                ) from error
             self._fail(f"{operation} raised on rank {self.rank}: {error!r}")
             raise
 
-    def _watch(self, function: Callable[[], Any], timeout_s: float | None = None) -> Any:
+    def _call_in_thread(self, function: Callable[[], Any], timeout_s: float | None = None) -> Any:
         """Call a function in a thread, and abandon it if the group fails. gloo does not notice a lost host."""
         result: futures.Future[Any] = futures.Future()
 
@@ -154,14 +163,19 @@ class Group:
                 result.set_exception(error)
 
         threading.Thread(target=call, name="collective", daemon=True).start()
-        if timeout_s is None and not futures.wait([result, self._failure], SLOW_S, futures.FIRST_COMPLETED).done:
-            _log.warning("rank %d has waited %g s for the other members of the group %r", self.rank, SLOW_S, self.name)
+        if (
+            timeout_s is None
+            and not futures.wait([result, self._failure], SLOW_WARNING_S, futures.FIRST_COMPLETED).done
+        ):
+            _log.warning(
+                "rank %d has waited %g s for the other members of the group %r", self.rank, SLOW_WARNING_S, self.name
+            )
         futures.wait([result, self._failure], timeout_s, futures.FIRST_COMPLETED)
-        if not futures.wait([result], GRACE_S).done:
-            raise self._fail(self._reason() or f"rank {self.rank} could not connect to the others in time")
+        if not futures.wait([result], FAILURE_GRACE_S).done:
+            raise self._fail(self._failure_reason() or f"rank {self.rank} could not connect to the others in time")
         return result.result()
 
-    def _reason(self) -> str:
+    def _failure_reason(self) -> str:
         """Return why the rendezvous considers the group failed, or ""."""
         if not self._failure.done():
             return ""

@@ -3,9 +3,9 @@
 It is detached, so that the member that created it can leave first, and it exits with its last member. Members may reuse
 a name while others are still in the previous group, so one actor can serve several groups.
 
-Programs share a namespace, so two of them may use the same name by accident, or form one group on purpose. Members
-therefore gather by scope, which is normally their program. Incomplete groups that complement each other are merged
-only when their own members have had `MERGE_DELAY_S` to arrive, or when one of them would time out.
+Programs share a namespace, so two of them may use the same name by accident, or form one group on purpose. Each member
+therefore has a *scope*, normally its job ID, and first joins the members with the same scope. Incomplete groups whose
+ranks complement each other are merged only after no member has joined for `MERGE_DELAY_S`, or just before a timeout.
 """
 
 import asyncio
@@ -18,16 +18,19 @@ from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
 
-TOKEN_BYTES = 8  # the rest of a token is its scope, which is empty for a member of zmesh 0.3
-LISTED = b"listed:"  # begins the scope of members that one call has listed, which never join those of another scope
+TOKEN_BYTES = 8  # a token is this many random bytes followed by the scope, which is empty for a member of zmesh 0.3
+# The scope prefix for members that were passed to `create_collective_group`. They never merge with another scope.
+EXPLICIT_SCOPE_PREFIX = b"listed:"
 MERGE_DELAY_S = 30.0
 MERGE_POLL_S = 0.1
 
 
 class _Membership:
+    """The state of one group."""
+
     def __init__(self, size: int, backend: str, scope: bytes) -> None:
         self.size, self.backend, self.scope = size, backend, scope
-        self.joined_at = 0.0  # of the latest member
+        self.joined_at = 0.0  # when the latest member joined
         self.merged_into: _Membership | None = None
         self.spans_programs = False
         self.ranks: set[int] = set()
@@ -40,6 +43,7 @@ class _Membership:
 
     @property
     def current(self) -> "_Membership":
+        """The group into which this one was merged, or else this one."""
         return self.merged_into or self
 
 
@@ -47,7 +51,7 @@ class Rendezvous:
     """The actor. A member identifies itself by a random token."""
 
     def __init__(self) -> None:
-        self._latest: dict[bytes, _Membership] = {}  # by scope
+        self._latest: dict[bytes, _Membership] = {}  # the group that is forming in each scope
         self._members: dict[bytes, tuple[_Membership, int]] = {}  # {token: (its group, its rank)}
         self._departures: defaultdict[bytes, asyncio.Event] = defaultdict(asyncio.Event)
         self._monitors: dict[bytes, asyncio.Task[None]] = {}
@@ -60,13 +64,13 @@ class Rendezvous:
         del self._departures[token]
 
     async def join(self, token: bytes, stay: list[Any], rank: int, size: int, backend: str) -> bool:
-        """Add a member to the group that is forming. `stay` holds the ref of its call of that name.
+        """Add a member to the group that is forming. `stay` is a list with the ref of the member's `stay` call.
 
         Returns:
             True. The actor of zmesh 0.3, which ignores scopes and lacks `spans_programs`, returns None.
         """
         if self._is_exiting:
-            await asyncio.Future()  # the caller gets ActorError, and creates another actor
+            await asyncio.Future()  # block until this actor exits; the caller then retries with a new one
         scope = token[TOKEN_BYTES:]
         self._latest = {key: group for key, group in self._latest.items() if group.is_forming}
         group = self._latest.setdefault(scope, _Membership(size, backend, scope))
@@ -84,13 +88,13 @@ class Rendezvous:
         return True
 
     def _merge(self, group: _Membership, *, is_last_chance: bool) -> None:
-        """Complete a group with those of other scopes, if that is possible and due."""
+        """Complete a group by merging it with groups of other scopes, if that is possible and the delay has passed."""
         parts, ranks = [group], set(group.ranks)
         for other in self._latest.values():
-            is_alike = (other.size, other.backend) == (group.size, group.backend)
-            if other.is_forming and is_alike and ranks.isdisjoint(other.ranks):
+            is_compatible = (other.size, other.backend) == (group.size, group.backend)
+            if other.is_forming and is_compatible and ranks.isdisjoint(other.ranks):
                 scopes = [part.scope for part in (*parts, other) if part.scope]
-                if len(scopes) == 1 or not any(scope.startswith(LISTED) for scope in scopes):
+                if len(scopes) == 1 or not any(scope.startswith(EXPLICIT_SCOPE_PREFIX) for scope in scopes):
                     parts.append(other)
                     ranks |= other.ranks
         spans_programs = sum(bool(part.scope) for part in parts) > 1
@@ -133,14 +137,14 @@ class Rendezvous:
         async with self._changed:
             self._changed.notify_all()
             while True:
-                group, left_s = group.current, deadline - time.monotonic()
+                group, remaining_s = group.current, deadline - time.monotonic()
                 if group.is_forming:
-                    self._merge(group, is_last_chance=left_s <= 0)
+                    self._merge(group, is_last_chance=remaining_s <= 0)
                 values = group.values[step]
-                if len(values) == group.size or group.failure or left_s <= 0:
+                if len(values) == group.size or group.failure or remaining_s <= 0:
                     break
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(min(left_s, MERGE_POLL_S)):
+                    async with asyncio.timeout(min(remaining_s, MERGE_POLL_S)):
                         await self._changed.wait()
         if missing := [rank for rank in range(group.size) if rank not in values]:
             await self._fail(group, f"the ranks {missing} did not join within {timeout_s:g} s (see gloo_timeout)")
@@ -155,7 +159,7 @@ class Rendezvous:
         return group.current.failure
 
     async def leave(self, token: bytes, failure: str) -> None:
-        """End a member's `stay`, and pass on its error if it has one."""
+        """Finish a member's `stay` call. If `failure` is not empty, the whole group fails with that reason."""
         if token in self._members:
             await self._fail(self._members[token][0], failure)
         self._departures[token].set()
