@@ -17,9 +17,10 @@ import threading
 import time
 import zlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from zmesh import _system
+from zmesh._base.lazy import Injected
 from zmesh._core.actors.last_state import MOVE
 from zmesh._core.effects import Send, Warn
 from zmesh._core.records import QUEUED, Actor, Entry, Handle, Inputs, Spec
@@ -38,7 +39,6 @@ from zmesh._wire.messages.actors import NAME_FIND, Outlive
 from zmesh.exceptions import MeshError, SerializationError
 
 if TYPE_CHECKING:
-    from zmesh._detached.records import Records
     from zmesh._runtime.session.interface import SessionInterface
 
 NAME = "DetachedActors"  # the name of the hidden owner actor in errors and status reports
@@ -67,15 +67,38 @@ def can_supervise(member: dict[str, Any]) -> bool:
     return not member.get("version", "").startswith("0.2.")
 
 
-def records_of(session: "SessionInterface") -> "Records":
-    """Return a client for the replicated records of detached actors and groups.
+class RecordsInterface(Protocol):
+    """The client for the replicated records of durable actors and groups. See zmesh/_detached/records.py."""
 
-    The client is rarely needed, so its module is imported lazily.
+    def add(self, instance_id: bytes, order: dict[str, Any], deps: list[Any], held: list[Any]) -> None:
+        """Replicate an actor or group of this node."""
+
+    def find(self, instance_id: bytes, *, stop: bool = False) -> object:
+        """Look up a record, optionally marking it as killed."""
+
+    def current_id(self, actor_id: bytes, *, stop: bool) -> bytes:
+        """Like `find`, but return the actor's ID under its current owner, or b"" if that is unknown."""
+
+    def await_name(self, full_name: tuple[str, str]) -> bool:
+        """If a live record has this (namespace, name), wait until the name is registered, and return True."""
+
+    def locate_group(self, group: bytes) -> NodeID:
+        """Wait until a group has a coordinator, and return that node, or b"" if it was removed or gets none."""
+
+    def relocate(self, lost: Actor | bytes) -> None:
+        """Look for an actor or group whose node is gone, and report the outcome to the core."""
+
+    def fail_if_stranded(self, actor: Actor) -> None:
+        """Fail this process's calls to an actor if no member can run it."""
+
+
+def records_of(session: "SessionInterface") -> RecordsInterface:
+    """Return a session's client for the replicated records.
+
+    The records are held by actors, so the client is built on top of the runtime, and is injected rather than imported.
     """
-    from zmesh._detached.records import Records
-
-    # The argument is always a Session, which is the only implementation of SessionInterface.
-    return Records(session)  # type: ignore[arg-type]
+    records: RecordsInterface = Injected.detached_records(session)
+    return records
 
 
 def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[list[NodeID], dict[str, float]]:
