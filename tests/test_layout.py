@@ -99,7 +99,6 @@ UPWARDS = {  # {(importer, what it imports from above): why}
         ("zmesh._runtime.node.start", f"cli.map.jobs.{name}"): "preloaded for all workers"
         for name in ("lines", "shell", "worker")
     },
-    ("zmesh._runtime.session.detached", "zmesh._detached.records"): "actors hold the records of detached actors",
     ("zmesh.util", "zmesh.util.collective"): "types only",
     ("zmesh._parallel.placement", "zmesh.util.scheduling_strategies"): "an option of the workers",
     ("zmesh.actor", "zmesh._types"): "types only",

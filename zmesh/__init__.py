@@ -23,9 +23,9 @@ The public names by topic. Each is imported on first use, so `import zmesh` take
 """
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from zmesh._base.lazy import lazy_exports
+from zmesh._base.lazy import Injected, lazy_exports
 from zmesh._moved import MOVED, AliasImporter
 from zmesh._version import __version__
 
@@ -130,6 +130,14 @@ _OLD_MODULES = tuple(path.removeprefix("zmesh.") for path in MOVED if path.count
 if not TYPE_CHECKING:  # with a __getattr__, type checkers would accept any name
     __getattr__, __dir__ = lazy_exports(__name__, _EXPORTS, _MODULES + _OLD_MODULES, advice=_ALTERNATIVES.get)
 
+
+def _detached_records(session: Any) -> Any:
+    from zmesh._detached.records import Records
+
+    return Records(session)
+
+
+Injected.detached_records = _detached_records
 sys.meta_path.append(AliasImporter())
 
 if sys.platform == "win32":  # from here on, the first use raises an error that points to WSL 2

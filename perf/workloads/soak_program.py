@@ -13,7 +13,7 @@ from typing import Any
 import numpy
 
 import zmesh
-from zmesh._detached.records import supervisor_name
+from zmesh._detached.lookup import supervisor_name
 from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh.exceptions import (
     ActorDiedError,
@@ -360,7 +360,7 @@ def kill_idle_supervisors() -> None:
     """Supervisors live as long as their nodes. End them if they hold nothing, so that any leak remains visible."""
 
     def is_idle(one: Any) -> bool:
-        return not (one._instances or one._nested) and all(record.over for record in one._table.records.values())
+        return not (one._instances or one._pinned) and all(record.over for record in one._table.records.values())
 
     found = []
     for node in zmesh.nodes():

@@ -17,6 +17,15 @@ else:
             return self if instance is None else vars(instance).setdefault(self.attrname, self.func(instance))
 
 
+class Injected:
+    """Factories that the runtime needs from the packages built on it, which it must not import.
+
+    zmesh/__init__.py sets them, so every process has them. Each imports its package on the first call.
+    """
+
+    detached_records: Callable[[Any], Any]  # takes a session; see `records_of` in _runtime/session/detached.py
+
+
 def lazy_exports(
     package: str,
     names: Mapping[str, Sequence[str]],

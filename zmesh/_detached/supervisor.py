@@ -5,27 +5,25 @@ records as commands.
 """
 
 import contextlib
-import json
 import logging
-import pickle
 import threading
 import time
 from dataclasses import dataclass
 from typing import Any
 
 from zmesh import _system
-from zmesh._base.validation import INT32_MAX
 from zmesh._core.actors.directory import OWNER_EXITED
 from zmesh._core.effects import Send
 from zmesh._core.records import Actor
 from zmesh._core.shapes import group_of
-from zmesh._detached import orders
-from zmesh._detached.records import Records, record_id, record_name, supervisor_name
-from zmesh._detached.table import ACTOR, GROUP, DetachedTable, restarts_left
+from zmesh._detached import durable, orders
+from zmesh._detached.durable import DurableActor, DurableGroup
+from zmesh._detached.lookup import Lookup, supervisor_name
+from zmesh._detached.table import DetachedTable
 from zmesh._jobs.job_table import Member, SyncReply
 from zmesh._jobs.manager import BUSY_INTERVAL_S, HANDOVER_TIMEOUT_S, MIN_INTERVAL_S, POLL_INTERVAL_S
 from zmesh._jobs.peers import Peers
-from zmesh._jobs.record import COPIES, RUNNING, Order, Record, Run
+from zmesh._jobs.record import COPIES, RUNNING, Record, Run
 from zmesh._jobs.runner import NoStore
 from zmesh._runtime.session.detached import can_supervise, suitable_hosts
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -125,31 +123,25 @@ class Supervisor:
     # Replication.
 
     def _add(self, instance_id: bytes, order: dict[str, Any], deps: orders.Refs, held: orders.Refs) -> str:
-        key, name, now = record_id(instance_id), record_name(order["called"]), time.time()
+        now = time.time()
         if "group" in order:
             instance = _Instance(group=instance_id)
-            job_order = Order(key, name, GROUP, INT32_MAX, 0, package=pickle.dumps(order), submitted_s=now)
+            record = durable.encode_new_group(instance_id, order, self._me, now)
         else:
             try:
-                package, nested = orders.pack(self._session, order, deps, held)
+                package, pinned_ids = orders.pack(self._session, order, deps, held)
             except MeshError as error:
                 _log.warning("the detached actor %r cannot move to another node: %s", order["called"][1], error)
                 return str(error)
             instance = self._watch_actor(self._pin(instance_id))
-            restarts = order["spec"]["max_retries"] if order["spec"]["max_retries"] > 0 else INT32_MAX
-            metadata = {"shapes": json.dumps(order["shapes"]), "nested": " ".join(oid.hex() for oid in nested)}
-            home = order.get("home", "")
-            job_order = Order(
-                key, name, ACTOR, restarts, 0, package=package, home=home, metadata=metadata, submitted_s=now
-            )
+            record = durable.encode_new_actor(instance_id, order, package, pinned_ids, self._me, now)
         with self._changed:
-            if key not in self._table.records:
-                output = b"" if instance.group else instance_id
-                self._table.merge([Record(job_order, node=self._me, state=RUNNING, started_s=now, output=output)])
-                self._instances[Run(key, 0)] = instance
+            if record.job_id not in self._table.records:
+                self._table.merge([record])
+                self._instances[record.run] = instance
             self._step()
             self._wake()
-            self._changed.wait_for(lambda: self._has_copies(key, COPIES), COPY_TIMEOUT_S)
+            self._changed.wait_for(lambda: self._has_copies(record.job_id, COPIES), COPY_TIMEOUT_S)
             self._changed.wait_for(lambda: not self._has_unacknowledged_updates, HANDOVER_TIMEOUT_S)
         return ""
 
@@ -160,8 +152,14 @@ class Supervisor:
         with self._session.reactor.turn():
             return ObjectRef(self._core.nested.claim_by_id(oid)[0], self._session)
 
+    def _pin_arguments(self, record: Record) -> list[ObjectRef[Any]]:
+        decoded = durable.decode(record)
+        return [self._pin(oid) for oid in decoded.pinned_ids] if isinstance(decoded, DurableActor) else []
+
     def _suitable(self, record: Record) -> tuple[list[str], dict[str, float]]:
-        hosts, needs = suitable_hosts(json.loads(record.order.metadata.get("shapes", "[]")), self._core.victim.totals)
+        decoded = durable.decode(record)
+        shapes = decoded.shapes if isinstance(decoded, DurableActor) else []
+        hosts, needs = suitable_hosts(shapes, self._core.victim.totals)
         return [host.hex() for host in hosts], needs
 
     # The background thread.
@@ -205,11 +203,11 @@ class Supervisor:
             self._terminate(self._instances.pop(run), superseded=True)
         for record in actions.start:
             self._instances[record.run] = _Instance()
-            threading.Thread(target=self._start, args=(record,), daemon=True).start()
+            threading.Thread(target=self._start, args=(durable.decode(record),), daemon=True).start()
         self._pinned = {
-            key: self._pinned.get(key) or [self._pin(bytes.fromhex(oid)) for oid in nested.split()]
+            key: self._pinned[key] if key in self._pinned else self._pin_arguments(record)
             for key, record in self._table.records.items()
-            if not record.is_finished and (nested := record.order.metadata.get("nested"))
+            if not record.is_finished
         }
         self._has_unacknowledged_updates = bool(actions.send)
         self._peers.send(actions.send, self._members, now)
@@ -221,31 +219,25 @@ class Supervisor:
         with self._session.reactor.lock:
             version, failure = actor.version, actor.failure
         if failure is None:
-            self._update(run, actor.oid, max(0, version) // 2)
+            self._table.on_progress(run, durable.encode_actor_progress(actor.oid, restarts=max(0, version) // 2))
             return
         why = failure[1][1].split(" is dead: ", 1)[-1] if failure[0] == ERROR else "an argument of its __init__ failed"
         if why == OWNER_EXITED:  # the next step of the table restarts it
             del self._instances[run]
-        elif failure[0] == ERROR and failure[1][0] == GROUP_REMOVED and _group_of(self._table.records.get(run.job_id)):
+        elif failure[0] == ERROR and failure[1][0] == GROUP_REMOVED and self._is_in_durable_group(run):
             self._on_ended(run, SUPERSEDED, now)  # the group may only be unreachable; `_start` checks that
         else:
             self._on_ended(run, why, now)
 
+    def _is_in_durable_group(self, run: Run) -> bool:
+        record = self._table.records.get(run.job_id)
+        return record is not None and bool(_group_of(durable.decode(record)))
+
     def _poll_group(self, run: Run, row: dict[str, Any] | None, now: float) -> None:
         if row is None or row["state"] == "REMOVED":
             self._on_ended(run, row["why"] if row else "it was removed", now)
-        else:
-            # Each node is listed once, because the outputs of earlier attempts are kept only up to 64 KiB.
-            placement: dict[str, list[int]] = {}
-            for index, node in row["bundles_to_node_id"].items():
-                placement.setdefault(node, []).append(index)
-            if any(placement):
-                self._update(run, json.dumps(placement, separators=(",", ":")).encode(), 0)
-
-    def _update(self, run: Run, output: bytes, written: int) -> None:
-        record = self._table.records.get(run.job_id)
-        if record is not None and (record.output, record.written) != (output, written):
-            self._table.on_output(run, output, written)
+        elif any(row["bundles_to_node_id"].values()):
+            self._table.on_progress(run, durable.encode_group_progress(row["bundles_to_node_id"]))
 
     def _on_ended(self, run: Run, why: str, now: float) -> None:
         self._instances.pop(run, None)
@@ -266,16 +258,14 @@ class Supervisor:
             self._core.actors.set_current_id(ref.binary())
             return _Instance(self._core.actors.find(ref._entry, "detached actor", ordered=False), ref)
 
-    def _start(self, record: Record) -> None:
+    def _start(self, record: DurableActor | DurableGroup) -> None:
         instance, why, timeout_s = None, "its host died, and it has no restarts left", START_TIMEOUT_S
         if not self._wait_for_group(record):
             why, timeout_s = "its placement group was removed", 0.0
         run, deadline = record.run, time.monotonic() + timeout_s
-        while (
-            instance is None and restarts_left(record) >= 0 and run in self._instances and time.monotonic() < deadline
-        ):
+        while instance is None and record.restarts_left >= 0 and run in self._instances and time.monotonic() < deadline:
             try:
-                instance = self._start_actor(record) if record.order.command == ACTOR else self._start_group(record)
+                instance = self._start_actor(record) if isinstance(record, DurableActor) else self._start_group(record)
             except Exception as error:
                 why = f"it could not be recreated on another node: {error}"
                 time.sleep(POLL_INTERVAL_S)
@@ -287,27 +277,27 @@ class Supervisor:
                 self._table.on_started(run, time.time())
             self._wake()
 
-    def _wait_for_group(self, record: Record) -> bool:
+    def _wait_for_group(self, record: DurableActor | DurableGroup) -> bool:
         """Wait until an actor's placement group has a coordinator. Return False if the group has been removed.
 
         The lookup also counts as a request, without which a minority of the hosts would not move the group.
         """
-        group, records = _group_of(record), Records(self._session)
+        group = _group_of(record)
         with contextlib.suppress(MeshError):  # the node is shutting down
-            node = records.locate_group(group) if group else None
+            node = Lookup(self._session).locate_group(group) if group else None
             if node:
                 row = self._session.status(COPY_TIMEOUT_S, node.hex())["placement_groups"].get(group.hex())
                 return row is not None and row["state"] != "REMOVED"
             return node is None
         return True
 
-    def _start_actor(self, record: Record) -> _Instance:
+    def _start_actor(self, record: DurableActor) -> _Instance:
         session, detached = self._session, self._session.actors.detached
-        order, deps, held = orders.unpack(session, record.order.package or b"")
+        order, deps, held = orders.unpack(session, record.package)
         spec = order["spec"]
         spec["shape"], *spec["fallbacks"] = order["shapes"]
-        spec["max_retries"] = restarts_left(record) if spec["max_retries"] > 0 else -1
-        spec["options"]["actor"]["earlier_attempts"] = record.attempt
+        spec["max_retries"] = record.restarts_left if spec["max_retries"] > 0 else -1
+        spec["options"]["actor"]["earlier_attempts"] = record.run.attempt
         order |= {"there": [True] * len(deps), "fits_now": False}
         # Each actor needs a new owner, because the owner adopts the settings of the program that created the actor.
         owner = detached.new_owner(bytes.fromhex(self._me))
@@ -325,16 +315,10 @@ class Supervisor:
                 self._core.effects.append(Send(home_of(kill.actor), kill))
         raise ConfigError("another actor has its name")
 
-    def _start_group(self, record: Record) -> _Instance:
-        order = pickle.loads(record.order.package or b"")
+    def _start_group(self, record: DurableGroup) -> _Instance:
+        order = record.order()
         group, (name, strategy, bundles, description) = order["group"], order["creation"]
-        nodes = [b""] * len(bundles)
-        placement = next(
-            (attempt.output for attempt in reversed(record.earlier) if attempt.output.startswith(b"{")), b"{}"
-        )
-        for node, indexes in json.loads(placement).items():
-            for index in indexes:
-                nodes[index] = bytes.fromhex(node)
+        nodes = [bytes.fromhex(record.previous_nodes.get(index, "")) for index in range(len(bundles))]
         with self._session.reactor.turn():
             self._core.groups.relocated(group, bytes.fromhex(self._me))
             ticket = self._core.groups.create(group, b"", name, strategy, bundles, description, nodes)
@@ -346,19 +330,19 @@ class Supervisor:
         for record in self._table.records.values():
             run = record.run
             if (record.node, record.state) == (self._me, RUNNING) and run not in self._instances:
-                if record.order.command == GROUP:
-                    group = pickle.loads(record.order.package or b"")["group"]
+                decoded = durable.decode(record)
+                if isinstance(decoded, DurableGroup):
+                    group = decoded.order()["group"]
                     with self._session.reactor.turn():
                         self._core.groups.relocated(group, bytes.fromhex(self._me))
                     self._instances[run] = _Instance(group=group)
-                elif record.output:
-                    self._instances[run] = self._watch_actor(self._pin(record.output))
+                elif decoded.actor_id:
+                    self._instances[run] = self._watch_actor(self._pin(decoded.actor_id))
 
 
-def _group_of(record: Record | None) -> bytes:
+def _group_of(record: DurableActor | DurableGroup) -> bytes:
     """Return the durable placement group in which the actor of a record runs, or b""."""
-    shapes = json.loads(record.order.metadata.get("shapes", "[]")) if record else []
-    group = group_of(shapes[0]) if shapes else b""
+    group = group_of(record.shapes[0]) if isinstance(record, DurableActor) and record.shapes else b""
     return group if group and is_durable(group) else b""
 
 

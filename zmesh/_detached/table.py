@@ -1,22 +1,14 @@
-"""The job table, applied to durable actors and placement groups. No I/O.
-
-An attempt is the time under one owner or coordinator. The fields of a record have these meanings:
-
-    order.command   ACTOR or GROUP
-    order.package   what is needed to recreate it; see orders.py
-    output          the actor's current ID, or the node of each bundle
-    written         how often the current owner has restarted the actor
-"""
+"""The job table, adapted to durable actors and placement groups. No I/O. See durable.py for their records."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
+from zmesh._detached.durable import Progress, is_group
 from zmesh._jobs.job_table import JobTable, Member, without_payload
 from zmesh._jobs.record import Record, Run
 
-ACTOR, GROUP = "actor", "group"
 # Hosts that disappear within this time of each other count as a single failure, which may be a partition.
 FAILURE_WINDOW_S = 30.0
 # The delay before a missing host is replaced. By then, any other hosts behind the same partition are missing too.
@@ -59,6 +51,12 @@ class DetachedTable(JobTable):
         self._requested_s |= dict.fromkeys(keys, now)
         return [without_payload(record) for key in keys if (record := self.lookup(key, stop=stop)) is not None]
 
+    def on_progress(self, run: Run, progress: Progress) -> None:
+        """Record the progress of an instance. The record gets a new version only if something has changed."""
+        record = self.records.get(run.job_id)
+        if record is not None and Progress(record.output, record.written) != progress:
+            self.on_output(run, progress.output, progress.written)
+
     def on_superseded(self, run: Run, now: float) -> None:
         """Record that an instance lost its name after a partition. The current one is replaced, using no restart."""
         if self._is_current(run):
@@ -89,7 +87,7 @@ class DetachedTable(JobTable):
                 self._mesh_sizes[job_id] = _MeshSize(len(members), now)
         elif record.node not in self._leaving and now - self._requested_s.get(job_id, -inf) > REQUEST_VALID_S:
             # An actor needs a strict majority. Half is enough for a group, whose surviving bundles would expire.
-            if 2 * len(members) + (record.order.command == GROUP) <= peak.hosts:
+            if 2 * len(members) + is_group(record) <= peak.hosts:
                 self._failover_s[job_id] = now + REJOIN_DELAY_S
             if now < self._failover_s.setdefault(job_id, now + FAILOVER_DELAY_S):
                 return
@@ -105,8 +103,3 @@ class DetachedTable(JobTable):
         preferred = [host for host in hosts if host in suitable]
         with_needs = replace(record, order=replace(record.order, resources=needs))
         return super()._choose_host(with_needs, preferred, free) or next(iter(preferred or hosts), "")
-
-
-def restarts_left(record: Record) -> int:
-    """Return how many restarts the owner of the current attempt may use. If negative, the actor must not start."""
-    return record.order.restarts - (record.attempt - record.moved) - sum(attempt.written for attempt in record.earlier)

@@ -382,11 +382,11 @@ class Actors:
         core, oid = self._session.core, self._session.object_id(handle)
         if no_restart:
             self._killed.append(actor_identity(oid))
-        record = records_of(self._session).find(oid, stop=no_restart) if is_durable(oid) else None
+        current_id = records_of(self._session).current_id(oid, stop=no_restart) if is_durable(oid) else b""
         with self._session.reactor.turn() as now:
             actor = core.actors.find(handle, name, ordered=ordered)
-            if record is not None and record.output and not (actor.peer or actor.failure):
-                core.actors.set_current_id(record.output)
+            if current_id and not (actor.peer or actor.failure):
+                core.actors.set_current_id(current_id)
             core.unresolved.kill(actor, now, no_restart=no_restart)
 
     def describe(self, handle: Entry, name: str, *, ordered: bool) -> str:
