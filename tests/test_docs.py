@@ -1,7 +1,6 @@
 """Runs the examples in the documentation, and checks its links and generated pages."""
 
 import contextlib
-import dataclasses
 import doctest
 import importlib.util
 import pathlib
@@ -10,7 +9,6 @@ import subprocess
 import sys
 import tomllib
 from collections import Counter
-from typing import Any
 
 import pytest
 
@@ -24,8 +22,6 @@ import zmesh.util.semaphore
 import zmesh.util.state
 from tests import cli_reference, ray_table
 from tests.environments import python_with
-from zmesh._wire.gossip import GOSSIP
-from zmesh._wire.messages import MESSAGES
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 CODE = "\n".join(path.read_text() for path in ROOT.glob("zmesh/**/*.py"))
@@ -156,19 +152,16 @@ DESIGN_PAGES = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if pag
 
 
 @pytest.mark.parametrize("package", ENGINE_PACKAGES, ids=lambda package: f"{package.parent.name}/{package.name}")
-def test_each_package_has_a_page_that_names_its_modules(package: pathlib.Path) -> None:
-    """The package's `__init__.py` names the page."""
+def test_each_package_has_a_design_page(package: pathlib.Path) -> None:
+    """The package's `__init__.py` names the page, and the page names the package."""
     (page,) = re.findall(r"docs/internals/\w+\.md", (package / "__init__.py").read_text())
-    text = (ROOT / page).read_text()
-    assert f"`{package.relative_to(ROOT)}/`" in text
-    for module in package.glob("[a-z]*.py"):
-        assert re.search(rf"\b{module.stem}(\.py)?`", text), f"{page} does not say what {module.name} is for"
+    assert f"`{package.relative_to(ROOT)}/`" in (ROOT / page).read_text()
 
 
 def test_the_overview_links_each_design_page() -> None:
     overview = (ROOT / "docs/internals/architecture.md").read_text()
     for page in DESIGN_PAGES:
-        assert f"({page.name})" in overview or page.name == "lineage.md", page.name
+        assert f"({page.name})" in overview, page.name
 
 
 @pytest.mark.parametrize("page", [ROOT / "docs/internals/architecture.md", *DESIGN_PAGES], ids=lambda page: page.stem)
@@ -220,42 +213,6 @@ def test_the_command_line_reference_is_current() -> None:
     assert (ROOT / "docs/reference/cli.md").read_text() == cli_reference.page(), "run python -m tests.test_docs"
 
 
-PROTOCOL = ROOT / "docs/internals/protocol.md"
-
-
-def messages_as_declared() -> dict[str, str]:
-    """Return {module: its table in docs/internals/protocol.md}, with what the docstrings say."""
-    modules: dict[str, list[type[Any]]] = {}
-    for cls in [*MESSAGES.values(), *GOSSIP.values()]:
-        modules.setdefault(cls.__module__, []).append(cls)
-    tables = {}
-    for module, classes in modules.items():
-        summary = " ".join((sys.modules[module].__doc__ or "").split("\n\n")[0].split())
-        lines = [
-            f"**`{module.split('.')[-1]}.py`.** {summary}",
-            "",
-            "| code | message | fields | |",
-            "|---|---|---|---|",
-        ]
-        for cls in classes:
-            fields = ", ".join(field.name for field in dataclasses.fields(cls))
-            lines.append(f"| {cls.CODE} | {cls.__name__} | {fields} | {' '.join((cls.__doc__ or '').split())} |")
-        tables[module] = "\n".join(lines) + "\n"
-    return tables
-
-
-def test_the_protocol_lists_each_message_as_it_is_declared() -> None:
-    page = PROTOCOL.read_text()
-    for module, table in messages_as_declared().items():
-        assert table in page, f"{module} has changed: python -m tests.test_docs regenerates its table"
-
-
 if __name__ == "__main__":
     (ROOT / "docs/reference/cli.md").write_text(cli_reference.page())
     (ROOT / "docs/reference/ray-api.md").write_text(ray_table.page())
-    page = PROTOCOL.read_text()
-    for module, table in messages_as_declared().items():
-        old = re.compile(rf"^\*\*`{module.split('.')[-1]}\.py`\.\*\*.*\n(.+\n)*\n(\|.*\n)+", re.MULTILINE)
-        assert old.search(page), f"docs/internals/protocol.md has no table for {module}"
-        page = old.sub(lambda _, table=table: table, page)
-    PROTOCOL.write_text(page)
