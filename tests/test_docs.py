@@ -187,6 +187,15 @@ def test_relative_links_point_to_existing_files() -> None:
             assert (path.parent / target).exists(), f"{path.name}: {target}"
 
 
+def test_the_messages_that_troubleshooting_quotes_are_in_the_source() -> None:
+    source = CODE + "\n".join(path.read_text() for path in ROOT.glob("cli/**/*.py"))
+    source = re.sub(r'"\n\s*f?"', "", source)  # joins the lines of long strings
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
+    quotes = re.findall(r'"(.+?)"', re.sub(r"`.+?`", "", page))
+    assert len(quotes) > 30
+    assert [part for quote in quotes for part in quote.split(" ... ") if part not in source] == []
+
+
 def test_pages_named_in_messages_and_comments_exist() -> None:
     for folder in ("zmesh", "cli", "perf"):
         for path in ROOT.glob(f"{folder}/**/*.py"):
