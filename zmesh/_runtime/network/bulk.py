@@ -179,19 +179,21 @@ class Bulk:
         server, receiver = self._bulk_server, self._bulk_receiver
         checked_s = 0.0
         while self._running:
-            router, connections = server.router, receiver.sockets()
+            router, connections, handshakes = server.router, receiver.sockets(), self._authenticator.fileno()
             poller = zmq.Poller()
-            for socket in (self._to_bulk.fileno(), self._authenticator.fileno(), router, *connections):
+            for socket in (self._to_bulk.fileno(), handshakes, router, *connections):
                 poller.register(socket, zmq.POLLIN)
+            self._authenticator.serve()  # its descriptor signals only after the socket has been found empty
             while self._running and server.router is router and not receiver.sockets_changed:
                 has_timeouts = receiver.is_busy or self._segments.can_expire
-                self._authenticator.serve()
                 interval_s = RECEIVING_INTERVAL_S if receiver.is_busy else CHECK_INTERVAL_S
-                ready = poller.poll(int(interval_s * 1000) if has_timeouts else None)
+                ready = dict(poller.poll(int(interval_s * 1000) if has_timeouts else None))
                 self._to_bulk.run_pending()
-                self._authenticator.serve()
-                server.read_requests()
-                for node, lane in {connections[socket] for socket, _ in ready if socket in connections}:
+                if handshakes in ready:
+                    self._authenticator.serve()
+                if router in ready:
+                    server.read_requests()
+                for node, lane in {connections[socket] for socket in ready if socket in connections}:
                     receiver.read(node, lane)
                 now = monotonic()
                 if now - checked_s >= interval_s:
