@@ -132,7 +132,7 @@ class TaskLeases:
             if task is None:
                 tasks.late(peer, result, now)
             elif status == INLINE and len(result) == RESULT_FIELDS and not task.attempt:
-                victim.finished(thief, task, now)
+                victim.returned(thief, task, now)
                 tasks.resolve(task, INLINE, value)
                 if tasks.dependents:
                     victim.prefer(thief, task)
@@ -149,7 +149,7 @@ class TaskLeases:
             elif status in (FAILED, RETRYABLE):
                 self._raised(thief, task, result, now)
             else:
-                victim.finished(thief, task, now)
+                victim.returned(thief, task, now)
                 if tasks.dependents:
                     victim.prefer(thief, task)
                 tasks.outcome(task, result, now)

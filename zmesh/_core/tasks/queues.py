@@ -31,23 +31,13 @@ class ReadyTasks:
         self.order: list[int] = []  # the priorities, highest first
         self.count = 0
 
-    def add(self, task: Task, front: bool = False) -> None:
-        """Queue a task."""
-        priority = task.spec.priority
-        level = self.levels.get(priority)
-        if level is None:
-            if not self.count:
-                self.levels, self.order = {}, []
-            level = self.levels[priority] = deque()
-            insort(self.order, priority, key=lambda priority: -priority)
-        if front:
-            level.appendleft(task)
-        elif task.state is WAITING and level:
-            level.insert(_position_after_waiting(task, level), task)
-        else:
-            level.append(task)
-        task.state, task.queued_in = QUEUED, self
-        self.count += 1
+    def new_level(self, priority: int) -> deque[Task]:
+        """Create and return the list for the tasks of a priority."""
+        if not self.count:
+            self.levels, self.order = {}, []
+        level = self.levels[priority] = deque()
+        insort(self.order, priority, key=lambda priority: -priority)
+        return level
 
     def level(self) -> deque[Task]:
         """Return the tasks of the highest priority, starting with one that is still queued. There must be one."""
@@ -313,14 +303,24 @@ class TaskQueue:
 
     def add(self, task: Task, host: NodeID, now: float, front: bool = False) -> None:
         """Queue a task for a host, or for any host if `host` is empty."""
+        tasks = self.anywhere
+        if host:
+            tasks = site = self.site(host)
+            if host not in self.homes:
+                self.homes[host], site.progress_s = site, now
+        level = tasks.levels.get(task.spec.priority)
+        if level is None:
+            level = tasks.new_level(task.spec.priority)
+        if front:
+            level.appendleft(task)
+        elif task.state is WAITING and level:
+            level.insert(_position_after_waiting(task, level), task)
+        else:
+            level.append(task)
+        task.state = QUEUED
+        task.queued_in = tasks
+        tasks.count += 1
         self.count += 1
-        if not host:
-            self.anywhere.add(task, front)
-            return
-        site = self.site(host)
-        site.add(task, front)
-        if host not in self.homes:
-            self.homes[host], site.progress_s = site, now
 
     def remove(self, task: Task) -> None:
         """Take a task out of the queue. The caller sets its state."""

@@ -262,10 +262,11 @@ class Victim:
         self.placement.actors.setdefault(thief.host, {})[thief] = None
         self.demand.worker_became_actor(queue, now)
 
-    def returned(self, thief: Thief, task: Task) -> None:
-        """Unassign a task that has finished, was sent back, or has lost its worker.
+    def returned(self, thief: Thief, task: Task, finished_s: float | None = None) -> None:
+        """Unassign a task that has finished, was sent back, or has lost its worker. The caller sets its state.
 
-        The caller sets the task's state.
+        Args:
+            finished_s: The time, if the task has run. Its host then has copies of its arguments.
         """
         del thief.leased[task.seq]
         task.thief = None
@@ -273,17 +274,13 @@ class Victim:
             thief.state = BUSY
         if task.inputs is not None:
             thief.queue.fetching.pop(task, None)
+            if finished_s is not None and self._is_mesh:
+                self.placement.transfers.finished(task, thief.host, finished_s)
         if thief.leased:
             thief.load_s = max(0.0, thief.load_s - (task.spec.peak_s or 0.0))
         else:
             thief.load_s = 0.0
             thief.queue.blocked.pop(thief.peer, None)
-
-    def finished(self, thief: Thief, task: Task, now: float) -> None:
-        """Unassign a task that has run."""
-        if task.inputs is not None and self._is_mesh:
-            self.placement.transfers.finished(task, thief.host, now)
-        self.returned(thief, task)
 
     def gave_back(self, thief: Thief, tasks: list[Task], now: float, *, was_recalled: bool) -> None:
         """Handle a worker that returns unstarted tasks. Unless it was asked to, it gets no more until its next Done."""
