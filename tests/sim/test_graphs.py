@@ -124,6 +124,22 @@ def test_a_wrong_guess_of_the_bandwidth_moves_one_object_and_delays_nothing():
     assert sim.links.sent_bytes == 50 * MB
 
 
+def test_a_low_measurement_of_a_host_that_only_sends_is_corrected_by_its_receivers():
+    sim = LinkedMesh(0, 6, rate=1000 * MB)
+    shards = [sim.call("load", 0.01, 10 * MB, host=1) for _ in range(24)]
+    sim.finish([*shards, *(sim.call("use", 0.1) for _ in range(12))])
+    for host in sim.hosts:
+        sim.main.core.victim.placement.transfers.measured(host, 20 * MB, sim.now)
+    assert sim.finish([sim.call("use", 0.1, inputs=[shard]) for shard in shards]) < 0.6
+
+
+def test_on_fast_links_long_tasks_start_before_later_short_ones():
+    sim = LinkedMesh(0, 6, rate=1000 * MB)
+    shards = [sim.call("load", 0.01, MB, host=1 if n < 6 else 1 + n % 6) for n in range(102)]
+    sim.finish([*shards, *(sim.call("use", 0.5, inputs=[sim.put(MB)]) for _ in range(12))])
+    assert sim.finish([sim.call("use", 4.0 if n < 6 else 0.1, inputs=[one]) for n, one in enumerate(shards)]) < 4.3
+
+
 def test_a_task_that_was_prefetched_behind_a_long_one_is_recalled():
     sim = LinkedMesh(0, 2)
     sim.finish([sim.call("use", 0.2, inputs=[sim.put(MB // 10)]) for _ in range(8)])

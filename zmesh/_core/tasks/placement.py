@@ -23,6 +23,9 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
 CANDIDATES_MAX = 3  # how many producers of a task's inputs, and how many holders of copies, are compared
 WAIT_MAX_S = 120.0  # the longest that tasks wait for a host that starts none of them, whatever the estimates
+# A worker that has tasks of its own takes an earlier one from a host that has started nothing for two run times. It
+# waits for at most this many times the transfer, so that on fast links tasks start in the order of submission.
+WAIT_PER_TRANSFER = 20
 INPUTS_EXAMINED_MAX = 256  # a worker looks at no further hosts once it has examined this many inputs
 RELATIVES_MAX = 256
 
@@ -162,14 +165,13 @@ class Placement:
             task = site.level()[0]
             if site.host == thief.host or thief.host in self._excluded(task):
                 continue
-            # A worker that has other tasks steals only from a host that seems to be stuck.
-            silent_s, usual_s = now - site.progress_s, 2 * (task.spec.expected_s or 0.0)
-            if own is not None and (silent_s <= min(usual_s, WAIT_MAX_S) or rank(own.level()[0]) < rank(task)):
+            if own is not None and rank(own.level()[0]) < rank(task):
                 break
-            inputs = stored_inputs(task)
+            inputs, silent_s = stored_inputs(task), now - site.progress_s
             here_s = self._delay_away_s(task, inputs, thief.host, site, now)
             if own is not None:
-                return site if silent_s >= min(usual_s + here_s, WAIT_MAX_S) else own
+                usual_s = min(2 * (task.spec.expected_s or 0.0), WAIT_PER_TRANSFER * here_s)
+                return site if silent_s > min(usual_s + here_s, WAIT_MAX_S) else own
             there_s = self._wait_s(queue, site.host, task, now) + self.transfers.delay_s(inputs, site.host, now)
             if max(thief.load_s, here_s - self.transfers.waited_s(inputs)) <= there_s or silent_s >= WAIT_MAX_S:
                 return site
@@ -193,8 +195,11 @@ class Placement:
 
     def may_prefetch(self, thief: Thief, task: Task, now: float) -> bool:
         """Return whether a worker with one task should get a second, so that a transfer overlaps a computation."""
+        queue, own = thief.queue, thief.queue.homes.get(thief.host)
         if len(thief.leased) != 1:
             return False
+        if (own is not None or queue.anywhere.count) and task.queued_in not in (own, queue.anywhere):
+            return False  # the task is overdue on its host, and must not wait again
         inputs, first = stored_inputs(task), next(iter(thief.leased.values()))
         if task.inputs is not None and self.transfers.is_missing(inputs, thief.host, now):
             return True

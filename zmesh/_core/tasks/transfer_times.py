@@ -72,6 +72,9 @@ class TransferTimes:
             {node: (until - now) * self.rate(node) for node, until in one.items() if until > now} for one in tables
         ]
         self._rates[host] = rate
+        senders, receivers = backlogs
+        if len(senders) == 1 and host in receivers:  # the sender's link is at least as fast, but only receivers measure
+            self._rates |= {sender: max(rate, self.rate(sender)) for sender in senders if sender in self._rates}
         self._usual_rate = max(self._rates.values())
         self.small_bytes = max(SMALL_BYTES_MIN, int(self._usual_rate * SETUP_S))
         self._sending_until, self._receiving_until = (
