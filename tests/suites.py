@@ -102,7 +102,7 @@ SAMPLES = {
         ),
     ),
     # What plain `.ci/run` runs of the libraries: their quick tests, their guides, and some slow tests of each.
-    "libraries": (
+    "libraries-sample": (
         *(prefix for prefixes in LIBRARIES.values() for prefix in prefixes if prefix.startswith("tests/")),
         *(f"{GUIDE}[{prefix}]" for prefixes in LIBRARIES.values() for prefix in prefixes if prefix.endswith(".md")),
         "tests/access/test_matrix.py::",
@@ -124,7 +124,7 @@ SAMPLES = {
         "tests/web/test_server.py::",
     ),
     # What depends on the version of a package in an extra, beyond the smoke tests.
-    "extras": (
+    "package-versions": (
         "tests/serve/test_clients.py::",
         "tests/serve/test_like_uvicorn.py::test_damaged_requests_are_refused_or_split_as_by_uvicorn[0]",
         "tests/serve/test_responses.py::test_responses_without_a_body",
@@ -136,7 +136,7 @@ SAMPLES = {
         f"{GUIDE}[docs/guides/integrations.md]",
     ),
     # What depends on the version of Python or of a core dependency: pickling, fork, asyncio, sockets, shared memory.
-    "core": (
+    "python-versions": (
         "tests/test_dataclass.py",
         "tests/wire/test_codec.py",
         "tests/sim/test_streams.py",
@@ -168,8 +168,8 @@ SAMPLES = {
     ),
     # What assumes no particular system. It runs in the emulation of macOS, in gVisor, and on a Mac.
     "posix": ("tests/portable/test_laptop.py", "tests/portable/test_system.py"),
-    # With `core` and `smoke`: every area that has processes, for the emulation.
-    "posix-all": (
+    # With `python-versions` and `smoke`: every area that has processes, for the emulation.
+    "posix-processes": (
         "tests/mesh/cluster/test_guests.py",
         "tests/mesh/cluster/test_hosts.py",
         "tests/mesh/driver/test_local.py",

@@ -16,9 +16,37 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: python -m venv .venv && .venv/bin/python -m pip install -e '.[test,dev,libraries]'
-      - name: ruff, mypy and the logic suite
-        run: .ci/run static logic
+      - name: ruff, mypy, the logic suite and a sample of every area
+        run: .ci/run quick
+
+  runtime:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # some tests run earlier releases
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Real processes, commands and documentation
+        run: sudo env "PATH=$PATH" .ci/run install runtime
+
+  wheel:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip wheel --no-deps --wheel-dir "$RUNNER_TEMP/wheel" .
+      - name: Install the wheel with all extras, and use it outside the clone
+        working-directory: ${{ runner.temp }}
+        run: |
+          python -m pip install "$(echo wheel/*.whl)[all]"
+          python "$GITHUB_WORKSPACE/docs/examples/wordcount.py"
+          seq 3 | zmesh map echo
 
   test:
     strategy:
