@@ -120,3 +120,14 @@ def test_an_error_in_batch_size_fn_fails_only_the_offending_call() -> None:
 
 def test_batch_size_of_includes_inherited_methods() -> None:
     assert batch_size_of(type("Subclass", (Recorder,), {})) == 10
+
+
+def test_callers_get_an_error_if_their_batch_is_cancelled() -> None:
+    @serve.batch
+    async def cancelled(numbers: list[int]) -> list[int]:
+        raise asyncio.CancelledError
+
+    async def calls() -> list[Any]:
+        return await asyncio.wait_for(asyncio.gather(cancelled(1), cancelled(2), return_exceptions=True), 60)
+
+    assert ["interrupted by CancelledError" in str(error) for error in asyncio.run(calls())] == [True, True]

@@ -241,6 +241,10 @@ class Batcher:
         except Exception as error:
             for result in results:
                 _fail(result, error)
+        except BaseException as error:  # such as the CancelledError of a task that the function has awaited
+            for result in results:
+                _fail(result, RayServeException(f"@serve.batch: the batch was interrupted by {error!r}"))
+            raise
         finally:
             self._running -= 1
             self._schedule_batches()
@@ -334,7 +338,7 @@ def batch(
     """Decorate a function or method so that concurrent calls are executed as one batch.
 
     Each caller passes single values. The function receives a list for each parameter, and must return a list with one
-    result per call. A result that is an exception is raised in its caller.
+    result per call. A result that is an exception is raised in its caller, unless it was yielded.
 
     Calls that arrive while a batch runs form the next batch, so a single call does not wait unless
     `batch_wait_timeout_s` is set. All calls in a batch request the same model (see `multiplexed`) and pass the same
