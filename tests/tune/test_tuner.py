@@ -200,6 +200,17 @@ def test_with_parameters_passes_values_and_with_resources_validates_amounts() ->
         tune.with_resources(train, {"cpu": -1})
 
 
+def test_a_parameter_of_a_class_can_be_named_values() -> None:
+    class Total(tune.Trainable):
+        def setup(self, config: dict[str, Any], values: list[int]) -> None:
+            self.values = values
+
+        def step(self) -> dict[str, Any]:
+            return {"loss": sum(self.values), "done": True}
+
+    assert tune.minimize(tune.with_parameters(Total, values=[1, 2]), {"x": 1}).best.metrics["loss"] == 3
+
+
 class Bisection(Searcher):
     """A bisection search: proposes the midpoint of the remaining interval."""
 

@@ -67,7 +67,7 @@ def wrap_trainable_class(cls: type[Trainable], config: CheckpointConfig, pauses:
 
     # This function is pickled by value and may run on a worker of an earlier release. The functions that it calls are
     # pickled by name, so they must not be renamed.
-    def run(values: dict[str, Any], **parameters: Any) -> None:
+    def run(values: dict[str, Any], /, **parameters: Any) -> None:
         trainable = cls(values, **parameters)
         save_on_stop = False  # whether to save a checkpoint if the trial is stopped now
         try:
