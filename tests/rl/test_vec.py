@@ -100,3 +100,17 @@ def test_stable_baselines3_trains_on_a_vec_env() -> None:
     assert len(model.ep_info_buffer) > 5
     assert 8 < np.mean([info["r"] for info in model.ep_info_buffer]) < 60
     envs.close()
+
+
+def test_the_stable_baselines3_adapter_treats_environments_separately() -> None:
+    pytest.importorskip("stable_baselines3", reason=".ci/run installs it")
+    envs = VecEnv("CartPole-v1", 4, num_workers=2, seed=0).sb3()
+    envs.env_method("set_wrapper_attr", "gravity", 1.0, indices=[3, 0])
+    assert envs.get_attr("gravity") == [1.0, 9.8, 9.8, 1.0]
+    assert envs.env_method("get_wrapper_attr", "gravity", indices=[2, -1]) == [9.8, 1.0]
+    envs.set_options([{"low": 0.01, "high": 0.01} for _ in range(4)])
+    np.testing.assert_allclose(envs.reset(), 0.01)
+    envs.set_options([{"low": 0.01}, {}, {}, {}])
+    with pytest.raises(zmesh.exceptions.ConfigError, match="the same options"):
+        envs.reset()
+    envs.close()

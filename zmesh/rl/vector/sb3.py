@@ -5,9 +5,11 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
+from gymnasium.utils.env_checker import data_equivalence
 from stable_baselines3.common.monitor import Monitor
 from stable_baselines3.common.vec_env import VecEnv as Base
 
+from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.networks import Array
 from zmesh.util._private_api import private_api
 
@@ -25,6 +27,8 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         """Reset all environments."""
         with private_api("stable-baselines3", "2.9"):
             seeds, options = None if self._seeds[0] is None else list(self._seeds), self._options[0] or None
+            if not all(data_equivalence(other or None, options, exact=True) for other in self._options):
+                raise ConfigError("set_options: all environments of a VecEnv must have the same options")
             self._reset_seeds()
             self._reset_options()
         observations, infos = self._envs.reset(seed=seeds, options=options)
@@ -77,9 +81,11 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         self._envs.set_attr(attr_name, values)
 
     def env_method(self, method_name: str, *method_args: Any, indices: Any = None, **method_kwargs: Any) -> list[Any]:
-        """Call a method on all environments, and return the results of the selected ones."""
-        values = self._envs.call(method_name, *method_args, **method_kwargs)
-        return [values[index] for index in self._get_indices(indices)]
+        """Call a method of the selected environments, and return the results."""
+        if indices is None:
+            return list(self._envs.call(method_name, *method_args, **method_kwargs))
+        call = self._envs._call_one
+        return [call(index, method_name, method_args, method_kwargs) for index in self._get_indices(indices)]
 
     def env_is_wrapped(self, wrapper_class: Any, indices: Any = None) -> list[bool]:
         """Return True for `Monitor`, whose episode statistics this class provides."""

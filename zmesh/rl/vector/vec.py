@@ -69,6 +69,10 @@ class EnvShard:
         """Call a method, or get an attribute, of each environment."""
         return tuple(self._vector_env().call(name, *arguments, **options))
 
+    def call_one(self, index: int, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Call a method of one environment."""
+        return self._vector_env().envs[index].get_wrapper_attr(name)(*arguments, **options)
+
     def set_attr(self, name: str, values: list[Any]) -> None:
         """Set an attribute of each environment."""
         self._vector_env().set_attr(name, values)
@@ -217,6 +221,12 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """Call a method, or get an attribute, of each environment."""
         results = api.get([shard.call.remote(name, arguments, options) for shard in self._open_shards])
         return tuple(value for values in results for value in values)
+
+    def _call_one(self, index: int, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        index = range(self.num_envs)[index]
+        number = next(number for number, span in enumerate(self._slices) if index < span.stop)
+        shard, start = self._open_shards[number], self._slices[number].start
+        return api.get(shard.call_one.remote(index - start, name, arguments, options))
 
     def get_attr(self, name: str) -> tuple[Any, ...]:
         """Return an attribute of each environment."""
