@@ -55,9 +55,18 @@ def test_many_actions_float64_observations_and_a_zero_learning_rate_are_accepted
     assert "action_mask" not in caplog.text
 
 
-def test_a_mask_that_allows_nothing_gets_a_warning(caplog):
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda algo: algo.train(),
+        lambda algo: algo.evaluate(),
+        lambda algo: algo.get_module().action(Board().observe(0)),
+        lambda algo: algo.get_module().forward_inference({"obs": [Board().observe(1), Board().observe(0)]}),
+    ],
+)
+def test_a_mask_that_allows_nothing_gets_a_warning(caplog, use):
     with config_for(Board, allowed=0).build_algo() as algo:
-        algo.train()
+        use(algo)
     assert "forbids every action" in caplog.text
 
 
@@ -92,12 +101,13 @@ def test_layers_that_need_training_mode_get_a_warning(caplog):
         def __init__(self, observation_space, action_space):
             super().__init__()
             self.layers = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.BatchNorm1d(3), torch.nn.Dropout())
+            self.lstm, self.gru = torch.nn.LSTM(2, 2, num_layers=2, dropout=0.5), torch.nn.GRU(2, 2)
 
         def forward(self, observations):
             return self.layers(observations).split([2, 1], 1)
 
     config_for("CartPole-v1").rl_module(rl_module_spec=Network).build_algo().stop()
-    assert "BatchNorm1d and Dropout" in caplog.text
+    assert "BatchNorm1d and Dropout and LSTM layers" in caplog.text
 
 
 def test_an_evaluation_env_config_for_an_env_instance_gets_a_warning(caplog):

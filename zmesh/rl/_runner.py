@@ -19,6 +19,7 @@ from zmesh.rl._learners.policy import Policy
 from zmesh.rl._metrics import MetricsLogger
 from zmesh.rl._pickling import extensible
 from zmesh.rl._seeding import GlobalGenerators
+from zmesh.rl._unused_options import check_masks
 from zmesh.rl.envs import EnvFactory, Spaces
 from zmesh.rl.module import RLModule
 
@@ -251,6 +252,7 @@ class EnvRunner:
             self._steps += 1
         self._present, self._memory = observations[steps], memory[steps]
         self._check_finite({"reward": rewards, "observation": observations, "action": actions}, steps)
+        check_masks(policy, observations[:-1], real)
         fragment.rewards = self._clipped(rewards)
         return fragment
 

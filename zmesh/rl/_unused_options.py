@@ -6,6 +6,8 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from zmesh.rl._learners.networks import Array
+from zmesh.rl._learners.policy import MaskedPolicy, Policy
 from zmesh.rl._options import Option, is_prioritized, merged
 
 REPLAY_TYPES = re.compile("(MultiAgent)?(Prioritized)?(Episode)?ReplayBuffer")
@@ -22,6 +24,12 @@ def warn_unused(name: str, reason: str) -> None:
 def warn_once(message: str) -> None:
     """Log a warning once per process."""
     _log.warning("%s", message)
+
+
+def check_masks(policy: Policy, observations: Array, acted: Array | bool = True) -> None:
+    """Warn if a policy has acted on an observation whose action mask allows nothing."""
+    if isinstance(policy, MaskedPolicy) and (acted & ~observations[..., policy.mask].any(-1)).any():
+        warn_once("an action_mask forbids every action, so it is ignored")
 
 
 def check_implied(options: Mapping[str, Any], given: Collection[str]) -> None:

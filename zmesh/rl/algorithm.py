@@ -162,17 +162,13 @@ class Algorithm:
             self._options["policy_mapping_fn"] = StoredMapping(self._policy_agents)
         if self._policy_agents is None and self._options["policies_to_train"] is not None:
             warn_unused("policies_to_train", "the environment has a single agent")
-        mask_columns = {
-            name: masks.mask_columns(spaces.observation, spaces.action) for name, spaces in self._spaces.items()
-        }
-        self._masks = {name: columns for name, columns in mask_columns.items() if columns is not None}
-        for name, spaces in self._spaces.items():
+        for spaces in self._spaces.values():
             if self.config.name == "SAC" and is_image_space(spaces.observation):
                 raise ConfigError("SAC does not support image observations. Use PPO, or use vector observations")
             has_mask = masks.KEY in getattr(spaces.observation, "spaces", ()) and not self._options.get(
                 "rl_module_spec"
             )
-            if has_mask and name not in self._masks:
+            if has_mask and masks.mask_columns(spaces.observation, spaces.action) is None:
                 warn_unused(masks.KEY, "masking requires Discrete(n) actions and a Box or MultiBinary mask of size n")
 
     def _build_learner(self) -> None:
@@ -372,7 +368,6 @@ class Algorithm:
             parts = [getattr(fragment, "parts", {DEFAULT_POLICY: fragment}) for fragment in fragments]
             size = max(sum(part[name].size for part in parts) for name in self._spaces)
             check_single_step(self._options, self.config.known, size)
-        self._check_masks(fragments)
         if self._learner_group is None:
             learner_metrics = self._learner.learn(fragments, self._steps)
         else:
@@ -384,14 +379,6 @@ class Algorithm:
         timers["sample_s"] += sampled_at - started_at
         timers["learn_s"] += time.perf_counter() - sampled_at
         return learner_metrics
-
-    def _check_masks(self, fragments: list[Any]) -> None:
-        """Warn if an action was chosen although the mask allowed none."""
-        for name, columns in self._masks.items():
-            for fragment in fragments:
-                part = fragment.parts[name] if self._policy_agents else fragment
-                if (part.real & ~part.observations[:-1, :, columns].any(-1)).any():
-                    warn_once(f"an action_mask of {self._factory.name} forbids every action, so it is ignored")
 
     def _sample(self) -> list[Fragment]:
         """Return one fragment per runner.

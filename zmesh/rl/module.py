@@ -6,6 +6,7 @@ import numpy as np
 
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.policy import Policy
+from zmesh.rl._unused_options import check_masks
 from zmesh.rl.envs import Spaces
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ class RLModule:
             state: The recurrent state, initially from `get_initial_state`. It is updated in place.
         """
         row = self._spaces.row(observation).astype(self._spaces.dtype)
+        check_masks(self._policy, row)
         return self._spaces.actions(self._policy.best(row[None], None if state is None else state[None]))[0]
 
     def forward_inference(self, batch: dict[str, Any]) -> dict[str, Any]:
@@ -68,6 +70,7 @@ class RLModule:
         is_tensor = hasattr(obs, "detach")
         observations = obs.detach().cpu().numpy() if is_tensor else _unbatch(obs) if isinstance(obs, dict) else obs
         rows = np.stack([self._spaces.row(observation) for observation in observations]).astype(self._spaces.dtype)
+        check_masks(self._policy, rows)
         state = np.zeros((len(rows), self._policy.memory), np.float32)
         if "state_in" in batch:
             state[:] = batch["state_in"]

@@ -17,7 +17,7 @@ from zmesh.rl._multi_agent.team import MultiAgentFragment, StoredMapping, policy
 from zmesh.rl._multi_agent.trajectory import Step, Trajectory, take_fragment
 from zmesh.rl._multi_agent.turns import ALL, Turns
 from zmesh.rl._runner import EnvRunner
-from zmesh.rl._unused_options import warn_once
+from zmesh.rl._unused_options import check_masks, warn_once
 from zmesh.rl.module import RLModule
 
 _log = logging.getLogger("zmesh.rl")
@@ -132,6 +132,7 @@ class MultiAgentEnvRunner(EnvRunner):
             rows = np.array([trajectory.observation for trajectory in trajectories])
             memory = np.array([trajectory.memory for trajectory in trajectories])
             actions, log_probs = self._policy[name].sample(rows, self._rng, self._runner_config.explore, memory)
+            check_masks(self._policy[name], rows)
             if not np.isfinite(actions).all():
                 raise EnvError(f"{self._factory.name}: an action of the policy {name!r} is not finite")
             for trajectory, action, log_prob, state in zip(trajectories, actions, log_probs, memory, strict=True):

@@ -176,7 +176,9 @@ class Own(nn.Module):  # type: ignore[misc]
 
 
 def _needs_training_mode(layer: nn.Module) -> bool:
-    drops = "Dropout" in type(layer).__name__ and getattr(layer, "p", 0) > 0
+    # Recurrent and attention layers have a probability named `dropout` instead of a Dropout layer.
+    probability = getattr(layer, "p" if "Dropout" in type(layer).__name__ else "dropout", 0)
+    drops = isinstance(probability, int | float) and probability > 0
     return bool(layer.training and (drops or getattr(layer, "track_running_stats", False)))
 
 
