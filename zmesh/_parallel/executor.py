@@ -20,7 +20,7 @@ from functools import partial
 from itertools import chain, islice
 from multiprocessing import process
 from queue import SimpleQueue
-from threading import Condition, Lock, Semaphore
+from threading import Event, Lock, Semaphore
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
@@ -33,6 +33,7 @@ from zmesh._parallel.placement import Placement, usable_cpus
 from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import WorkerExit
 from zmesh._parallel.worker_proxy import STALL_S, Call, WorkerProxy
+from zmesh._runtime.host.interrupts import GuardedRLock
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value
@@ -106,7 +107,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._placement = Placement(options or {})
         # It starts threads when they are needed, and lets them finish their work before the program ends.
         self._threads = futures.ThreadPoolExecutor(self._limit, "zmesh-executor")
-        self._changed = Condition()  # the lock; notified when the last thread finishes
+        self._lock = GuardedRLock()
+        self._finished = Event()  # set when the last thread finishes after `shutdown`
         self._sending = Lock()  # held by the thread that sends calls: threads that take turns are faster
         self._calls: deque[Call] = deque()  # submitted, not sent
         self._idle: list[WorkerProxy] = []
@@ -140,7 +142,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return self._capturer.capture(function)
 
     def _add(self, call: Call) -> None:
-        with self._changed:
+        with self._lock:
             if self._broken:
                 raise standard.BrokenProcessPool(self._broken)
             if self._closed:
@@ -158,7 +160,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     def _backlogs(self) -> list[internal.Backlog] | None:
         """Start workers on hosts that have joined, and return the calls that more hosts would run."""
-        with self._changed:
+        with self._lock:
             if not self._calls:
                 self._is_watched = False
                 return None
@@ -252,10 +254,12 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             wait: Block until then.
             cancel_futures: Cancel the calls that have not started.
         """
-        with self._changed:
+        with self._lock:
             self._closed = True
             self._idle.clear()
             self._capturer.clear()
+            if not self._busy:
+                self._finished.set()
             dropped = [call for call in self._calls if not call.is_running] if cancel_futures else []
             if cancel_futures:
                 self._calls = deque(call for call in self._calls if call.is_running)
@@ -263,8 +267,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             call.future.cancel()
             call.begin()  # notifies the threads that wait for it
         if wait:
-            with self._changed:
-                self._changed.wait_for(lambda: not self._busy)
+            self._finished.wait()
         if wait or not self._busy:
             self._threads.shutdown(wait=wait)
 
@@ -280,7 +283,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         Running calls raise BrokenProcessPool, and all others are cancelled.
         """
         self.shutdown(wait=False, cancel_futures=True)
-        with self._changed:
+        with self._lock:
             self._killed = True
             active = list(self._active)
         for worker in active:
@@ -295,7 +298,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         worker: WorkerProxy | None = None
         while True:
             cpus = self._await_cpus() if worker is None and not self._idle else {}
-            with self._changed:
+            with self._lock:
                 if worker is None:
                     worker = self._idle.pop() if self._idle else self._new_worker(cpus)
                     self._active.append(worker)
@@ -308,7 +311,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             is_alive = self._run_batch(worker, calls)
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
-                with self._changed:
+                with self._lock:
                     self._active.remove(worker)
                 worker = None  # the actor exits when its handle is deleted
 
@@ -322,7 +325,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return {}
 
     def _has_calls(self) -> bool:
-        with self._changed:
+        with self._lock:
             return not all(call.future.cancelled() for call in self._calls)
 
     def _new_worker(self, cpus: dict[str, float]) -> WorkerProxy:
@@ -346,7 +349,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         if worker.started and worker.batch_size and not self._closed:
             self._idle.append(worker)
         if self._closed and not self._busy:
-            self._changed.notify_all()
+            self._finished.set()
             self._threads.shutdown(wait=False)
 
     def _run_batch(self, worker: WorkerProxy, calls: list[Call]) -> bool:
@@ -436,7 +439,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     def _requeue(self, call: Call) -> None:
         """Put a call that has not started back at the front of the queue."""
-        with self._changed:
+        with self._lock:
             self._calls.appendleft(call)
             with contextlib.suppress(RuntimeError):  # the program ends: the threads that still run will do it
                 self._add_thread()
@@ -445,7 +448,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Fail a call whose worker has died. If no worker can start, fail all calls."""
         calls = [call]
         if getattr(error, "actor_init_failed", False):
-            with self._changed:
+            with self._lock:
                 self._broken = f"the initializer failed: {error}"
                 calls += self._calls
                 self._calls.clear()

@@ -8,6 +8,7 @@ import random
 import select
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -18,6 +19,7 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh.exceptions import GetTimeoutError
+from zmesh.util.multiprocessing import Pool
 
 INTERRUPTS = 150
 
@@ -174,3 +176,24 @@ def test_ctrl_c_during_put_or_get_of_an_array_leaves_the_store_usable(call: str,
         zmesh.status()  # frees the object
     until(is_empty)
     assert zmesh.get(zmesh.put(array)).sum() == array.size
+
+
+@pytest.mark.parametrize("kind", ["Executor", "Pool"])
+def test_a_pool_works_and_shuts_down_after_ctrl_c_at_any_moment(kind: str, alarm: Callable[[float], Any]) -> None:
+    pool = zmesh.Executor(1) if kind == "Executor" else Pool(1)
+    rng = random.Random(4)
+
+    def loop():
+        alarm(rng.uniform(1e-5, 6e-4))
+        while True:
+            list(pool.map(abs, range(3)))
+
+    for _ in range(2 * INTERRUPTS):
+        assert list(pool.map(abs, [-1])) == [1]
+        with pytest.raises(KeyboardInterrupt):
+            loop()
+    closing = threading.Thread(
+        target=pool.shutdown if kind == "Executor" else lambda: pool.close() or pool.join(), daemon=True
+    )
+    closing.start()
+    until(lambda: not closing.is_alive())

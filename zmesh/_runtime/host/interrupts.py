@@ -19,6 +19,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import dropwhile
 from time import sleep
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
@@ -51,8 +52,10 @@ class _Deferred(NamedTuple):
 
 DEFERRED: dict[int, _Deferred] = {}  # by signal number
 _locks: "set[weakref.ref[GuardedLock]]" = set()
+_depths: dict[int, int] = {}  # how many `GuardedRLock` blocks each thread is in, if any
 _originals: dict[str, Callable[..., Any]] = {}  # the functions of `_signal` that are wrapped, by name
 _set_handler, _get_handler = _signal.signal, _signal.getsignal
+_CONDITION_CODE = (threading.Condition.__enter__.__code__, threading.Condition.__exit__.__code__)
 os.register_at_fork(after_in_child=DEFERRED.clear)
 
 
@@ -84,9 +87,35 @@ class GuardedLock:
             run_deferred()
 
 
+class GuardedRLock:
+    """Like `GuardedLock`, but reentrant."""
+
+    __slots__ = ("_raw",)
+
+    def __init__(self) -> None:
+        self._raw = threading.RLock()
+
+    def __enter__(self) -> None:
+        me = threading.get_ident()
+        _depths[me] = _depths.get(me, 0) + 1
+        self._raw.acquire()
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self._raw.release()
+        me = threading.get_ident()
+        if _depths[me] > 1:
+            _depths[me] -= 1
+            return
+        del _depths[me]
+        if DEFERRED:
+            run_deferred()
+
+
 def is_guarded() -> bool:
-    """Return whether this thread holds or is acquiring a `GuardedLock`."""
+    """Return whether this thread holds or is acquiring a `GuardedLock` or a `GuardedRLock`."""
     me = threading.get_ident()
+    if me in _depths:
+        return True
     if any((lock := reference()) is not None and lock.holder == me for reference in tuple(_locks)):
         return True
     return any(frame.f_code is GuardedLock.__enter__.__code__ for frame in _stack())
@@ -123,7 +152,7 @@ def _run(number: int, call: Callable[[], object]) -> None:
     try:
         call()
     except BaseException as error:
-        if not (_is_finalizing() or _is_entering() or (isinstance(error, Exception) and _catches())):
+        if not (_is_finalizing() or _is_entering() or _is_locking() or (isinstance(error, Exception) and _catches())):
             raise
         deferred = DEFERRED[number] = _Deferred(threading.get_ident(), partial(_raise, error))
         _thread.start_new_thread(_send_again, (number, deferred))
@@ -193,6 +222,13 @@ def _is_entering() -> bool:
             return True
         callee = frame.f_code.co_name
     return False
+
+
+def _is_locking() -> bool:
+    """Return whether zmesh is entering or leaving the lock of a future or an event. An exception would keep it held."""
+    frames = dropwhile(lambda frame: frame.f_code not in _CONDITION_CODE, _stack())
+    callers = (module for module in map(_module_of, frames) if module.partition(".")[0] not in sys.stdlib_module_names)
+    return next(callers, "").startswith("zmesh.")
 
 
 def _catches() -> bool:
