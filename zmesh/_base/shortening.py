@@ -11,19 +11,22 @@ ITEMS_MAX = 8  # the items that remain of a large container. Together they get P
 NOTE = "zmesh: this exception was larger than 1 MiB, so its large arguments and attributes have been cut"
 
 
-def shortener(wrap_error: Callable[[BaseException], Any]) -> Callable[[Any], Any]:
-    """Return a function that shortens a value. It passes large exceptions to `wrap_error`."""
+def shortener(wrap_error: Callable[[BaseException, int], Any]) -> Callable[[Any, int], Any]:
+    """Return a function that shortens a value to about a size. It passes large exceptions to `wrap_error`."""
 
-    def shorten(value: Any, size: int = PART_BYTES_MAX) -> Any:
+    def shorten(value: Any, size: int) -> Any:
         if type(value) in (str, bytes, bytearray):
             gap = "\n... cut ...\n" if type(value) is str else b"\n... cut ...\n"
             return value if len(value) <= size else value[: size // 2] + gap + value[len(value) - size // 2 :]
         if _fits(value, size):
             return value
         if isinstance(value, BaseException):
-            return wrap_error(value)
+            return wrap_error(value, size)
         if type(value) in (list, tuple) and size > 1024:
-            return type(value)(shorten(item, size // min(len(value), ITEMS_MAX)) for item in value[:ITEMS_MAX])
+            kept = [shorten(item, size // min(len(value), ITEMS_MAX)) for item in value[:ITEMS_MAX]]
+            if len(value) > ITEMS_MAX and not isinstance(value[0], BaseException):  # a group holds only exceptions
+                kept.append(f"<{len(value) - ITEMS_MAX:,} more items>")
+            return type(value)(kept)
         if type(value) is dict and size > 1024:
             items = list(value.items())[:ITEMS_MAX]
             return {key: shorten(item, size // len(items)) for key, item in items}

@@ -544,3 +544,13 @@ def test_large_exception_keeps_its_class_and_small_attributes(name):
     assert [getattr(result, key) for key in attributes] == [getattr(error, key) for key in attributes]
     assert "have been cut" in result.__notes__[-1]
     assert list(map(type, getattr(result, "exceptions", ()))) == list(map(type, getattr(error, "exceptions", ())))
+
+
+def test_a_group_of_many_large_exceptions_keeps_its_class():
+    result = round_trip(ExceptionGroup("all", [KeyError(str(n) * 300_000) for n in range(20)]))
+    assert isinstance(result, ExceptionGroup)
+    assert {type(error) for error in result.exceptions} == {KeyError}
+
+
+def test_a_list_that_is_cut_says_so():
+    assert round_trip(ValueError(list(range(500_000)))).args[0][-2:] == [7, "<499,992 more items>"]

@@ -105,13 +105,13 @@ def restore(error: BaseException, attributes: dict[str, Any]) -> None:
 
 
 class Shortened(BaseException):
-    """Unpickles as a copy of an exception whose large arguments and attributes are cut."""
+    """Unpickles as a copy of an exception whose large arguments and attributes are cut to a given size."""
 
     def __reduce__(self) -> Any:
-        (error,) = self.args
+        error, size = self.args
         cut = shortener(Shortened)
-        args, attributes = tuple(map(cut, arguments(error))), attributes_of(error)
-        attributes = {name: cut(value) for name, value in attributes.items()}
+        args = tuple(cut(value, size) for value in arguments(error))
+        attributes = {name: cut(value, size) for name, value in attributes_of(error).items()}
         attributes["__notes__"] = [*attributes.get("__notes__", ()), NOTE]
         return bare, (type(error), args), attributes, None, None, restore
 

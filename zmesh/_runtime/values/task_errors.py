@@ -12,6 +12,7 @@ from typing import Any
 import msgpack
 
 import zmesh.exceptions
+from zmesh._base.shortening import PART_BYTES_MAX
 from zmesh._base.tracebacks import without_notes
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import Shortened, arguments, attributes_of, bare, clip, restore, text_of
@@ -169,7 +170,7 @@ def _pickled_error(error: BaseException) -> bytes | None:
     try:
         data, refs = serialization.dumps_error(error)
         if len(data) > ERROR_PICKLE_BYTES_MAX:
-            data, refs = serialization.dumps_error(Shortened(error))
+            data, refs = serialization.dumps_error(Shortened(error, PART_BYTES_MAX))
     except BaseException:  # a failure in the exception's `__reduce__` must not hide the task's own error
         return None
     return None if refs or len(data) > ERROR_PICKLE_BYTES_MAX else data
