@@ -42,7 +42,9 @@ class Node:
 class Cloud:
     """Seeds, the hosts that pools start, and tasks of one CPU each."""
 
-    def __init__(self, seed: int, seeds: int = 3, *, boot_s: float = 20.0, failing: float = 0.0) -> None:
+    def __init__(
+        self, seed: int, seeds: int = 3, *, boot_s: float = 20.0, failing: float = 0.0, can_fail=("start", "stop")
+    ) -> None:
         self.rng = random.Random(seed)
         self.now = 0.0
         self.nodes: dict[NodeID, Node] = {}
@@ -54,7 +56,7 @@ class Cloud:
         self.most = 0  # the peak number of running hosts
         self.replies: list[PoolReply] = []
         self._side: dict[NodeID, int] = {}
-        self._boot_s, self._failing = boot_s, failing
+        self._boot_s, self._failing, self._can_fail = boot_s, failing, can_fail
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
         self._arrived: dict[tuple[PeerID, PeerID], float] = {}
@@ -188,7 +190,7 @@ class Cloud:
     def _command(self, node: Node, effect: RunCommand) -> None:
         """Run a start or stop command, with a delay. A start that reports failure may still create the host."""
         what, name = effect.text.split()[:2]
-        failed = self.rng.random() < self._failing
+        failed = self.rng.random() < self._failing and what in self._can_fail
 
         def boot() -> None:
             if self.running.get(name):

@@ -204,6 +204,13 @@ def test_pool_reports_that_its_hosts_failed_to_join() -> None:
     assert cloud.until(lambda: "did not join" in cloud.ask("seed0")[0].why, 500.0)
 
 
+def test_pool_reports_the_output_of_a_failed_start_command_after_the_host_is_stopped() -> None:
+    cloud = Cloud(1, boot_s=1e9, failing=1.0, can_fail=("start",))
+    cloud.ask("seed0", **POOL)
+    cloud.tasks = [1000.0] * 60
+    assert cloud.until(lambda: "the start command failed (no room)" in cloud.ask("seed0")[0].why, 500.0)
+
+
 def test_joining_node_learns_of_pools_after_most_members_have_died() -> None:
     cloud = Cloud(1, 5)
     keeper = cloud.ask("seed0", **POOL)[0].keepers[1]

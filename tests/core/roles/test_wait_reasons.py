@@ -38,7 +38,10 @@ def reply_as_node(driver, why=""):
 
 def test_task_too_large_for_every_node_is_reported_as_stuck(driver):
     task = submit(driver, {"CPU": 9 * m.UNIT})
-    assert explain(driver, task) == [("f waits for CPU 9, which no node has", STUCK)]
+    for why, text in (("", ", which no node has"), ("a pool is starting a host", ": a pool is starting a host")):
+        reasons = explain(driver, task)
+        reply_as_node(driver, why)
+        assert reasons == [(f"f waits for CPU 9{text}", STUCK)]
     driver.receive(NODE, m.Infeasible(task.spec.shape, "the largest node has 1 CPU"))
     assert explain(driver, task) == [("f cannot run: the largest node has 1 CPU", STUCK)]
 

@@ -102,6 +102,7 @@ class Autoscaler:
         self._guest = guest
         self._clock = clock
         self.known: dict[str, Pool] = {}
+        self._start_errors: dict[str, str] = {}  # by pool, the output of the last start command, if that failed
         # The latest version of each pool's record that each member has received, keyed by (pool name, member).
         self._acked_versions: dict[tuple[str, NodeID], int] = {}
         # For each pool, the summary that was sent to all members, and the version at which that summary last changed.
@@ -188,6 +189,8 @@ class Autoscaler:
             if pool.useless
             else "a host did not join in time"
         )
+        if not pool.useless and pool.name in self._start_errors:
+            cause = f"the start command failed ({self._start_errors[pool.name].strip()})"
         left_s = backoff_s(pool, now + self._clock())
         exception = ", except for work that its busy hosts can run" if pool.useless else ""
         return f"{cause}, so no host is started for {left_s:.0f} s{exception}" if left_s else ""
@@ -526,6 +529,10 @@ class Autoscaler:
         if pool is None or not self._is_leader(pool):
             return
         error = (output[-_OUTPUT_CHARS_MAX:] or f"exit code {code}") if code else ""
+        if state == ORDERED and error and not pool.removed:
+            self._start_errors[name] = error
+        elif state == ORDERED or pool.removed:
+            self._start_errors.pop(name, None)
         hosts: list[Host] = []
         for host in _hosts(pool):
             if host.number != number or host.state != state:

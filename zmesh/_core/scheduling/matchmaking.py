@@ -530,7 +530,7 @@ class Matchmaking:
             demand.overflow = deficit + elsewhere
             demand.promised = demand.deficit - demand.overflow
             if is_infeasible and not demand.is_remote and (pool := self._context.pool_for_shape(demand.needs)):
-                demand.waits_for = f"no node has these resources: pool {pool} can start a host for it"
+                demand.waits_for = f"no node has these resources yet; `zmesh pool list` shows what pool {pool} is doing"
             if deficit > 0 and not demand.waits_for:
                 demand.waits_for = IN_USE
                 if (not demand.is_remote or demand.host == self._node) and self._preempt_for(demand, now):

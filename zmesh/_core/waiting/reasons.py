@@ -407,7 +407,12 @@ class _Survey:
         for total in fit:
             reasons.ask(node_peer(host_of(total)), AskBooked(0, dict(shape)), self._on_reply, now)
         if not fit:
-            then(Reason(f"{what}, which no node has", STUCK, self._cause), now)
+            reasons.ask(reasons._references.node, AskBooked(0, dict(shape)), self._on_no_node, now)
+
+    def _on_no_node(self, answer: Booked | None, now: float) -> None:
+        """Report that no node is suitable. The local node knows whether a pool can start one."""
+        text = f": {answer.why}" if answer is not None and answer.why else ", which no node has"
+        self._then(Reason(self._what + text, STUCK, self._cause), now)
 
     def _on_reply(self, answer: Booked | None, now: float) -> None:
         self._outstanding -= 1
