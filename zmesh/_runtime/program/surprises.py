@@ -1,10 +1,11 @@
 """Warns, once each, about state of the program that behaves differently in workers than a serial program expects."""
 
+import contextlib
 import operator
 import re
 import sys
 import types
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from importlib.machinery import ModuleSpec
 from typing import Any
 
@@ -34,10 +35,14 @@ def _warn(key: tuple[str, ...], text: str) -> None:
 
 
 def check_generators(function: types.FunctionType, used: Mapping[str, Any]) -> None:
-    """Warn if a function that is pickled by value draws from a random generator in one of the globals that it uses."""
+    """Warn if a function that is pickled by value draws from a random generator that it captures.
+
+    Args:
+        used: The globals that the function uses.
+    """
     if "." in function.__qualname__.rpartition("<locals>.")[2]:
         return  # a method's generator advances with its actor or stored instance
-    for name, value in used.items():
+    for name, value in _captured(function, used):
         cls = type(value)
         if (cls.__module__, cls.__name__) not in _GENERATORS or not _RESEEDING.isdisjoint(function.__code__.co_names):
             continue
@@ -47,6 +52,28 @@ def check_generators(function: types.FunctionType, used: Mapping[str, Any]) -> N
                 f"{function.__qualname__} uses the random generator `{name}`, which is copied with its state, so every "
                 "worker draws the same numbers. Create the generator in the function, from a seed for each call",
             )
+
+
+def _captured(function: types.FunctionType, used: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the values that a function captures, by name. For a script's function, also look inside them."""
+    yield from used.items()
+    if function.__module__ != "__main__":
+        return
+    code, values = function.__code__, dict(used)
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # the variable is not assigned yet
+            values[name] = cell.cell_contents
+    parameters = reversed(code.co_varnames[: code.co_argcount])
+    values |= dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
+    for name, value in (values | (function.__kwdefaults__ or {})).items():
+        cls = type(value)
+        yield name, value.__self__ if cls in (types.MethodType, types.BuiltinMethodType) else value
+        if cls.__module__ == "__main__":
+            methods = [method for key, method in vars(cls).items() if key != "__init__"]
+            codes = [code, *(method.__code__ for method in methods if type(method) is types.FunctionType)]
+            names = {name for code in codes for name in code.co_names}
+            attributes = vars(value) if cls.__dictoffset__ and _RESEEDING.isdisjoint(names) else {}
+            yield from ((f"{name}.{key}", attributes[key]) for key in names & attributes.keys())
 
 
 def constants_of(module: types.ModuleType) -> dict[str, str]:
