@@ -1,5 +1,6 @@
 """A joblib backend, also used by scikit-learn, that runs batches of calls in the mesh's workers."""
 
+import os
 import sys
 import threading
 import weakref
@@ -103,7 +104,8 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # The program has another ID after `zmesh.shutdown()`. Workers load a batch's arguments before its function,
         # which would be too late to reload edited modules.
         job, edited = get_runtime_context().get_job_id(), tuple(edited_modules().items())
-        self._kind = job, workers, threads, edited, *map(id, self._given)
+        directory = os.stat(".")  # workers keep the directory in which they started
+        self._kind = job, workers, threads, edited, directory.st_dev, directory.st_ino, *map(id, self._given)
         with _lock:
             self._workers, _ = _idle_executors.pop(self._kind, (None, ()))
         if self._workers is None:

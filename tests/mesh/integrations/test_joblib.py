@@ -226,3 +226,12 @@ def test_writes_reach_a_memmap_given_to_the_initializer(tmp_path):
     parallel = joblib.Parallel(2, backend="zmesh", initializer=keep_output, initargs=(output,))
     parallel(joblib.delayed(fill_kept_output)(index) for index in range(3))
     assert output.tolist() == [1, 2, 3]
+
+
+def test_each_parallel_call_runs_in_the_current_directory(tmp_path, monkeypatch):
+    for name in "aba":
+        (tmp_path / name).mkdir(exist_ok=True)
+        (tmp_path / name / "name.txt").write_text(name)
+        monkeypatch.chdir(tmp_path / name)
+        read = joblib.delayed(pathlib.Path("name.txt").read_text)
+        assert joblib.Parallel(2, backend="zmesh")([read(), read()]) == [name, name]
