@@ -102,8 +102,36 @@ UPWARDS = {  # {(importer, what it imports from above): why}
     ("zmesh.util", "zmesh.util.collective"): "types only",
     ("zmesh._parallel.placement", "zmesh.util.scheduling_strategies"): "an option of the workers",
     ("zmesh.actor", "zmesh._types"): "types only",
-    ("zmesh._runtime.host.processes", "zmesh"): "where the package lies",
     ("zmesh.as_ray.site.ray", "zmesh"): "checks that no directory hides the package",
+}
+CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a cycle}}
+    "public classes that return or contain each other": {
+        **{f"data.{name}": ["data.dataset"] for name in ("_write", "datasink", "grouped", "iterator")},
+        "data.dataset": ["data._split"],
+        "data._types": ["data.datasource"],
+        "rl": ["rl.algorithm", "rl.config", "rl.module", "rl.training", "rl.vector.vec"],
+        "rl.config": ["rl", "rl.algorithm"],
+        "rl.module": ["rl.algorithm"],
+        "rl.trainable": ["rl.config"],
+        "tune.search._samplers": ["tune.search.sample"],
+        "util.placement_group": ["util.scheduling_strategies"],
+    },
+    "a part that is annotated with, or created by, the object that it serves": {
+        "_base.pickling": ["_base.sparse_dicts"],
+        "_runtime.local.mesh": ["_runtime.local.session", "_runtime.local.worker"],
+        "_runtime.local.worker": ["_runtime.local.mesh", "_runtime.local.session"],
+        "_runtime.worker.actor": ["_runtime.worker.actor_loop", "_runtime.worker.main"],
+        "_runtime.worker.actor_loop": ["_runtime.worker.main"],
+        "_wire.messages.monitoring": ["_wire.rows"],
+        "data._engine.formats.paths": ["data._engine.formats.sent_files"],
+        "data.expressions": ["data._identity.descriptions", "data._identity.released_plans"],
+        "tune.reporting": ["tune._execution.session"],
+        **{
+            f"tune.schedulers.{name}": ["tune._study"]
+            for name in ("async_hyperband", "hyperband", "median_stopping_rule", "pbt", "scheduler")
+        },
+    },
+    "controllers start controllers": {"serve._controller.bootstrap": ["serve._controller.controller"]},
 }
 # What libraries may import: the public API, the modules that implement it, and shared helpers.
 PUBLIC = (
@@ -269,11 +297,14 @@ def test_there_are_no_import_cycles_at_load():
     assert sorted(graphlib.TopologicalSorter(graph).static_order()) == sorted(FILES)
 
 
-def test_values_and_session_have_no_import_cycles_of_any_kind():
+def test_there_are_no_import_cycles_except_the_known_ones():
     """Lazy and TYPE_CHECKING imports count too."""
-    for package in ("zmesh._runtime.values", "zmesh._runtime.session"):
-        graph = {module: imports(module) for module in FILES if within(module, package)}
-        graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
+    graph = {module: {name for name in imports(module) if name in FILES and name != module} for module in FILES}
+    for allowed in CYCLES.values():
+        for module, names in allowed.items():
+            for name in names:
+                graph[f"zmesh.{module}"].remove(f"zmesh.{name}")
+    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
 
 
 def test_values_rebinds_no_module_globals():

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from time import monotonic, time
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-import zmesh
 from zmesh import _system, exceptions
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
@@ -178,7 +177,7 @@ def start_node(
     # An editable install is the exception. It needs no path entry, and adding its repository would let the other
     # packages there, such as `tests`, shadow the user's packages.
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
-    path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(zmesh.__file__))])
+    path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(exceptions.__file__))])
     ready_read, ready_write = _pipe()
     try:
         # Python runs without -S, because workers must import editable installs, and without -E, because they need
@@ -243,7 +242,7 @@ def start_dashboard(config: dict[str, Any], log: int, descriptors: Sequence[int]
     """
     import subprocess
 
-    path = [*import_path(), os.path.dirname(os.path.dirname(zmesh.__file__))]
+    path = [*import_path(), os.path.dirname(os.path.dirname(exceptions.__file__))]
     process = subprocess.Popen(
         [sys.executable, "-P", "-c", _BOOT_DASHBOARD.format(path=path)],
         stdin=subprocess.PIPE,
