@@ -1,6 +1,7 @@
 """No option is silently ignored: each is set by a test, or warns, or is documented as unable to affect a result."""
 
 import ast
+import functools
 import inspect
 import re
 import textwrap
@@ -36,16 +37,24 @@ def test_each_option_is_tested_or_documented_as_ignored():
     assert not untested, f"no test sets {sorted(untested)}"
 
 
+@functools.cache
+def attributes_read_in(package):
+    """Return the attributes that a library reads, except where a class only validates or prints its own fields."""
+    packages = ("_runs", "tune", "train") if package in ("_runs", "tune", "train") else (package,)
+    paths = [path for name in packages for path in catalog.ROOT.glob(f"zmesh/{name}/**/*.py")]
+    todo, attributes = [catalog.parsed(path) for path in paths or catalog.ROOT.glob("zmesh/**/*.py")], set()
+    while todo:
+        node = todo.pop()
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
+            attributes.add(node.attr)
+        if getattr(node, "name", None) not in ("__post_init__", "__repr__"):
+            todo += ast.iter_child_nodes(node)
+    return attributes
+
+
 @pytest.mark.slow  # it imports every framework
 def test_each_option_is_read():
     """A test might set an option without depending on it. This finds those that no code even looks at."""
-    trees = (ast.parse(path.read_text()) for path in catalog.ROOT.glob("zmesh/**/*.py"))
-    attributes = {
-        node.attr
-        for tree in trees
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load)
-    }
     unread = set()
     for key, option in catalog.options().items():
         if option.function is None:
@@ -53,7 +62,7 @@ def test_each_option_is_read():
         try:
             source = textwrap.dedent(inspect.getsource(option.function))
         except OSError:  # the constructor of a dataclass
-            read = attributes
+            read = attributes_read_in(option.function.__module__.split(".")[1])
         else:
             read = {
                 node.id

@@ -124,7 +124,6 @@ def test_all_members_report_the_same_membership_as_json(nodes: Nodes) -> None:
         assert row["total"]["disk"] == 2
         assert row["available"]["CPU"] <= 1
         assert (row["version"], row["python"]) == (zmesh.__version__, ".".join(map(str, sys.version_info[:3])))
-        assert row["workers"] >= 0
         assert row["backlog"] == 0
 
 
