@@ -262,10 +262,11 @@ class ActorClass(Generic[C]):
                 self._spec, args, kwargs, wrap, name=description.name, ordered=description.ordered
             )
         full_name = (options.namespace or session.actors.namespace, options.name)
-        entry, description, created = session.actors.create_named(
+        handle, created = session.actors.create_named(
             self._spec,
             args,
             kwargs,
+            lambda entry, described: ActorHandle(entry, session, described),
             name=description.name,
             ordered=description.ordered,
             called=full_name,
@@ -273,7 +274,6 @@ class ActorClass(Generic[C]):
             detached=detached,
             here=options.scheduling_strategy in ("DEFAULT", None),
         )
-        handle = ActorHandle(entry, session, description)
         if not created and not options.get_if_exists:
             raise ActorAlreadyExistsError(
                 f"an actor named {options.name!r} already exists in namespace {full_name[0]!r}: get its handle with "

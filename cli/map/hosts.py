@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import zmesh
 from zmesh._base import stamps
+from zmesh._options.archives import SCRIPT_SUFFIXES
 from zmesh.exceptions import MeshError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -20,7 +21,6 @@ from . import variables
 COMPARED_MAX = 50_000  # how many files of a host's own copy of the directory are compared
 SURVEY_TIMEOUT_S = 15.0
 NAMES_MAX = 10  # of the hosts in a message
-_SCRIPTS = (".py", ".sh", ".bash", ".R", ".jl", ".pl")
 
 
 class Host(NamedTuple):
@@ -109,7 +109,7 @@ def current_paths(nodes: Sequence[dict[str, Any]], directory: str) -> dict[str, 
         files. A script may import any other, so it is current only if all are.
     """
     ours = _statuses(directory, itertools.islice(_visible_files(directory), COMPARED_MAX))
-    scripts = {path for path in ours if path.endswith(_SCRIPTS)}
+    scripts = {path for path in ours if path.endswith(SCRIPT_SUFFIXES)}
     compared = _with_parents(ours) if len(ours) < COMPARED_MAX else frozenset(ours)
     current = {}
     for node, host in survey(nodes, directory, list(ours)).items():

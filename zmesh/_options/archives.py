@@ -18,6 +18,7 @@ from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE, Exclusions
 from zmesh.exceptions import ConfigError
 
 PACKAGE_BYTES_MAX = 512 << 20  # sum of the files in one package. Source: Ray's limit
+SCRIPT_SUFFIXES = (".py", ".sh", ".bash", ".R", ".jl", ".pl")  # of the files that a command may run
 _ALWAYS_IGNORED = ("__pycache__/", "*.pyc")
 # The files next to a script are sent automatically, so more are excluded and the limits are lower.
 _IGNORED_BESIDE = (".*", "venv/", "env/", "node_modules/")

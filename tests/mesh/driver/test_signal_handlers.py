@@ -195,3 +195,16 @@ def test_interrupted_creation_of_a_named_actor_leaks_neither_actor_nor_name(sess
     assert zmesh.get(Echo.options(name=method).remote().same.remote(1), timeout=HANGS_S) == 1
     assert kept.match("too slow")
     until(lambda: not zmesh.status()["names"])
+
+
+def test_named_actor_is_released_if_its_handle_is_interrupted(session, monkeypatch):
+    original = zmesh.actor.ActorHandle.__init__
+
+    def interrupted(*args):
+        signal.raise_signal(signal.SIGUSR1)
+        original(*args)
+
+    monkeypatch.setattr(zmesh.actor.ActorHandle, "__init__", interrupted)
+    with pytest.raises(TimeoutError):
+        Echo.options(name="unowned").remote()
+    until(lambda: not zmesh.status()["names"])

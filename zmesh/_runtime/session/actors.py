@@ -92,6 +92,7 @@ class Actors:
         spec: Spec,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
+        wrap: Callable[[Entry, Any], T],
         *,
         name: str,
         ordered: bool,
@@ -99,7 +100,7 @@ class Actors:
         description: Any,
         detached: bool = False,
         here: bool = True,
-    ) -> tuple[Entry, Any, bool]:
+    ) -> tuple[T, bool]:
         """Create a named actor, or find the actor that already has the name. Blocks until the name is registered.
 
         Args:
@@ -109,8 +110,7 @@ class Actors:
             here: whether a detached actor should prefer this process's node to the other nodes.
 
         Returns:
-            (the named actor's object table entry, its description, whether this call created the actor). The caller
-            owns one reference to the entry, whether the actor is new or not.
+            (`wrap(entry, description)` of the named actor, whether this call created the actor). See `create`.
 
         Raises:
             SerializationError, StoreFullError: see `create`.
@@ -122,7 +122,7 @@ class Actors:
             entry, packed_description, created = self.detached.create(
                 spec, args, kwargs, called, packed_description, ordered=ordered, here=here
             )
-            return entry, description if created else _unpacked(packed_description), created
+            return wrap(entry, description if created else _unpacked(packed_description)), created
         payload, inputs = self.pack(spec, args, kwargs)
         session = self._session
 
@@ -133,10 +133,11 @@ class Actors:
         try:
             packed_description, created = self._start_named(new, called, packed_description, held)
             description = description if created else _unpacked(packed_description)
+            with session.reactor.lock:
+                return wrap(held.pop(), description), created
         except BaseException:
             self._release(held)
             raise
-        return held[0], description, created
 
     def prepare(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
         """Define a new actor without starting it, and return the object table entry of its handle."""

@@ -25,6 +25,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._base import stamps
+from zmesh._options.archives import SCRIPT_SUFFIXES
 from zmesh._runtime.files import copies, listings
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.program.files import is_below
@@ -38,7 +39,6 @@ MISSING_MAX = 1000  # how many missing paths it reports
 PENDING_MAX = 100  # how many written paths are remembered until a task ends
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
-_SCRIPTS = (".py", ".sh", ".bash", ".R", ".jl", ".pl")
 # These libraries write such files without Python's `open`. A worker that has imported one looks for its files at the
 # top of the home and temporary directories.
 _NATIVE_FORMATS = {
@@ -328,7 +328,7 @@ def _is_globbing(frame: FrameType) -> bool:
 def _scripts(paths: Sequence[str]) -> list[str]:
     texts = []
     for path in paths:
-        if path.endswith(_SCRIPTS) and os.path.isfile(path):
+        if path.endswith(SCRIPT_SUFFIXES) and os.path.isfile(path):
             with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
                 texts.append(file.read(SCRIPT_BYTES_MAX))
     return texts
