@@ -25,9 +25,11 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 # The largest piece in which an object is transferred, and the only size before zmesh 0.4.0. libzmq encrypts one frame
 # at a time, so a larger frame would delay all the frames behind it.
 CHUNK_BYTES = 1024 * 1024
-# Each chunk costs CPU time, but each host in a chain delays the next by one chunk. A chunk is therefore as large as it
-# can be while that delay stays below CHUNK_S for each host, or below 1/CHUNKS_PER_HOST of a transfer for all of them.
-CHUNK_BYTES_MIN, CHUNK_S, CHUNKS_PER_HOST = 32 * 1024, 0.005, 8
+# Each host in a chain delays the next by one chunk. A chunk is therefore what the link carries in CHUNK_S, unless that
+# is tiny or would split the object into more than CHUNKS_MAX.
+CHUNK_BYTES_MIN, CHUNK_S, CHUNKS_MAX = 32 * 1024, 0.005, 8192
+# Until the link is measured, an object is split into this many chunks of at most this size, which suits any link.
+FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX = 64, 128 * 1024
 CHAIN_CHUNKS_PER_HOST = 2  # with fewer chunks than this for each host of the mesh, a binary tree is faster
 # The bytes in flight from a node are what it has delivered in the last one or two WINDOW_S, within these limits. The
 # upper one is enough for 800 MB/s at a round trip of 80 ms.
@@ -161,13 +163,10 @@ class Receiver:
         # When the latest chunk from each source was requested, and when it arrived.
         self._last_chunk: dict[NodeID, tuple[float, float]] = {}
 
-    def chunk_bytes(self, nbytes: int, hosts: int) -> int:
-        """Return the best chunk size for an object, a power of two. One of two chunks or less is not split.
-
-        Args:
-            hosts: The number of other hosts in the mesh.
-        """
-        wanted = max(int(self._meter.rate * CHUNK_S), nbytes // (CHUNKS_PER_HOST * max(1, hosts)), CHUNK_BYTES_MIN)
+    def chunk_bytes(self, nbytes: int) -> int:
+        """Return the best chunk size for an object, a power of two. One of two chunks or less is not split."""
+        wanted = int(self._meter.rate * CHUNK_S) or min(nbytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
+        wanted = max(wanted, nbytes // CHUNKS_MAX, CHUNK_BYTES_MIN)
         size = 1 << (wanted.bit_length() - 1)
         return min(CHUNK_BYTES, size if nbytes > 2 * size else 2 * size)
 

@@ -185,7 +185,7 @@ class BulkReceiver:
         The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
         local segment's memory.
         """
-        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes, len(self._addresses))
+        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
         try:
             self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
         except OSError as error:
