@@ -108,6 +108,9 @@ def test_the_stable_baselines3_adapter_treats_environments_separately() -> None:
     envs.env_method("set_wrapper_attr", "gravity", 1.0, indices=[3, 0])
     assert envs.get_attr("gravity") == [1.0, 9.8, 9.8, 1.0]
     assert envs.env_method("get_wrapper_attr", "gravity", indices=[2, -1]) == [9.8, 1.0]
+    assert envs.env_method("gravity", indices=1) == [9.8]
+    envs.set_options([{"prices": np.array([np.nan, 1])} for _ in range(4)])
+    envs.reset()
     envs.set_options([{"low": 0.01, "high": 0.01} for _ in range(4)])
     np.testing.assert_allclose(envs.reset(), 0.01)
     envs.set_options([{"low": 0.01}, {}, {}, {}])

@@ -1,11 +1,12 @@
 """The Stable-Baselines3 adapter for a `VecEnv`. Create one with `VecEnv.sb3()`."""
 
+import contextlib
+import pickle
 import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
-from gymnasium.utils.env_checker import data_equivalence
 from stable_baselines3.common.monitor import Monitor
 from stable_baselines3.common.vec_env import VecEnv as Base
 
@@ -27,7 +28,7 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         """Reset all environments."""
         with private_api("stable-baselines3", "2.9"):
             seeds, options = None if self._seeds[0] is None else list(self._seeds), self._options[0] or None
-            if not all(data_equivalence(other or None, options, exact=True) for other in self._options):
+            if not all(_is_same(other, self._options[0]) for other in self._options):
                 raise ConfigError("set_options: all environments of a VecEnv must have the same options")
             self._reset_seeds()
             self._reset_options()
@@ -97,6 +98,13 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
 
     def _get_indices(self, indices: Any) -> Iterable[int]:
         return range(self.num_envs) if indices is None else [indices] if isinstance(indices, int) else indices
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    with contextlib.suppress(Exception):  # arrays and tables have no truth value
+        if first is second or first == second:
+            return True
+    return pickle.dumps(first) == pickle.dumps(second)
 
 
 def _info_of(infos: dict[str, Any], index: int) -> dict[str, Any]:

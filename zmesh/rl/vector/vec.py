@@ -69,10 +69,6 @@ class EnvShard:
         """Call a method, or get an attribute, of each environment."""
         return tuple(self._vector_env().call(name, *arguments, **options))
 
-    def call_one(self, index: int, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Call a method of one environment."""
-        return self._vector_env().envs[index].get_wrapper_attr(name)(*arguments, **options)
-
     def set_attr(self, name: str, values: list[Any]) -> None:
         """Set an attribute of each environment."""
         self._vector_env().set_attr(name, values)
@@ -226,7 +222,12 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         index = range(self.num_envs)[index]
         number = next(number for number, span in enumerate(self._slices) if index < span.stop)
         shard, start = self._open_shards[number], self._slices[number].start
-        return api.get(shard.call_one.remote(index - start, name, arguments, options))
+
+        def call(shard: EnvShard) -> Any:  # pickled by value, because shards of earlier releases have no such method
+            attribute = shard._envs.envs[index - start].get_wrapper_attr(name)
+            return attribute(*arguments, **options) if callable(attribute) else attribute
+
+        return api.get(shard.__ray_call__.remote(call))
 
     def get_attr(self, name: str) -> tuple[Any, ...]:
         """Return an attribute of each environment."""
