@@ -18,22 +18,26 @@ list(zmesh.map(lambda _: mapped.random(), [1]))
     assert [line.split("`")[1] for line in errors.splitlines()] == ["rng", "mapped"]
 
 
-def test_generators_in_closures_defaults_and_objects_cause_warnings(run):
+def test_shared_generators_in_closures_and_objects_cause_warnings(run):
     errors = run(f"""
 import random, numpy
 class Model:
-    def __init__(self): self.noise, self.initial = numpy.random.default_rng(), random.Random(0)
-    def step(self): return self.noise.random()
+    def __init__(self): self.noise, self.other = numpy.random.default_rng(), random.Random(0)
+    def step(self): return self.draw()
+    def draw(self): return self.noise.random()
+    def fit(self): return self.other.random()
 class Seeded(Model):
-    def step(self): return self.initial.seed(1) or self.initial.random()
-def make(enclosed): return lambda: enclosed.random()
+    def step(self): return self.other.seed(1) or self.other.random()
+def make(own): return lambda: own.random()
+def main(enclosed):
+    for function in (make(random.Random()), lambda own=random.Random(): own.random(), lambda: enclosed.random(),
+                     lambda: model.step(), lambda: seeded.step(), lambda: draw(), lambda: shared()):
+        zmesh.get(zmesh.remote(function).remote())
 model, seeded, draw, shared = Model(), Seeded(), numpy.random.default_rng().random, random.random
 {INIT}
-for function in (make(random.Random()), lambda a=1, default=random.Random(): default.random(), lambda: model.step(),
-                 lambda: seeded.step(), lambda: draw(), lambda: shared()):
-    zmesh.get(zmesh.remote(function).remote())
+main(random.Random())
 """)
-    assert [line.split("`")[1] for line in errors.splitlines()] == ["enclosed", "default", "model.noise", "draw"]
+    assert [line.split("`")[1] for line in errors.splitlines()] == ["enclosed", "model.noise", "draw"]
 
 
 CONFIG = """

@@ -55,25 +55,42 @@ def check_generators(function: types.FunctionType, used: Mapping[str, Any]) -> N
 
 
 def _captured(function: types.FunctionType, used: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the values that a function captures, by name. For a script's function, also look inside them."""
+    """Yield the values that a function captures, by name. For a script's function, also look inside them.
+
+    Defaults, and the closure of a function that a factory has returned, are how each task gets a generator of its own.
+    """
     yield from used.items()
     if function.__module__ != "__main__":
         return
     code, values = function.__code__, dict(used)
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        with contextlib.suppress(ValueError):  # the variable is not assigned yet
-            values[name] = cell.cell_contents
-    parameters = reversed(code.co_varnames[: code.co_argcount])
-    values |= dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
-    for name, value in (values | (function.__kwdefaults__ or {})).items():
+    enclosing = code.co_qualname.rpartition(".<locals>.")[0]
+    if function.__closure__ and any(frame.f_code.co_qualname == enclosing for frame, _ in _stack()):
+        for name, cell in zip(code.co_freevars, function.__closure__, strict=True):
+            with contextlib.suppress(ValueError):  # the variable is not assigned yet
+                values[name] = cell.cell_contents
+    for name, value in values.items():
         cls = type(value)
         yield name, value.__self__ if cls in (types.MethodType, types.BuiltinMethodType) else value
-        if cls.__module__ == "__main__":
-            methods = [method for key, method in vars(cls).items() if key != "__init__"]
-            codes = [code, *(method.__code__ for method in methods if type(method) is types.FunctionType)]
-            names = {name for code in codes for name in code.co_names}
-            attributes = vars(value) if cls.__dictoffset__ and _RESEEDING.isdisjoint(names) else {}
-            yield from ((f"{name}.{key}", attributes[key]) for key in names & attributes.keys())
+        if cls.__module__ == "__main__" and cls.__dictoffset__ and _RESEEDING.isdisjoint(names := _reached(code, cls)):
+            yield from ((f"{name}.{key}", vars(value)[key]) for key in sorted(names & vars(value).keys()))
+
+
+def _stack() -> Iterator[tuple[types.FrameType, int]]:
+    import traceback
+
+    return traceback.walk_stack(sys._getframe())
+
+
+def _reached(code: types.CodeType, cls: type) -> set[str]:
+    """Return the names that some code uses, and that the methods of a class which it calls use."""
+    names: set[str] = set()
+    todo = [*code.co_names, "__call__"]
+    while todo:
+        if (name := todo.pop()) not in names:
+            names.add(name)
+            method = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
+            todo += method.__code__.co_names if type(method) is types.FunctionType else ()
+    return names
 
 
 def constants_of(module: types.ModuleType) -> dict[str, str]:
