@@ -552,5 +552,12 @@ def test_a_group_of_many_large_exceptions_keeps_its_class():
     assert {type(error) for error in result.exceptions} == {KeyError}
 
 
+def test_deeply_nested_large_groups_keep_their_classes():
+    error = KeyError("x" * 2**21)
+    for _ in range(3):
+        error = ExceptionGroup("some", [error, *map(ValueError, range(7))])
+    assert round_trip(error).subgroup(KeyError) is not None
+
+
 def test_a_list_that_is_cut_says_so():
     assert round_trip(ValueError(list(range(500_000)))).args[0][-2:] == [7, "<499,992 more items>"]
