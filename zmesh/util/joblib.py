@@ -104,8 +104,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # The program has another ID after `zmesh.shutdown()`. Workers load a batch's arguments before its function,
         # which would be too late to reload edited modules.
         job, edited = get_runtime_context().get_job_id(), tuple(edited_modules().items())
-        directory = os.stat(".")  # workers keep the directory in which they started
-        self._kind = job, workers, threads, edited, directory.st_dev, directory.st_ino, *map(id, self._given)
+        self._kind = job, workers, threads, edited, _directory(), *map(id, self._given)
         with _lock:
             self._workers, _ = _idle_executors.pop(self._kind, (None, ()))
         if self._workers is None:
@@ -178,6 +177,14 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             with private_api("joblib", "1.6"):
                 options = self.parallel._backend_kwargs
             self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, **options)
+
+
+def _directory() -> str:
+    """Return the current directory. Workers keep the one in which they started."""
+    try:
+        return os.getcwd()
+    except OSError:  # it has been deleted
+        return ""
 
 
 def _expire_later() -> None:

@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import PurePath
 
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.files import copies
@@ -187,10 +188,17 @@ class Merge:
                 os.makedirs(os.path.dirname(target), exist_ok=True)
                 os.rename(path, target)
                 version.moved_to = directories[root]
+        # The program may be about to use a directory that was empty anyway, so only those that were emptied here go.
+        emptied = {
+            (one.root, str(name))
+            for one in self._deletions
+            if one.moved_to
+            for name in PurePath(one.change.name).parents
+        }
         for version in sorted(self._deletions, key=lambda one: one.change.name, reverse=True):
             path = os.path.join(os.path.realpath(version.root), version.change.name)
             is_wanted = os.path.join(version.root, version.change.name) in self._by_path
-            if not (version.change.sent or is_wanted) and os.path.realpath(path) == path:
+            if (version.root, version.change.name) in emptied and not is_wanted and os.path.realpath(path) == path:
                 with contextlib.suppress(OSError):  # only an empty directory is removed
                     os.rmdir(path)
 

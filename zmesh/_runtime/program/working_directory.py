@@ -52,7 +52,7 @@ def has_changed() -> bool:
 
 
 def end_burst() -> None:
-    """Make up for the unchecked submissions, and have the next one checked. Called when the program gets results."""
+    """Make up for the unchecked submissions, and have the next one checked. Called on `get` and `chdir`."""
     global _due_s
     if _known:
         _due_s = min(_due_s, monotonic())
