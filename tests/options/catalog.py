@@ -137,7 +137,7 @@ def options():
         ("DeploymentOptions", [key for _, key in typed_keys("DeploymentKeywords")], DEPLOY),
         ("DeploymentHandle.options", ["stream", *(key for _, key in typed_keys("HandleKeywords"))], {"options"}),
         ("start", [key for _, key in typed_keys("StartKeywords")], {"start"}),
-        ("config_file", [*schema._IN_FILE, *schema._IN_APPLICATION, *schema._IGNORED], {"read"}),
+        ("config_file", [*schema._FILE_KEYS, *schema._APPLICATION_KEYS, *schema._IGNORED], {"read"}),
         ("DataContext", [name for name in vars(DataContext()) if name[0] != "_"], {"get_current"}),
     ]:
         for name in names:
