@@ -341,7 +341,12 @@ def workbooks(folder, *sheets):
         ([["year"], [2020, "note"], [2021], [2022]], ["year", ""], ""),
         ([["Staff"], [], ["name"], ["a"]], ["name"], "a title"),
         ([["a", "b"], [1, 2], ["Total", 2]], ["a", "b"], "totals"),
-        ([[1.5, 2], [3, 4]], ["1.5", "2"], "only numbers"),
+        ([[1.5, 2], [3, 4]], ["1.5", "2"], "no header"),
+        ([["Al", 31], ["Bo", 40], ["Cy", 41]], ["Al", "31"], "no header"),
+        ([["name", "age"], ["Al", 31, "check"], ["Bo", 40], ["Cy", 41]], ["name", "age", ""], ""),
+        ([["name", "age"], ["Al", 31, "check"], ["Bo", 40, "done"]], ["name", "age", ""], ""),
+        ([["name", "town"], ["Al", "Ulm", None, "check"], ["Bo", "Rom"]], ["name", "town", ""], ""),
+        ([["Staff", "all"], ["name", "age", "note"], ["Al", 31], ["Bo", 40]], ["name", "age", "note"], "a title"),
         ([["a", "b"], [1, 2], ["a", "b"], [3, 4]], ["a", "b"], "repeats its header"),
     ],
 )
@@ -415,6 +420,117 @@ def test_the_placeholder_of_a_formula_gets_a_warning(is_calculated, tmp_path, ca
             archive.writestr(name, text.replace('fullCalcOnLoad="1"', "") if is_calculated else text)
     assert data.read_excel(tmp_path).take_all() == [{"a": 0}]
     assert ("formula in A2" in caplog.text) != is_calculated
+
+
+@pytest.mark.parametrize("number_format", ["00000", "00\\-000", '"D-"00000;@'])
+def test_leading_zeros_of_a_number_format_give_a_warning_and_are_kept_in_text(number_format, tmp_path, caplog):
+    book = library("openpyxl").load_workbook(workbook(tmp_path, [["zip"], [50667], [], [1067]]) / "a.xlsx")
+    book.active["A2"].number_format = book.active["A4"].number_format = number_format
+    book.save(tmp_path / "a.xlsx")
+    assert data.read_excel(tmp_path, column_types={"zip": str}).take_all() == [{"zip": "50667"}, {"zip": "01067"}]
+    assert not caplog.messages
+    assert data.read_excel(tmp_path).take_all() == [{"zip": 50667}, {"zip": 1067}]
+    assert "01067 loses the leading zeros" in caplog.text
+
+
+@pytest.mark.parametrize(("last", "expected"), [(3, ["2", "1.500", "3"]), ("0.25", [2, 1.5, 0.25])])
+def test_text_with_a_possible_thousands_separator_is_not_converted(last, expected, tmp_path, caplog):
+    rows = data.read_excel(workbook(tmp_path, [["n"], [2], ["1.500"], [last]])).take_all()
+    assert [row["n"] for row in rows] == expected
+    assert ("'1.500' may be a thousands separator" in caplog.text) == (last == 3)
+    assert data.read_excel(tmp_path, column_types={"n": float}).take_all()[1] == {"n": 1.5}
+
+
+@pytest.mark.parametrize("extension", ["ogg", "flac", "wav", "aiff", "mp3"])
+def test_short_concatenated_recordings_are_read_whole(extension, tmp_path):
+    soundfile, path = library("soundfile"), tmp_path / f"a.{extension}"
+    library("av")
+
+    def encode(length, rate=16_000):
+        soundfile.write(path, np.sin(np.arange(length) / 9) / 2, rate)
+        return path.read_bytes(), soundfile.read(path, dtype="float32")[0]
+
+    contents, parts = zip(*map(encode, (8000, 1001, 300)), strict=True)
+    other_rate, _ = encode(1000, 8000)
+    path.write_bytes(b"".join(contents))
+    (samples,) = data.read_audio(path).take_all()[0]["amplitude"]
+    if extension == "mp3":  # the padding of the later recordings remains
+        assert len(samples) >= 9301
+        return
+    assert samples.tolist() == np.concatenate(parts).tolist()
+    path.write_bytes(contents[0] + other_rate)
+    with pytest.raises(ValueError, match="different sample rates"):
+        data.read_audio(path).count()
+
+
+def delta_ids(path):
+    return sorted(pa.table(library("deltalake").DeltaTable(path).scan())["id"].to_pylist())
+
+
+def test_a_delta_overwrite_does_not_silently_undo_commits_since_the_read(tmp_path, caplog):
+    delta = library("deltalake")
+    data.range(2).write_delta(tmp_path)
+    stale = data.read_delta(tmp_path, columns=["id"]).sort("id")
+    delta.write_deltalake(tmp_path, pa.table({"id": [100]}), mode="append")
+    with pytest.raises(delta.exceptions.CommitFailedError, match=r"nothing was written.*version=0"):
+        stale.write_delta(f"{tmp_path}/", mode="overwrite")
+    assert delta_ids(tmp_path) == [0, 1, 100]
+
+    current = data.read_delta(tmp_path)
+    delta.DeltaTable(tmp_path).optimize.compact()
+    current.write_delta(tmp_path, mode="overwrite")
+    data.read_delta(tmp_path, 0).write_delta(tmp_path, mode="overwrite")
+    assert (delta_ids(tmp_path), caplog.text.count("still has them")) == ([0, 1], 0)
+
+    backup = data.read_delta(tmp_path)
+    data.range(1).write_delta(tmp_path)
+    backup.write_delta(tmp_path, mode="overwrite")
+    assert (delta_ids(tmp_path), caplog.text.count("still has them")) == ([0, 1], 1)
+
+    materialized = data.read_delta(tmp_path).materialize()
+    delta.write_deltalake(tmp_path, pa.table({"id": [100]}), mode="append")
+    materialized.write_delta(tmp_path, mode="overwrite")
+    assert caplog.text.count("still has them") == 2
+
+
+@pytest.mark.parametrize(("change", "expected"), [("delete", [0, 2]), ("update", [0, 2, 7]), ("add", [0, 1, 2, 9])])
+def test_a_delta_append_is_retried_after_a_conflict(change, expected, tmp_path, monkeypatch):
+    delta = library("deltalake")
+    write = delta.write_deltalake
+    write(tmp_path, pa.table({"id": [1, 2]}))
+
+    def write_after_a_change(*args, **kwargs):
+        monkeypatch.undo()
+        if change == "delete":
+            delta.DeltaTable(tmp_path).delete("id = 1")
+        elif change == "update":
+            delta.DeltaTable(tmp_path).update(new_values={"id": 7}, predicate="id = 1")
+        else:
+            write(tmp_path, pa.table({"id": [9], "new": ["x"]}), mode="append", schema_mode="merge")
+        write(*args, **kwargs)
+
+    monkeypatch.setattr(delta, "write_deltalake", write_after_a_change)
+    data.range(1).write_delta(tmp_path)
+    assert delta_ids(tmp_path) == expected
+    assert ("new" in data.read_delta(tmp_path).columns()) == (change == "add")
+
+
+@pytest.mark.parametrize("mode", ["append", "overwrite"])
+def test_a_lasting_delta_conflict_says_that_nothing_was_written(mode, tmp_path, monkeypatch):
+    delta = library("deltalake")
+    write = delta.write_deltalake
+    write(tmp_path, pa.table({"id": [1]}))
+    with pytest.raises(SchemaError, match="is string, but int64 in the Delta table; cast it first"):
+        data.from_items([{"id": "x"}]).write_delta(tmp_path)
+
+    def write_after_an_overwrite(*args, **kwargs):
+        write(tmp_path, pa.table({"id": [5]}), mode="overwrite")
+        write(*args, **kwargs)
+
+    monkeypatch.setattr(delta, "write_deltalake", write_after_an_overwrite)
+    with pytest.raises(delta.exceptions.CommitFailedError, match=r"another writer.*nothing was written"):
+        data.range(1).write_delta(tmp_path, mode=mode)
+    assert delta_ids(tmp_path) == [5]
 
 
 class Pipe(io.RawIOBase):

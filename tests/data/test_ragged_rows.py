@@ -51,7 +51,7 @@ def test_an_earlier_table_is_not_skipped_as_a_title(earlier, save):
 
 def test_a_header_of_numbers_with_exponents_gives_a_warning(save, caplog):
     data.read_csv(save("1.0e+00,2.0e+00\n3.0e+00,4.0e+00\n")).count()
-    assert "the header has only numbers" in caplog.text
+    assert "looks like a row of data" in caplog.text
 
 
 @pytest.mark.parametrize("mode", [{}, {"ragged_rows": "pad"}])

@@ -22,6 +22,8 @@ BLANKS = " \t\x1a\0"  # DOS ends a file with 0x1A
 AMBIGUOUS_NUMBER = r"-?[1-9]\d{0,2}[.,]\d{3}"  # the mark may be a decimal mark or a thousands separator
 _VALUE = re.compile(r"[-+$€£]?\s?\d[\d.,:/\-+ TZeE]*[%€]?|-?\.\d+|true|false", re.IGNORECASE)
 _BARE_VALUE = re.compile(rf"{_VALUE.pattern}|-?inf|na|nan|null|\\n|", re.IGNORECASE)  # needs no quotes
+_YEAR = re.compile(r"(19|20)\d\d")
+_DATE = re.compile(r"\d+([-/])\d+(\1.*)?|\d+\.\d\d?\.\d+.*")
 _WITHOUT_HEADER = "pass read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)"
 _MISSING = ("", "na", "n/a", "nan", "null", "none", "-", "\\n")
 
@@ -520,13 +522,32 @@ def has_only_words(row: Record) -> bool:
 
 
 def check_names(rows: Sequence[Record], file: File, advice: str = _WITHOUT_HEADER) -> None:
-    """Warn if the header has only numbers, other than years or the column indexes that pandas writes."""
-    names = rows[0].cells
-    if len(rows) < 2 or _is_written_header(rows[0]) or not all(map(_VALUE.fullmatch, names)):
-        return
-    are_labels = names == [*map(str, range(len(names)))] or all(re.fullmatch(r"(19|20)\d\d", one) for one in names)
-    if not are_labels and any(re.fullmatch(r"[-+]?(\d+[.,]?\d*|\.\d+)([eE][-+]?\d+)?", name) for name in names):
-        warn("header", f"{file.path}: the header has only numbers; if the file has no header, {advice}")
+    """Warn if the header may be the first row of data."""
+    if not _is_written_header(rows[0]) and resembles_data(rows[0], rows[1:]):
+        warn("header", f"{file.path}: the header looks like a row of data; if the file has no header, {advice}")
+
+
+def resembles_data(header: Record, rows: Sequence[Record]) -> bool:
+    """Return whether a row has a number or date like those below it, and no word above a column of such values.
+
+    The column indexes that pandas writes are names, and so are years and dates above other numbers.
+    """
+    names = header.cells
+    labels = names if names[0] else names[1:]
+    if labels == [*map(str, range(len(labels)))]:
+        return False
+    below = [row.cells for row in rows if len(row.fields) >= len(names)]
+    has_value = False
+    for name, column in zip(names, zip(*below, strict=False), strict=False):
+        values = [cell for cell in column if cell.lower() not in _MISSING]
+        if name.lower() in _MISSING or not values:
+            continue
+        if _VALUE.fullmatch(name):
+            shape = next((shape for shape in (_YEAR, _DATE) if shape.fullmatch(name)), _VALUE)
+            has_value |= 2 * sum(bool(shape.fullmatch(value)) for value in values) >= len(values)
+        elif all(map(_VALUE.fullmatch, values)):
+            return False
+    return has_value
 
 
 def _after_gaps(rows: Sequence[Record]) -> list[int]:

@@ -16,24 +16,32 @@ from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.task_context import warn
 
 Rows = dict[int, dict[int, Any]]  # {row: {column: value}} without the empty cells, counted from 1
+_FORMAT_LITERAL = re.compile(r'"[^"]*"|\[[^]]*]|[\\_*].')  # text, colors, conditions and spacing in a number format
 _YEAR_OR_DATE = re.compile(r"(19|20)\d\d(-\d\d-\d\d( 00:00:00)?)?")
 
 
 class SheetColumn(NamedTuple):
-    """The values below a name, and whether all integers among them are formatted with decimal places."""
+    """The cells below a name.
+
+    Attributes:
+        values: The value of each cell, or None if it is empty.
+        shows_fractions: All integers are formatted with decimal places.
+        zero_padded: {index in `values`: digits as displayed}, for integers that are formatted with leading zeros.
+    """
 
     values: list[Any]
     shows_fractions: bool
+    zero_padded: dict[int, str]
 
 
 def read_columns(file: File, sheet_name: str | int | None, skip_rows: int | None) -> dict[str, SheetColumn]:
     """Return the columns of a sheet by name."""
-    rows, last_integers = _values(file, sheet_name, skip_rows or 0)
+    rows, last_integers, zero_padded = _values(file, sheet_name, skip_rows or 0)
     if not rows:
         return {}
     first = min(rows) if skip_rows is not None else _find_header(_records(rows, csv_dialect.SAMPLE_LINES), file)
     rows = {number: row for number, row in rows.items() if number >= first}
-    csv_dialect.check_names(_records(rows, 2), file, "insert one")
+    csv_dialect.check_names(_records(rows, csv_dialect.SAMPLE_LINES), file, "insert one")
     if csv_files.ends_in_totals([row.cells for row in _records(dict([*rows.items()][1:][-100:] or rows), 100)]):
         warn("totals", f"{file.path}: row {max(rows)} seems to hold totals, and was read like the others")
     header, *body = rows.values()
@@ -41,18 +49,30 @@ def read_columns(file: File, sheet_name: str | int | None, skip_rows: int | None
         warn("header", f"{file.path} repeats its header among the rows, which makes all columns text")
     columns = sorted({*itertools.chain.from_iterable(rows.values())})
     names = blocks.deduplicate_names(str(header.get(column, "")).strip() for column in columns)
+    indexes = {number: index for index, number in enumerate([*rows][1:])}
     return {
-        name: SheetColumn([row.get(column) for row in body], last_integers.get(column, 0) <= first)
+        name: SheetColumn(
+            [row.get(column) for row in body],
+            last_integers.get(column, 0) <= first,
+            {indexes[number]: digits for number, digits in zero_padded.get(column, {}).items() if number in indexes},
+        )
         for name, column in zip(names, columns, strict=True)
     }
 
 
-def _values(file: File, sheet_name: str | int | None, skip_rows: int) -> tuple[Rows, dict[int, int]]:
-    """Return the rows, and {column: the last row in which an integer is formatted without decimal places}."""
+def _values(
+    file: File, sheet_name: str | int | None, skip_rows: int
+) -> tuple[Rows, dict[int, int], dict[int, dict[int, str]]]:
+    """Return the rows, and what the number formats of their integers show.
+
+    The second result is {column: the last row in which an integer has no decimal places}, and the third is
+    {column: {row: the digits of an integer with leading zeros}}.
+    """
     with file.open() as stream:
         content = stream.read()
     rows: Rows = {}
     last_integers = {}
+    zero_padded: dict[int, dict[int, str]] = {}
     doubtful = {}  # {cell: its value}, which a formula has if it was never calculated
     for cell in _cells(file, content, sheet_name, skip_rows, data_only=True):
         if cell.data_type == "e":
@@ -61,18 +81,27 @@ def _values(file: File, sheet_name: str | int | None, skip_rows: int) -> tuple[R
             rows.setdefault(cell.row, {})[cell.column] = value
             if type(value) is int and not _shows_fractions(cell.number_format):
                 last_integers[cell.column] = cell.row
+                if value >= 0 and len(str(value)) < (width := _padded_width(cell.number_format)):
+                    zero_padded.setdefault(cell.column, {})[cell.row] = str(value).zfill(width)
         if cell.data_type == "n" and not cell.value:
             doubtful[cell.row, cell.column] = cell.value
     if not _contains(content, "workbook", rb"fullCalcOnLoad=.(1|true)"):  # writers that set it store 0 as any result
         doubtful = {place: value for place, value in doubtful.items() if value is None}
     if doubtful and _contains(content, "sheet", rb"<(\w+:)?f[\s>]"):
         _check_formulas(_cells(file, content, sheet_name, skip_rows, data_only=False), doubtful, file)
-    return rows, last_integers
+    return rows, last_integers, zero_padded
 
 
 @functools.lru_cache(maxsize=256)
 def _shows_fractions(number_format: str) -> bool:
-    return bool(re.search(r"\.[0#?]|%", re.sub(r'"[^"]*"|\[[^]]*]|\\.', "", number_format)))
+    return bool(re.search(r"\.[0#?]|%", _FORMAT_LITERAL.sub("", number_format)))
+
+
+@functools.lru_cache(maxsize=256)
+def _padded_width(number_format: str) -> int:
+    """Return the number of digits to which a format such as `00000` or `000-0000` pads an integer, or 0."""
+    placeholders = _FORMAT_LITERAL.sub("", number_format).partition(";")[0]
+    return placeholders.count("0") if re.fullmatch(r"[-#0 ()]+", placeholders) else 0
 
 
 def _contains(content: bytes, part: str, pattern: bytes) -> bool:
@@ -188,7 +217,7 @@ def _below_short_title(rows: Sequence[Record], file: File) -> Record:
         if later is None and len(rows) > 1 and csv_dialect.has_only_words(rows[1]):  # like a pandas Series of text
             advice = f"if it is a title, pass skip_rows={first.end}, or else skip_rows={first.start}"
             warn("title", f"{file.path}: row {first.end} was read as the header; {advice}")
-    if later is None or _width(later) <= _width(first):
+    if later is None or _width(later) <= _width(first) or _is_annotated_data(later, rows):
         return first
     if csv_dialect.is_table(rows[: rows.index(later)], later, later.start > rows[rows.index(later) - 1].end):
         raise ValueError(
@@ -196,6 +225,16 @@ def _below_short_title(rows: Sequence[Record], file: File) -> Record:
             f"skip_rows={later.start} for the second, or skip_rows=0 to read all as one"
         )
     return later
+
+
+def _is_annotated_data(row: Record, rows: Sequence[Record]) -> bool:
+    """Return whether a row directly below a header is wider only because it has a note beside it."""
+    header, below = rows[0], rows[2:]
+    if row is not rows[1] or row.start > header.end or _width(header) < 2:
+        return False
+    if not csv_dialect.has_only_words(Record(row.cells[-1:], row.start, row.end)):
+        return False
+    return csv_dialect.resembles_data(row, below) or 2 * sum(bool(other.cells[-1]) for other in below) < len(below)
 
 
 def _width(row: Record) -> int:

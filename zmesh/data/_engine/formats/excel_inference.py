@@ -47,11 +47,20 @@ class _Cells:
     text: Profile | None = None
     fits_floats: bool = True
     shows_fractions: bool = True
+    zero_padded: str | None = None  # an integer that is displayed with leading zeros
 
     def __and__(self, other: "_Cells") -> "_Cells":
         text = self.text & other.text if self.text and other.text else self.text or other.text
         fits_floats = self.fits_floats and other.fits_floats
-        return _Cells(self.types | other.types, text, fits_floats, self.shows_fractions and other.shows_fractions)
+        shows_fractions = self.shows_fractions and other.shows_fractions
+        return _Cells(
+            self.types | other.types, text, fits_floats, shows_fractions, self.zero_padded or other.zero_padded
+        )
+
+    @property
+    def ambiguous(self) -> str | None:
+        """A text cell such as "1.500", unless another shows that the point is a decimal mark."""
+        return self.text.ambiguous if self.text and not self.text.has_decimal_point else None
 
     @property
     def is_float_by_format(self) -> bool:
@@ -63,6 +72,8 @@ class _Cells:
         """The type that holds all values."""
         if not self.types:
             return pa.null() if self.text is None else pa.string()
+        if self.ambiguous:
+            return pa.string()
         types = (self.types | {(self.text or Profile()).type}) - {pa.null()}
         if self.is_float_by_format:
             types |= {pa.float64()}
@@ -83,7 +94,8 @@ class _Plan:
 def _converter() -> Converter:
     unset = dict.fromkeys(("delimiter", "encoding", "decimal", "skip_rows", "skip_empty_rows", "column_types"))
     no_storage: Any = None
-    return Converter(csv_inference.build_options(**unset), Dialect(no_storage, ","))  # type: ignore[arg-type]
+    dialect = Dialect(no_storage, "\t")  # with commas, a point would be taken for a decimal mark without a check
+    return Converter(csv_inference.build_options(**unset), dialect)  # type: ignore[arg-type]
 
 
 def _as_text(values: Sequence[Any]) -> pa.Array:
@@ -101,7 +113,9 @@ def _describe(name: str, column: excel.SheetColumn) -> _Cells:
     types = {pa.string() if isinstance(kind, blocks.Objects) else kind for kind in kinds}
     integers = [*by_class.get(int, ()), *map(Decimal, filter(_LONG_INTEGER.fullmatch, strings))]
     fits_floats = all(-blocks.EXACT_MAX <= value <= blocks.EXACT_MAX for value in integers)
-    return _Cells(frozenset(types), text, fits_floats, column.shows_fractions)
+    return _Cells(
+        frozenset(types), text, fits_floats, column.shows_fractions, min(column.zero_padded.values(), default=None)
+    )
 
 
 def _scan(options: Options, file: File, span: files.Span = files.WHOLE) -> dict[str, _Cells]:
@@ -124,7 +138,15 @@ def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str,
     for name, cells in merged.items():
         if name.casefold() in options.column_types or not cells.types:
             continue
-        if cells.type == pa.string():
+        if cells.zero_padded and cells.type != pa.string():
+            reason = f"is read as numbers, so {cells.zero_padded} loses the leading zeros of its format"
+            log(
+                "leading zeros", f"{source}: column {name!r} {reason}; pass column_types={{{name!r}: str}} to keep them"
+            )
+        if cells.ambiguous:
+            reason = f"is read as text, as the point in {cells.ambiguous!r} may be a thousands separator"
+            log("text column", f"{source}: column {name!r} {reason}; pass column_types= with float if it is not")
+        elif cells.type == pa.string():
             reason = "is read as text, as no other type holds all its values; pass column_types= to choose one"
             log("text column", f"{source}: column {name!r} {reason}")
         elif cells.text is not None:
@@ -136,9 +158,10 @@ def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str,
     return _Plan({name: options.column_types.get(name.casefold(), one.type) for name, one in merged.items()}, spellings)
 
 
-def _convert(values: list[Any], name: str, kind: pa.DataType, file: File) -> Column:
+def _convert(cells: excel.SheetColumn, name: str, kind: pa.DataType, file: File) -> Column:
+    values = cells.values
     if kind == pa.string():
-        return _as_text(values)
+        return _as_text([cells.zero_padded.get(index, value) for index, value in enumerate(values)])
     texts = _as_text([value if type(value) is str else None for value in values])
     typed = [None if type(value) is str else value for value in values]
     if pa.types.is_temporal(kind) and any(isinstance(value, int | float) for value in typed):
@@ -160,7 +183,7 @@ def read(options: Options, plan: _Plan | None, file: File, span: files.Span = fi
     columns = excel.read_columns(file, options.sheet_name, options.skip_rows)
     if plan is None:
         plan = _merge(options, [{name: _describe(name, one) for name, one in columns.items()}], file.path, warn)
-    values = {plan.spellings.get(name, name): column.values for name, column in columns.items()}
+    values = {plan.spellings.get(name, name): column for name, column in columns.items()}
     if not values.keys() <= plan.types.keys():
         raise changed_error(file)
     if values:

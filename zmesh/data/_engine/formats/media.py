@@ -17,7 +17,7 @@ import numpy as np
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.block_builder import from_rows
 from zmesh.data._engine.formats.files import whole_file_pieces
-from zmesh.data._engine.formats.media_containers import is_truncated
+from zmesh.data._engine.formats.media_containers import is_truncated, split_recordings
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.task_context import warn
@@ -40,20 +40,31 @@ def _truncation_error(file: File) -> ValueError:
 
 def read_audio(file: File) -> Iterator[Table]:
     """Yield the row of an audio file."""
+    with file.open() as stream:
+        recordings = [_decode_recording(content, file) for content in split_recordings(stream.read())]
+    samples, rate = recordings[0]
+    if len({(len(part), part_rate) for part, part_rate in recordings}) > 1:
+        raise ValueError(f"{file.path} joins recordings with different sample rates or channels; split it first")
+    if len(recordings) > 1:
+        samples = np.concatenate([part for part, _ in recordings], axis=1)
+    yield from_rows([{"amplitude": samples, "sample_rate": rate}], "read_audio")
+
+
+def _decode_recording(content: bytes, file: File) -> tuple[Any, int]:
+    """Return the samples, of shape (channels, samples), and the sample rate."""
     import soundfile
 
-    with file.open() as stream:
-        content = stream.read()
     if is_truncated(io.BytesIO(content), len(content)):
         raise _truncation_error(file)
     try:
         with soundfile.SoundFile(io.BytesIO(content)) as sound:
-            is_estimate = sound.format == "MP3" and not _MP3_LENGTH.search(content)
+            is_estimate = sound.format == "MP3" and len(_MP3_LENGTH.findall(content)) != 1
             frames = sound.frames if sound.frames < UNKNOWN_FRAMES else 0
             samples, rate = sound.read(frames, dtype="float32", always_2d=True).T, sound.samplerate
             if samples.shape[1] < frames and not is_estimate:
                 raise _truncation_error(file)
-            may_continue = sound.format in ("MP3", "OGG") or not frames
+            is_chained = sound.format == "OGG" and content.count(b"OggS\0\2") > 1  # after a damaged page
+            may_continue = sound.format == "MP3" or is_chained or not frames
     except soundfile.LibsndfileError as error:
         raise ValueError(f"{file.path} cannot be read as audio: {error.error_string}") from None
     if may_continue and find_spec("av") is not None:
@@ -61,7 +72,7 @@ def read_audio(file: File) -> Iterator[Table]:
         samples, rate = _decode_if_longer(content, seconds, file) or (samples, rate)
     elif is_estimate or (not frames and len(content) > EMPTY_AUDIO_BYTES):
         warn("length", f"{file.path} does not record its length, so audio may be missing; install av to read all of it")
-    yield from_rows([{"amplitude": samples, "sample_rate": rate}], "read_audio")
+    return samples, rate
 
 
 def _decode_if_longer(content: bytes, seconds: float, file: File) -> tuple[Any, int] | None:

@@ -1,4 +1,4 @@
-"""Detects truncated audio and video files, which decoders accept as shorter recordings.
+"""Detects truncated and concatenated media files, which decoders accept as shorter recordings.
 
 A container is a sequence of records that declare their length. Each function here takes the first bytes of a record,
 and returns the distance to the next one. It returns 0 if that is unknown, as in a file that was written to a pipe, or
@@ -12,6 +12,7 @@ from typing import BinaryIO, Literal
 
 HEADER_BYTES = 282  # the longest is that of an Ogg page
 _ASF_HEADER, _ASF_DATA = b"\x30\x26\xb2\x75", b"\x36\x26\xb2\x75"
+_FLAC_START = re.compile(rb"fLaC[\0\x80]\0\0\x22")  # the signature and the header of the STREAMINFO block
 
 
 def _chunk(order: Literal["little", "big"], header: bytes) -> int:
@@ -100,3 +101,25 @@ def is_truncated(stream: BinaryIO, size: int) -> bool:
             break
         header = header_at(offset)
     return offset > size
+
+
+def split_recordings(content: bytes) -> list[bytes]:
+    """Return the audio files that were concatenated to give this content, such as the links of a chained Ogg stream."""
+    starts = [0]
+    if content.startswith(b"OggS"):
+        offset, follows_first_page = 0, True
+        while length := _ogg_page(header := content[offset : offset + HEADER_BYTES].ljust(HEADER_BYTES, b"\0")):
+            is_first_page = bool(header[5] & 2)
+            if is_first_page and not follows_first_page:  # consecutive first pages belong to simultaneous streams
+                starts.append(offset)
+            offset, follows_first_page = offset + length, is_first_page
+    elif content.startswith(b"fLaC"):
+        starts += [match.start() for match in _FLAC_START.finditer(content, 1)]
+    elif content.startswith((b"RIFF", b"RIFX", b"FORM")):
+        order: Literal["little", "big"] = "little" if content.startswith(b"RIFF") else "big"
+        while True:
+            end = starts[-1] + 8 + int.from_bytes(content[starts[-1] + 4 : starts[-1] + 8], order)
+            if (start := content.find(content[:4], end, end + 5)) < 0:  # a byte of padding may precede it
+                break
+            starts.append(start)
+    return [content[start:end] for start, end in zip(starts, [*starts[1:], len(content)], strict=True)]

@@ -1,7 +1,15 @@
-"""Reads Delta Lake and Iceberg tables, and writes Delta Lake tables, through their own libraries."""
+"""Reads Delta Lake and Iceberg tables, and writes Delta Lake tables, through their own libraries.
+
+A write must not undo the commits of other writers unnoticed. An append commits against the newest version, and is
+retried after a conflict. An overwrite commits against the version at the start of the call, so later commits are kept
+or are a conflict. If its dataset reads the same table, so are the commits of other processes since `read_delta`.
+"""
 
 import logging
+import os
+import re
 import struct
+import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -16,11 +24,17 @@ from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.arithmetic import is_number
 from zmesh.data._engine.formats.files import PIECES_PER_CPU
 from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.plan import Read
+from zmesh.data._engine.plan import Read, walk
 from zmesh.data._engine.schemas import common_type, conform
 from zmesh.exceptions import SchemaError
 
 FILES_PER_PIECE_MAX = 16
+APPEND_ATTEMPTS = 5
+# deltalake raises the same class for other failures, after which a commit may exist. A bare number counts its retries.
+_CONFLICT = re.compile(r"concurrent|changed since|already exists|transaction: \d+$", re.IGNORECASE)
+_MAINTENANCE = ("OPTIMIZE", "VACUUM", "SET TBLPROPERTIES", "ADD CONSTRAINT", "DROP CONSTRAINT")  # these change no rows
+_WRITER_KEY, _WRITER_ID = "zmeshWriter", uuid.uuid4().hex
+_last_read_versions: dict[tuple[str, str], int] = {}  # by `_table_key`
 _log = logging.getLogger("zmesh.data")
 _EPOCH = datetime(1970, 1, 1)
 _ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {type: converts a stored value}
@@ -80,19 +94,34 @@ def delta_source(
 ) -> tuple[Read, list[Any]]:
     """Return the source of one version of a Delta Lake table, and the values that identify it in cache keys."""
     import deltalake
-    from pyarrow.dataset import ParquetReadOptions, get_partition_keys
 
     table = deltalake.DeltaTable(path, version, storage_options)
-    schema = pa.schema(table.schema().to_arrow())
+    source = _delta_snapshot(table, path, storage_options, wanted)
+    if version is None:
+        _last_read_versions[_table_key(table)] = table.version()
+        vars(source)["delta_versions"] = {_table_key(table): table.version()}  # for `_check_commits_since_read`
+    else:  # overwriting a table with a chosen version is a deliberate rollback
+        _last_read_versions.pop(_table_key(table), None)
     # Copies of a table have the same ID, and a table that is rolled back repeats its version numbers.
-    identity = [table.metadata().id, table.version(), sorted(table.file_uris())]
+    return source, [table.metadata().id, table.version(), sorted(table.file_uris())]
+
+
+def _table_key(table: Any) -> tuple[str, str]:
+    return table.table_uri.rstrip("/").rpartition("@")[2], table.metadata().id  # without any credentials
+
+
+def _delta_snapshot(table: Any, path: str, storage_options: dict[str, str] | None, wanted: int | None) -> Read:
+    import deltalake
+    from pyarrow.dataset import ParquetReadOptions, get_partition_keys
+
+    schema = pa.schema(table.schema().to_arrow())
     try:
         reading = ParquetReadOptions(coerce_int96_timestamp_unit="us")  # the unit of Delta Lake, which has all years
         fragments = list(table.to_pyarrow_dataset(parquet_read_options=reading).get_fragments())
     except deltalake.exceptions.DeltaProtocolError:  # deletion vectors or renamed columns need deltalake's own engine
         table.scan()  # raises an error that names any feature which that lacks too
         arguments = path, table.version(), storage_options
-        return _source("read_delta", _scan_delta, [_DataFile(arguments)], schema, 1, is_ordered=False), identity
+        return _source("read_delta", _scan_delta, [_DataFile(arguments)], schema, 1, is_ordered=False)
     added = table.get_add_actions()
     lengths = dict(zip(added["path"].to_pylist(), added["num_records"].to_pylist(), strict=True)) if fragments else {}
     lengths |= {unquote(path): rows for path, rows in lengths.items() if unquote(path) not in lengths}
@@ -101,7 +130,7 @@ def delta_source(
         keys = get_partition_keys(fragment.partition_expression) if partitions else {}
         bounds = {name: (keys[name], keys[name]) for name in partitions if _is_bound(keys.get(name))}
         files.append(_DataFile(fragment, lengths.get(fragment.path), bounds))
-    return _source("read_delta", partial(_scan_fragments, schema), files, schema, wanted), identity
+    return _source("read_delta", partial(_scan_fragments, schema), files, schema, wanted)
 
 
 def _is_bound(value: Any) -> bool:
@@ -198,15 +227,91 @@ def write_delta(
     partition_by: Sequence[str] | None,
     storage_options: dict[str, str] | None,
 ) -> None:
-    """Write a dataset in one commit. Values are converted here, because deltalake would round them silently."""
+    """Write a dataset in one commit.
+
+    Raises:
+        deltalake.exceptions.CommitFailedError: Another writer has made a conflicting commit.
+    """
+    from deltalake import DeltaTable
+    from deltalake.exceptions import CommitFailedError
+
+    if mode == "append":
+        dataset = dataset.materialize()  # first, so that commits made while it executes are no conflict
+    for attempts_left in reversed(range(APPEND_ATTEMPTS if mode == "append" else 1)):
+        exists = DeltaTable.is_deltatable(path, storage_options)
+        if exists and mode == "error":
+            raise FileExistsError("the Delta table already exists; pass mode='append' or mode='overwrite'")
+        if exists and mode == "ignore":
+            return
+        target = DeltaTable(path, None, storage_options) if exists else None
+        warning = _check_commits_since_read(dataset, target) if exists and mode == "overwrite" else None
+        try:
+            _commit(dataset, target, path, mode, schema_mode, partition_by, storage_options)
+        except CommitFailedError as error:
+            if not _CONFLICT.search(reason := str(error).partition("\n")[0]):
+                raise
+            if not attempts_left:
+                raise CommitFailedError(
+                    f"another writer changed the Delta table during this write, so nothing was written; run it again "
+                    f"({reason})"
+                ) from None
+        else:
+            if warning:
+                _log.warning("%s", warning)
+            return
+
+
+def _writer_id() -> str:
+    """Return what marks the commits of this process."""
+    return f"{_WRITER_ID}-{os.getpid()}"
+
+
+def _check_commits_since_read(dataset: Any, table: Any) -> str | None:
+    """Return a warning if an overwrite will replace commits that were made after this process read the table.
+
+    Raises:
+        deltalake.exceptions.CommitFailedError: They are those of another process, and the dataset reads the table. The
+            plan of a materialized dataset does not show what it has read, so that gets the warning.
+    """
+    from deltalake.exceptions import CommitFailedError
+
+    key, latest = _table_key(table), table.version()
+    sources = (vars(node).get("delta_versions", {}) for node in walk(dataset._node))
+    read_versions = [versions[key] for versions in sources if key in versions]
+    last_read = _last_read_versions.pop(key, latest)
+    version = max(read_versions, default=last_read)
+    if version >= latest:
+        return None
+    history = list(table.history(latest - version))
+    commits = [commit for commit in history if not commit.get("operation", "").startswith(_MAINTENANCE)]
+    has_other_writer = len(history) < latest - version or any(
+        commit.get(_WRITER_KEY) != _writer_id() for commit in commits
+    )
+    if has_other_writer and read_versions:
+        raise CommitFailedError(
+            f"another writer has changed the Delta table since read_delta read version {version}. An overwrite would "
+            f"undo that, so nothing was written; call read_delta again, or pass it version={version} to roll back"
+        )
+    if has_other_writer or (commits and read_versions):
+        return (
+            f"the overwrite has replaced changes that were committed after read_delta read version {version} of the "
+            f"Delta table; version {latest} still has them"
+        )
+    return None
+
+
+def _commit(
+    dataset: Any,
+    target: Any,
+    path: str,
+    mode: str,
+    schema_mode: str,
+    partition_by: Sequence[str] | None,
+    storage_options: dict[str, str] | None,
+) -> None:
+    """Write to the open table `target`, or create one. Values are converted here, as deltalake would round them."""
     import deltalake
 
-    exists = deltalake.DeltaTable.is_deltatable(path, storage_options)
-    if exists and mode == "error":
-        raise FileExistsError("the Delta table already exists; pass mode='append' or mode='overwrite'")
-    if exists and mode == "ignore":
-        return
-    target = deltalake.DeltaTable(path, None, storage_options) if exists else None
     stored = pa.schema(target.schema().to_arrow() if target else [])
     partitions = partition_by or (target.metadata().partition_columns if target else [])
     replaces_schema = mode == "overwrite" and schema_mode == "merge"
@@ -241,8 +346,9 @@ def write_delta(
 
     options: dict[str, Any] = {"mode": mode, "partition_by": partition_by, "storage_options": storage_options}
     options["schema_mode"] = "overwrite" if replaces_schema else "merge" if schema_mode == "merge" else None
+    options["commit_properties"] = deltalake.CommitProperties({_WRITER_KEY: _writer_id()})
     try:
-        # With the version that was opened above, rows that others commit meanwhile are kept, or are a conflict.
+        # With the version that `target` has open, rows that others commit meanwhile are kept, or are a conflict.
         deltalake.write_deltalake(target or path, pa.RecordBatchReader.from_batches(schema, batches()), **options)
     except Exception:
         if errors:  # deltalake keeps only the text
@@ -315,10 +421,10 @@ def _appended_type(name: str, own: pa.DataType, stored: pa.DataType, *, merges: 
         )
     is_exact = pa.types.is_integer(own) or pa.types.is_decimal(own)
     is_checked = (is_exact and is_number(stored)) or (pa.types.is_floating(own) and pa.types.is_integer(stored))
-    merged = common_type(name, stored, own, ("the Delta table", "the dataset"))
-    if not is_checked and blocks.canonical_type(merged) != blocks.canonical_type(stored):
-        raise SchemaError(f"the column {name!r} is {own}, but {stored} in the Delta table; cast it first")
-    return stored
+    with suppress(SchemaError):
+        if blocks.canonical_type(common_type(name, stored, own)) == blocks.canonical_type(stored) or is_checked:
+            return stored
+    raise SchemaError(f"the column {name!r} is {own}, but {stored} in the Delta table; cast it first")
 
 
 def _delta_type(name: str, kind: pa.DataType) -> pa.DataType:
