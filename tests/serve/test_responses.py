@@ -62,6 +62,15 @@ def test_the_port_responds_before_an_application_runs(tmp_path):
     assert get("/")[0] == 404
 
 
+def test_replicas_that_can_never_fit_into_a_private_node_are_an_error():
+    large = serve.deployment(lambda: "ok", ray_actor_options={"num_cpus": 3})
+    for _ in range(2):  # as a new application, and as an update
+        with pytest.raises(RuntimeError, match="need 6 CPU, but this program's private node has 4"):
+            serve.run(large.options(num_replicas=2).bind())
+        serve.run(large.bind())
+    assert get("/") == (200, "ok")
+
+
 def test_a_failed_run_can_be_caught_outside_the_task_that_called_it():
     class Broken:
         def __init__(self):

@@ -35,6 +35,7 @@ _ABORT_TIMEOUT_S = 5.0  # a controller that does not reply within this time is a
 # then lasts equally long is reported.
 _OPEN_FILES_TIMEOUT_S = 5.0
 _OUTDATED_TIMEOUT_S = 10.0  # a replica that has not checked its files by then counts as outdated
+_RESOURCE_TOLERANCE = 0.01  # for the rounding of fractional amounts
 _STARTUP_OPTIONS = (  # options that a replica reads when it starts
     "ray_actor_options",
     "max_ongoing_requests",
@@ -91,9 +92,11 @@ def run_in_replicas(
     deployments = [(part.blob, part.refs, modules) for part, modules in zip(packed, preloads, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
     digest = _digest([part.comparable for part in packed], plans)
+    _require_capacity(options.values())
     if running is not None:
         level, reason = _why_replace(running, digest, options, prefix, source)
         if not reason:
+            _warn_if_too_large(plans)
             _wait_for_update(running["controller"].update.remote(options, prefix))
             return
         _log.log(
@@ -266,6 +269,28 @@ def _also_runtime_error(error: Exception) -> Exception:
     return error
 
 
+def _require_capacity(deployments: Collection[DeploymentOptions]) -> None:
+    """Raise ConfigError if the replicas do not fit together into a private node, which no host can join."""
+    if not internal.node_info().is_private or len(nodes := cluster.nodes()) > 1 or nodes[0]["NodeManagerPort"]:
+        return
+    available = nodes[0]["Resources"]
+    needed: dict[str, float] = {}  # {resource: amount}
+    for options in deployments:
+        scaling = options.autoscaling_config
+        count = options.first_replicas if scaling is None else scaling.min_replicas
+        for name, amount in options.resources.items():
+            if amount > available.get(name, 0):
+                return  # starting the replica raises TaskUnschedulableError
+            needed[name] = needed.get(name, 0) + amount * min(count, options.max_replicas_per_node or count)
+    for name, amount in needed.items():
+        if amount > available[name] + _RESOURCE_TOLERANCE:
+            text = (
+                f"the replicas need {amount:g} {name}, but this program's private node has {available[name]:g}. Lower "
+                "num_replicas or ray_actor_options, or give zmesh.init more resources"
+            )
+            raise _also_runtime_error(ConfigError(text))
+
+
 def _warn_if_too_large(plans: list[DeploymentPlan]) -> None:
     """Warn if the replicas do not fit into the mesh. This is not an error, because the mesh may grow."""
     needed: dict[str, float] = {}  # {resource: amount}
@@ -285,7 +310,11 @@ def _warn_if_too_large(plans: list[DeploymentPlan]) -> None:
         available = cluster.cluster_resources().get(name, 0)
         if available < amount:
             _log.warning(
-                "the replicas need %g %s, but the mesh has %g; waiting for more hosts", amount, name, available
+                "the replicas need %g %s, but the mesh has %g; waiting for more hosts, without a time limit. Add a "
+                "host, or press Ctrl-C and lower num_replicas or ray_actor_options",
+                amount,
+                name,
+                available,
             )
 
 

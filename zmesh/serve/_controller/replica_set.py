@@ -498,7 +498,9 @@ class ReplicaSet:
                 failures, health_error = 0, ""
             except Exception as error:  # if the replica has died, `_replace_on_death` cancels this task
                 failures += 1
-                health_error = f"check_health: {type(error).__name__}: {error}"
+                is_late = isinstance(error, TimeoutError) and not str(error)
+                cause = f"no reply within {self.options.health_check_timeout_s} s" if is_late else error
+                health_error = f"check_health: {type(error).__name__}: {cause}"
             if health_error != replica.health_error:
                 replica.health_error = health_error
                 self._changed()
