@@ -53,6 +53,9 @@ WAYS = {
     "module": (True, "functions", "app"),
     "module, ingress": (True, "functions", "serve.deployment(serve.ingress(app)()).bind()"),
     "module, methods": (True, "methods", "Api.bind()"),
+    "module, changed": (True, "functions", "setattr(app, 'title', 'changed') or app"),
+    "module, changed, ingress": (True, "functions", "setattr(app, 'title', 'changed') or serve.ingress(app)()"),
+    "module, wrapped": (True, "functions", "Block(app, set())"),
     "module, factory": (True, "factory", "serve.deployment(serve.ingress(create)()).bind()"),
     "script": (False, "functions", "app"),
     "script, methods": (False, "methods", "Api.bind()"),
@@ -65,9 +68,9 @@ class GeneratedApp(NamedTuple):
     requests: list[tuple[str, str]]  # (path, key)
 
 
-def generate(seed, in_module):
+def generate(seed, may_lock):
     rng = random.Random(seed)
-    lock = "threading.Lock()" if in_module and rng.random() < 0.3 else None
+    lock = "threading.Lock()" if may_lock and rng.random() < 0.3 else None
     setup = [f"app = FastAPI(lifespan=lifespan, dependencies={rng.choice(GUARDS[2:] + GUARDS[:1])})"]
     joins, prefixes, owners = [], {"app": ""}, {"app": "app"}
     for name in ("first", "second", "third"):

@@ -63,7 +63,7 @@ def served(tmp_path, monkeypatch):
         change(shop := importlib.import_module("module_shop"))
         blob, *_ = pack(plan_of(deployment_of(target(shop), options).bind(), "shop")[0])
         del sys.modules["module_shop"]
-        loaded, *_ = internal.deserialize(blob)
+        loaded, _, _ = internal.deserialize(blob)
         return getattr(loaded, INGRESS, loaded), importlib.import_module("module_shop")
 
     yield serve_module
@@ -79,11 +79,64 @@ def test_an_unchanged_app_is_imported_rather_than_copied(served, caplog, more, h
     assert not caplog.text
 
 
-@pytest.mark.parametrize("change", [*GUARDS, *VALUES])
-def test_a_changed_app_is_copied_with_a_warning(served, caplog, change):
+@pytest.mark.parametrize("change", [*GUARDS, "state", "route", "attribute"])
+def test_the_copy_of_a_changed_app_replaces_the_variables_of_its_module(served, caplog, change):
     app, shop = served(SOURCE, (GUARDS | VALUES)[change])
+    assert app is shop.app
+    assert any(depends.dependency is shop.keys for depends in app.routes[4].dependencies)
+    assert app.state.limit == (2 if change == "state" else 1)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("more", "options"),
+    [
+        ("", {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}}),
+        ("import os\napp.state.host = os.urandom(8)", {}),
+        ("import os\nkeys.valid.add(os.urandom(8))", {}),
+        ("services = {'keys': keys}", {}),
+        ("class Service:\n    valid = keys.valid", {}),
+        ("def check(keys=keys):\n    pass", {}),
+    ],
+)
+def test_variables_are_kept_with_a_warning_if_replacing_them_could_be_wrong(served, caplog, more, options):
+    app, shop = served(SOURCE + more, GUARDS["middleware"], **options)
     assert app is not shop.app
+    assert app.user_middleware
     assert "what functions change in module_shop.app, module_shop.keys" in caplog.text
+
+
+SETTINGS = """
+import dataclasses, os
+Settings = dataclasses.make_dataclass("Settings", ["mode"])
+RATE = 1
+CFG: dict = {"modes": {"a", "b"}}
+MODEL = None
+HOST = os.urandom(8)
+PORT = 0
+if True:
+    PORT = os.urandom(8)
+settings = Settings("dev")
+"""
+CHANGES = {
+    "RATE": lambda shop: setattr(shop, "RATE", 5),
+    "CFG": lambda shop: shop.CFG["modes"].add("c"),
+    "MODEL": lambda shop: setattr(shop, "MODEL", object()),
+    "settings": lambda shop: setattr(shop.settings, "mode", "prod"),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+@pytest.mark.parametrize("target", ["app", "revoke"])
+def test_a_variable_that_the_driver_has_changed_gets_a_warning(served, caplog, name, target):
+    served(SOURCE + SETTINGS, CHANGES[name], lambda shop: getattr(shop, target))
+    assert f"value of module_shop.{name}. " in caplog.text
+
+
+def test_a_replica_of_an_earlier_release_loads_the_copy(served, monkeypatch):
+    monkeypatch.delattr("zmesh.serve._deploy.choose_app")
+    app, shop = served(SOURCE, VALUES["state"])
+    assert (app.state.limit, shop.app.state.limit) == (2, 1)
 
 
 @pytest.mark.parametrize("more", [LOCK, CLASS])
@@ -101,9 +154,10 @@ def test_other_changes_that_replicas_would_lack_get_a_warning(served, caplog, ch
     assert "as its module defines it" in caplog.text
 
 
-def test_wrapping_an_imported_app_in_the_driver_gets_a_warning(served, caplog):
-    served(SOURCE, target=lambda shop: shop.GZipMiddleware(shop.app))
-    assert "what functions change in module_shop.app, module_shop.keys" in caplog.text
+def test_an_app_that_the_driver_has_wrapped_replaces_that_of_its_module(served, caplog):
+    wrapper, shop = served(SOURCE, target=lambda shop: shop.GZipMiddleware(shop.app))
+    assert wrapper.app is shop.app
+    assert not caplog.text
 
 
 @pytest.mark.parametrize("where", ["override", "attribute", "closure"])

@@ -58,5 +58,5 @@ def is_user_module(name: str) -> bool:
         path.endswith(".py")
         and os.path.isfile(path)
         and not path.startswith(libraries)
-        and not name.startswith("zmesh.")
+        and name.partition(".")[0] != "zmesh"
     )

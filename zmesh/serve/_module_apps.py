@@ -2,14 +2,20 @@
 
 A copy has its own state, middleware arguments and dependency objects, while the module's functions keep using the
 originals. But only a copy has what the driver changed after the import. So the driver sends an outline of the app along
-with its usual pickle, and the replica serves the module's app if that has the same outline. Otherwise it serves the
-copy, with a warning if functions use the originals. There is no copy if the app is unpicklable, or belongs to a class
-that the replica imports. In that case a difference is logged as a warning. It is an error if the module's app lacks a
-*guard*: a middleware, dependency or dependency override, any of which may enforce access control.
+with its usual pickle, and the replica serves the module's app if that has the same outline.
+
+Otherwise it serves the copy, and assigns the copied objects to the module variables that hold their originals, so that
+functions use them too. It warns instead where that could be wrong: if other objects hold an original, or if the two may
+differ because of the replica's host or runtime environment.
+
+There is no copy if the app is unpicklable, or belongs to a class that the replica imports. In that case a difference is
+logged as a warning. It is an error if the module's app lacks a *guard*: a middleware, dependency or dependency
+override, any of which may enforce access control.
 """
 
 import contextlib
 import enum
+import gc
 import importlib
 import inspect
 import logging
@@ -18,16 +24,26 @@ import sys
 import threading
 import types
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._base.fingerprints import Fingerprinter, qualified_name
 from zmesh._base.pickling import Call
 from zmesh.exceptions import ConfigError, SerializationError
-from zmesh.serve._importer import is_user_module
+from zmesh.serve._module_variables import (
+    Summaries,
+    importable_modules,
+    literal_targets,
+    summarize_variables,
+    user_modules,
+    warn_of_changes,
+)
 from zmesh.serve._nested_apps import app_classes, is_router, nested_apps
 from zmesh.serve.deployment import INGRESS, DeploymentPlan, is_asgi
+
+SEARCH_DEPTH_MAX = 4  # references followed from a module variable, to find the parts of an app that it holds
+SEARCH_WIDTH_MAX = 1000  # references followed from one object
 
 _log = logging.getLogger("zmesh.serve")
 _pickling = threading.RLock()  # held while a class may have a placeholder for its app
@@ -37,6 +53,7 @@ _NEVER_COPIED = (type, types.FunctionType, types.ModuleType, tuple, frozenset, b
 
 Outline = tuple[tuple[str, str], ...]  # (description, fingerprint) of each part of an app
 Arguments = tuple[Any, tuple[Any, ...], dict[str, Any]]  # a deployment's target, args and kwargs
+Variables = dict[tuple[str, str], Any]  # {(module, variable): its value}
 
 
 class _Origin(NamedTuple):
@@ -46,6 +63,7 @@ class _Origin(NamedTuple):
     outline: Outline
     shared: tuple[str, ...]  # module globals whose objects a copy of the app would duplicate
     has_runtime_env: bool  # if so, a replica's import may differ on purpose
+    summaries: Summaries
 
 
 class PackedDeployment(NamedTuple):
@@ -58,28 +76,43 @@ class PackedDeployment(NamedTuple):
 
 def pack(plan: DeploymentPlan) -> PackedDeployment:
     """Serialize a deployment's target and arguments."""
+    name = plan.options.name
+    names: tuple[tuple[str, str], ...] = ()
+    shared: Variables = {}
+    outline: Outline = ()
     with _pickling:
-        app, name = _app_of(plan.target), plan.options.name
+        app = _app_of(plan.target)
         if app is None:
             blob, refs = _serialize(plan)
-            return PackedDeployment(blob, refs, internal.comparable(blob))
-        names, fingerprint = _variables_holding(app), Fingerprinter(app_classes())
-        try:
-            blob, refs = _serialize(plan)
-        except SerializationError:
-            if not names:
-                raise
-            blob, refs = _serialize_by_reference(plan, *names[0])
-        outline = _outline(app, fingerprint)
-    shared, comparable = _shared_variables(fingerprint.visited), internal.comparable(blob)
-    if not names:
-        _warn_shared(f"the app of {name}", "it is not a variable of an importable module", shared)
+        else:
+            names, fingerprint = _variables_holding(app), Fingerprinter(app_classes())
+            outline = _outline(app, fingerprint)
+            states = [nested.state for nested in nested_apps(app) if not is_router(nested)]
+            parts = fingerprint.visited | {id(state): state for state in states}
+            shared = _shared_variables(parts)
+            try:
+                blob, refs = _serialize_with(plan, _variables_to_assign(plan.target, shared, parts))
+            except SerializationError:
+                if not names:
+                    raise
+                blob, refs = _serialize_by_reference(plan, *names[0])
+    summaries, comparable = summarize_variables(), internal.comparable(blob)
+    if app is None and not summaries:
         return PackedDeployment(blob, refs, comparable)
-    origin = names, outline, shared, bool(plan.options.ray_actor_options.get("runtime_env"))
+    has_runtime_env = bool(plan.options.ray_actor_options.get("runtime_env"))
+    origin = names, outline, tuple(map(".".join, shared)), has_runtime_env, summaries
     # Earlier releases lack `choose_app`, so they call `{}.get`, which returns the arguments unchanged.
     choose = Call(getattr, Call(importlib.import_module, "zmesh.serve._deploy"), "choose_app", {}.get)
     chosen = Call(operator.call, choose, origin, Call(internal.deserialize, blob))
-    return PackedDeployment(internal.serialize(chosen, name)[0], refs, comparable)
+    return PackedDeployment(internal.serialize(Call(operator.getitem, chosen, slice(3)), name)[0], refs, comparable)
+
+
+def _serialize_with(plan: DeploymentPlan, variables: Variables) -> tuple[bytes, list[Any]]:
+    """Serialize a deployment with the variables, if possible. In one pickle, they remain parts of its app."""
+    if variables:
+        with contextlib.suppress(SerializationError):
+            return internal.serialize((plan.target, plan.args, plan.kwargs, variables), plan.options.name)
+    return _serialize(plan)
 
 
 def _serialize(plan: DeploymentPlan) -> tuple[bytes, list[Any]]:
@@ -115,32 +148,65 @@ def _serialize_by_reference(plan: DeploymentPlan, module: str, variable: str) ->
         setattr(owner, INGRESS, app)
 
 
-def _importable_modules() -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the name and variables of each module that a replica can import without running the program again."""
-    for name, module in sys.modules.copy().items():
-        if type(module) is types.ModuleType and name == vars(module).get("__name__") != "__main__":
-            is_running = getattr(vars(module).get("__spec__"), "_initializing", False)
-            if not is_running and not internal.is_pickled_by_value(module):
-                yield name, vars(module).copy()
-
-
 def _variables_holding(app: Any) -> tuple[tuple[str, str], ...]:
     return tuple(
-        (module, name) for module, values in _importable_modules() for name, value in values.items() if value is app
+        (module, name) for module, values in importable_modules() for name, value in values.items() if value is app
     )
 
 
-def _shared_variables(parts: dict[int, Any]) -> tuple[str, ...]:
+def _shared_variables(parts: dict[int, Any]) -> Variables:
     """Return the variables of the user's modules that hold one of these objects, and that their functions use."""
-    modules = [(module, values) for module, values in _importable_modules() if is_user_module(module)]
-    shared = [
-        (module, name)
+    modules = user_modules()
+    shared = {
+        (module, name): value
         for module, values in modules
         for name, value in values.items()
         if id(value) in parts and not issubclass(type(value), _NEVER_COPIED)
-    ]
+    }
     used = {name for module, values in modules if shared for name in _names_used(module, values)}
-    return tuple(f"{module}.{name}" for module, name in shared if name in used)
+    return {(module, name): value for (module, name), value in shared.items() if name in used}
+
+
+def _variables_to_assign(target: Any, shared: Variables, parts: dict[int, Any]) -> Variables:
+    """Return the shared variables, or none if there is no copy or other objects would keep using their originals."""
+    modules = dict(user_modules())
+    if not shared or (inspect.isclass(target) and target.__qualname__ in modules.get(target.__module__, ())):
+        return {}
+    held = {id(value): value for value in shared.values()}
+    held |= {key: value for key, value in _reachable(held.values(), {}).items() if type(value) in (dict, list, set)}
+    others = [
+        value
+        for values in modules.values()
+        for name, value in values.items()
+        if not name.startswith("__") and (id(value) not in parts or issubclass(type(value), _NEVER_COPIED))
+    ]
+    return shared if held.keys().isdisjoint(_reachable(others, modules)) else {}
+
+
+def _reachable(roots: Iterable[Any], modules: dict[str, Any]) -> dict[int, Any]:
+    """Return {id: object} of what the roots hold, other than through globals or the objects that make up an app.
+
+    Args:
+        modules: The modules whose classes are searched too.
+    """
+    found: dict[int, Any] = {}
+    for _ in range(SEARCH_DEPTH_MAX):
+        inner = {id(held): held for root in roots for held in _held_by(root, modules)[:SEARCH_WIDTH_MAX]}
+        roots = [held for key, held in inner.items() if key not in found]
+        found |= inner
+    return found
+
+
+def _held_by(value: Any, modules: dict[str, Any]) -> list[Any]:
+    kind = type(value)
+    if kind is types.FunctionType:
+        return [*gc.get_referents(*value.__closure__ or ()), value.__defaults__, value.__kwdefaults__]
+    if issubclass(kind, type):
+        return [*vars(value).values()] if value.__module__ in modules else []
+    is_part = str(kind.__module__).partition(".")[0] in ("fastapi", "starlette", "zmesh", "logging")
+    if is_part or issubclass(kind, (types.ModuleType, types.FrameType, *app_classes())):
+        return []
+    return gc.get_referents(value)
 
 
 def _names_used(module: str, values: dict[str, Any]) -> Iterator[str]:
@@ -189,13 +255,26 @@ def _router_parts(router: Any) -> Iterator[tuple[str, Any]]:
             dependants += dependant.dependencies
 
 
-def choose_app(sent: tuple[Any, ...], arguments: Arguments) -> Arguments:
+def choose_app(sent: tuple[Any, ...], loaded: tuple[Any, ...]) -> Arguments:
     """Return a deployment's target and arguments with the app to serve. A replica calls this by unpickling.
+
+    Args:
+        loaded: The target, args and kwargs, and then any variables to assign if the copy is served.
 
     Raises:
         ConfigError: The module's app lacks a guard that the driver's has, and there is no copy.
     """
-    origin, (target, args, kwargs) = _Origin(*sent), arguments
+    origin, (target, args, kwargs, *more) = _Origin(*sent), loaded
+    variables = more[0] if more else {}
+    if origin.names:
+        target = _choose_target(origin, target, variables)
+    elif origin.shared:
+        _serve_copy(origin, variables, "an app", "it is not a variable of an importable module")
+    warn_of_changes(origin.summaries, has_runtime_env=origin.has_runtime_env)
+    return target, args, kwargs
+
+
+def _choose_target(origin: _Origin, target: Any, variables: Variables) -> Any:
     received, imported = _app_of(target), None
     label = ".".join(origin.names[0])
     changed = missing = ["its import"]
@@ -211,25 +290,44 @@ def choose_app(sent: tuple[Any, ...], arguments: Arguments) -> Arguments:
     if changed:
         reason = f"it differs between the deploying program and a fresh import, in {[*missing, *changed][0]}"
         if received is not imported and (received is not None or imported is None):
-            _warn_shared(label, reason, origin.shared)
-            return arguments
+            _serve_copy(origin, variables, label, reason)
+            return target
         if (guards := [part for part in missing if part.startswith(_GUARDS)]) and not origin.has_runtime_env:
             raise ConfigError(
                 f"replicas import {label}, which then lacks {guards[0]}. Add that in the module, not after importing it"
             )
         _log.warning("serving %s as its module defines it, although %s", label, reason)
     if not inspect.isclass(target):
-        return imported, args, kwargs
+        return imported
     setattr(target, INGRESS, imported)
-    return arguments
+    return target
 
 
-def _warn_shared(app: str, reason: str, shared: tuple[str, ...]) -> None:
-    if shared:
+def _serve_copy(origin: _Origin, variables: Variables, app: str, reason: str) -> None:
+    """Assign the parts of a copied app to the variables that hold their originals, or else warn."""
+    loaded = {(module, name): copy for (module, name), copy in variables.items() if module in sys.modules}
+    if variables and not origin.has_runtime_env and not any(_may_depend_on_host(*key, loaded) for key in loaded):
+        for (module, name), copy in loaded.items():
+            setattr(sys.modules[module], name, copy)
+    elif origin.shared:
         _log.warning(
             "replicas serve a copy of %s, because %s. The copy does not see what functions change in %s, nor they its "
             "changes. Complete the app in its module, or pass serve.ingress a function that builds it",
             app,
             reason,
-            ", ".join(shared),
+            ", ".join(origin.shared),
         )
+
+
+def _may_depend_on_host(module: str, name: str, variables: Variables) -> bool:
+    """Return whether importing the module has computed a value, or an app's state, that differs from the copy."""
+    copy, namespace = variables[module, name], vars(sys.modules[module])
+    if name not in namespace:
+        return False
+    original, fingerprint = namespace[name], Fingerprinter(app_classes())
+    pairs = {name: (original, copy)}
+    if issubclass(type(copy), app_classes()) and not is_router(copy):
+        ours, theirs = (getattr(getattr(app, "state", None), "_state", {}) for app in (original, copy))
+        pairs = {f"{name}.state.{key}": (ours[key], theirs[key]) for key in ours.keys() & theirs.keys()}
+    differing = {target for target, (one, other) in pairs.items() if fingerprint(one) != fingerprint(other)}
+    return bool(differing and differing.difference(*map(literal_targets, {holder for holder, _ in variables})))
