@@ -4,10 +4,9 @@ import random
 
 import pytest
 
-from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, N, W, Worker
+from tests.core.roles.client_harness import CPU, NODE, W2, D, Driver, W, Worker
 from zmesh._core.records import Inputs, Siblings
 from zmesh._core.roles.task_leases import DRAIN_S
-from zmesh._core.tasks.batch_size import BATCH_DEPENDENTS_S
 from zmesh._core.tasks.queues import OVERTAKE_WINDOW
 from zmesh._wire import messages as m
 
@@ -24,21 +23,6 @@ def test_one_preempted_run_does_not_make_a_worker_send_the_next_results_alone():
     assert (len(first.results), len(second.results)) == (20, 20)
     assert first.timings == [(0, pytest.approx((19 * 0.00005 + 0.004) / 20))]
     assert second.timings == [(0, pytest.approx(0.00005))]
-
-
-@pytest.mark.parametrize(("seconds", "is_sent_at_once"), [(2 * BATCH_DEPENDENTS_S, True), (0.00001, False)])
-def test_a_dependent_task_waits_for_a_batch_only_if_it_is_very_short(seconds, is_sent_at_once):
-    driver = Driver()
-    parent = driver.submit(driver.core.new_spec(D, "parent", {"CPU": 1}))
-    driver.receive(W, m.Steal(1, {"CPU": 1}, 0.005))
-    driver.submit(driver.core.new_spec(D, "running", CPU))
-    driver.steal(N + b"worker3.")
-    driver.steal(W2)
-    driver.spec.peak_s = driver.spec.least_s = seconds
-    driver.core.victim.queues[driver.spec.shape_key].streak = 1000
-    driver.submit(inputs=Inputs([parent]))
-    driver.receive(W, m.Done([(parent.seq, 0, m.INLINE, b"r")], [], []))
-    assert bool(driver.take_sent(W2)) is is_sent_at_once
 
 
 @pytest.mark.parametrize("returnable", [True, False])
@@ -78,17 +62,6 @@ def test_queued_tasks_with_their_own_names_are_batched_by_the_latest_run_times(b
         (work,) = driver.take_sent(W)
     assert len(work.tasks) in sizes
     assert tasks[-1].status == m.PENDING
-
-
-@pytest.mark.parametrize("count", [40, 50, 60])
-def test_the_rest_of_a_rapid_stream_is_split_evenly_and_not_halved_for_each_worker(count):
-    driver = Driver()
-    driver.spec.peak_s = driver.spec.least_s = 0.00002
-    for _ in range(count):
-        driver.submit()
-    (queue,) = driver.core.victim.queues.values()
-    queue.streak, queue.request.workers = 1000, 2
-    assert [len(work.tasks) for peer in (W, W2) for work in driver.steal(peer)] == [count // 2] * 2
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -19,9 +19,6 @@ from zmesh._core.tasks.queues import TaskQueue, Thief
 LEASED_TASKS_MAX = 512
 MESSAGE_S = 0.0001  # the approximate time that this process spends on sending one batch and receiving its results
 BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
-# A task that needs another task's result is probably on the program's critical path. It waits to join a batch only if
-# it is shorter than this.
-BATCH_DEPENDENTS_S = 5 * MESSAGE_S
 # The minimum batch size is capped at the number of recent results (`TaskQueue.streak`) divided by this value. Batches
 # thus grow gradually, in case the next tasks turn out to be long.
 STREAK_SHARE = 4
@@ -38,12 +35,8 @@ def batch_limits(thief: Thief, head: Task) -> tuple[int, float]:
     # may attach.
     share = -(-queue.count // max(1, queue.request.workers, len(queue.thieves)))
     batch_min = _batch_min(queue, spec)
-    if batch_min > share and not is_rapid_stream(queue, head):
+    if batch_min > share and not _is_rapid_stream(queue, head):
         batch_min = min(batch_min, _quickest_batch(queue.count, spec))
-    elif batch_min > queue.count:
-        # Splitting the rest into smaller batches than the one that another worker is running would end no sooner.
-        other = queue.thieves.get(queue.last_batch, thief)
-        batch_min = max(_quickest_batch(queue.count, spec), 0 if other is thief else len(other.leased))
     # Send extra tasks to cover the round trip, unless the workers that are about to attach can take all the queued
     # tasks.
     if thief.round_trip_s and queue.count > queue.request.workers - len(queue.thieves):
@@ -53,12 +46,10 @@ def batch_limits(thief: Thief, head: Task) -> tuple[int, float]:
 
 def should_wait_for_batch(queue: TaskQueue, task: Task) -> bool:
     """Return whether a newly queued task should wait for more tasks, although a worker is idle."""
-    if task.spec.least_s > BATCH_DEPENDENTS_S and _is_dependent(task):
-        return False
     return queue.count < _batch_min(queue, task.spec)
 
 
-def is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
+def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
     """Return whether more calls like this task are likely to follow, and are so short that they need batching.
 
     Without batching, this process could not send such calls fast enough to keep all workers busy.

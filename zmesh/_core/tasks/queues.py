@@ -171,11 +171,8 @@ class Request:
         "head",
         "head_s",
         "hosts",
-        "is_bursty",
-        "is_nested",
         "peak",
         "priority",
-        "released_s",
         "report_timer",
         "review_timer",
         "sent_s",
@@ -194,10 +191,6 @@ class Request:
         self.workers_max = 1 << 30  # the same for the whole mesh; unlimited until known
         self.totals: list[Shape] | None = None  # the member resources from which those two were computed
         self.peak = 0  # the largest number of workers needed at once since `review_timer` was set
-        # Whether the queued tasks were submitted by other tasks. Parent and child tasks may then compete for workers.
-        self.is_nested = False
-        self.released_s = -inf  # when idle workers were last released without the usual delay
-        self.is_bursty = False  # whether the queue needed workers again right after that
         self.review_timer = self.report_timer = 0
         self.head = 0  # seq of the task that was first in line when `report_timer` last fired; 0 if none
         self.head_s = 0.0  # when that task was first seen at the front of the queue
@@ -221,7 +214,6 @@ class TaskQueue:
         "is_hidden",
         "is_infeasible",
         "key",
-        "last_batch",
         "last_host",
         "may_prefetch",
         "request",
@@ -270,7 +262,6 @@ class TaskQueue:
         # reset when the queue is empty and all workers are idle, and also when a worker returns unstarted tasks.
         self.streak = 0
         self.gathering = False  # whether a timer is set to send the queued tasks as one batch
-        self.last_batch: PeerID = b""  # the worker that was last sent several tasks at once
         # When the first unbatched task was sent; used to estimate the run time until the first result arrives.
         self.first_s: float | None = None
 

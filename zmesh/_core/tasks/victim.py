@@ -18,7 +18,7 @@ from zmesh._core.records import LEASED, Entry, Siblings, Spec, Task
 from zmesh._core.scheduling.labels import label_text
 from zmesh._core.shapes import ShapeKey, amount_text, group_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, Batch
-from zmesh._core.tasks.batch_size import RUN_MIN_S, batch_limits, is_rapid_stream, should_wait_for_batch
+from zmesh._core.tasks.batch_size import RUN_MIN_S, batch_limits, should_wait_for_batch
 from zmesh._core.tasks.placement import Placement
 from zmesh._core.tasks.queues import (
     ALONE,
@@ -41,7 +41,6 @@ from zmesh._wire.messages import Done, Shape, Work
 
 # The user is warned when this many tasks are blocked, and this many for each one that the mesh can run at once.
 BLOCKED_WARNING_MIN, BLOCKED_WARNING_RATIO = 64, 8
-HOLD_S = 0.005  # the longest that tasks are held back from an idle worker in order to form a larger batch
 ROUND_TRIP_MAX_S = 0.25  # a longer round trip is more likely due to a stalled process than to the network
 # Each time a worker reports results, a function's estimated minimum run time may grow by at most LEAST_GROWTH, and its
 # peak run time is multiplied by PEAK_DECAY. One unusually long run thus stops counting after about a dozen reports.
@@ -170,20 +169,8 @@ class Victim:
             return False
         if not queue.gathering:
             queue.gathering = True
-            self._timers.set(now, lambda then: self._hold(queue, then))
+            self._timers.set(now, lambda then: self._send_gathered(queue, then))
         return True
-
-    def _hold(self, queue: TaskQueue, now: float) -> None:
-        """Delay the queued tasks while the previous batch is still running, as in Nagle's algorithm.
-
-        When the worker that is running the previous batch reports results, it receives the delayed tasks. After HOLD_S
-        seconds, the tasks are sent to any idle worker.
-        """
-        thief = queue.thieves.get(queue.last_batch)
-        if thief is not None and len(thief.leased) > 1 and queue.count and is_rapid_stream(queue, queue.head()):
-            self._timers.set(now + HOLD_S, lambda then: self._send_gathered(queue, then))
-        else:
-            self._send_gathered(queue, now)
 
     def _send_gathered(self, queue: TaskQueue, now: float) -> None:
         queue.gathering = False
@@ -485,8 +472,6 @@ class Victim:
                 break
         if tasks:
             thief.enter(state)
-            if len(tasks) > 1:
-                queue.last_batch = thief.peer
             if was_idle and thief.is_remote:
                 thief.sent_s = now
             self._effects.append(Send(thief.peer, Work(batch.specs, tasks, kept, self.placement.transfers.small_bytes)))

@@ -1,12 +1,11 @@
 """Derives a client's requests for workers from its task queues, and sends them to the node.
 
 A request rises at once, but falls only after a delay, so that a loop of single calls sends nothing. Idle workers are
-released at once if other work may need them.
+released at once if tasks of another shape wait for one.
 """
 
 from collections.abc import Callable, Iterable
 from itertools import chain, islice
-from math import inf
 
 from zmesh._core.effects import Effect, Send
 from zmesh._core.records import QUEUED, Creation, Task
@@ -26,9 +25,6 @@ QUEUE_REPORT_INTERVAL_S = 1.0  # seconds between reports to the node of how many
 # function's peak run time if that is longer. Only a wait beyond that is reported to the node as a stall.
 RUN_EXPECTED_S = 60.0
 ACTORS_COUNTED_MAX = 1000  # how many queued tasks are examined when counting pending actors
-# Some queues release their idle workers without waiting for DEMAND_WINDOW_S. If such a queue needs workers again within
-# this many seconds, it goes back to waiting, because each release costs messages.
-BURST_S = 0.01
 UNCOUNTED_WORKERS_MAX = 64  # the most workers to request if no resource limits their number
 
 
@@ -106,7 +102,6 @@ class WorkerDemand:
         reported = request.workers
         more = wanted > reported and (reported < 8 or wanted >= min(reported + reported // 2, request.workers_max))
         if more or head.depth > request.depth or head.spec.priority > request.priority:
-            request.is_bursty, request.is_nested = now - request.released_s < BURST_S, head.depth > 0
             self.send(queue, wanted, now)
         self.schedule_review(queue, now)
 
@@ -165,9 +160,9 @@ class WorkerDemand:
 
     def worker_idle(self, thief: Thief, now: float) -> None:
         """Handle a worker that has no tasks while its queue is empty."""
-        queue, others_wait = thief.queue, bool(self.waiting.ranks)
-        if (others_wait or queue.blocked or queue.request.is_nested) and not queue.request.is_bursty:
-            self._release(queue, now, thief if others_wait and thief.is_returnable else None)
+        queue = thief.queue
+        if self.waiting.ranks:
+            self._release(queue, now, thief if thief.is_returnable else None)
         elif queue.request.workers:
             self._lingering[queue.key] = queue
 
@@ -190,7 +185,6 @@ class WorkerDemand:
         """Release the idle workers to the node now, because the next tasks probably need other resources."""
         for queue in self._lingering.values():
             self._release(queue, now)
-            queue.request.is_bursty, queue.request.released_s = False, -inf
         self._lingering.clear()
 
     def _release(self, queue: TaskQueue, now: float, returned: Thief | None = None) -> None:
@@ -203,7 +197,7 @@ class WorkerDemand:
         """
         wanted = _wanted(queue)
         if wanted < queue.request.workers:
-            queue.request.peak, queue.request.released_s = wanted, now
+            queue.request.peak = wanted
             demand = self.send(queue, wanted, now)
             if returned is not None and returned.state is not CLOSING:
                 demand.returned = [(returned.peer, returned.epoch)]
