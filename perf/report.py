@@ -21,7 +21,7 @@ from pathlib import Path
 
 import psutil
 
-from perf.support.table import LEAD, OURS, ROUNDS_MIN, markdown, with_spread
+from perf.support.table import LEAD, NUMBER, OURS, ROUNDS_MIN, lead, markdown, with_spread
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/performance.md"
@@ -31,7 +31,6 @@ OUTPUTS = ROOT / "build/benchmarks"
 BENCHMARK = re.compile(r"^```console\n(?P<commands>(?:\$ .*\n)+)```\n(?:\n(?:\|.*\n)+)?", re.MULTILINE)
 SECTION = re.compile(r"^### (?P<title>.*)\n(?:\nMeasured on (?:.+\n)+)?(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)
 ROUNDS = re.compile(r"(?:(?<=--rounds )|(?<=--seeds ))\d+")
-NUMBER = re.compile(r"(-?\d[\d,]*(?:\.\d+)?)(x?)(?: ±\d+%)?")
 ISOLATED = ["unshare", "--net", "sh", "-c", 'ip link set lo up && eval "$0"']
 PACKAGES = ("zmesh", "ray", "distributed", "joblib", "polars", "duckdb", "optuna", "torch", "uvicorn")
 QUIET_PERCENT, QUIET_WAIT_S = 10, 60
@@ -102,10 +101,20 @@ def combine(cells: list[str]) -> str:
     return with_spread([float(match[1].replace(",", "")) for match in numbers], numbers[0][2])
 
 
+def combine_rows(rows: tuple[Row, ...]) -> Row:
+    """Return one row for those of several runs. Its peers are the columns that gave the lead in any of them."""
+    combined = {column: combine([row[column] for row in rows]) for column in rows[0]}
+    if len(rows) > 1 and combined.get(LEAD):
+        others = [column for column in combined if column not in ("", OURS, LEAD)]
+        peers = [name for name in others if any(lead(row[""], row[OURS], [row[name]]) == row[LEAD] for row in rows)]
+        combined[LEAD] = lead(combined[""], combined[OURS], [combined[name] for name in peers])
+    return combined
+
+
 def rows_of(command: str, resume: bool) -> list[Row]:
     """Run a benchmark. One that has no rounds of its own is repeated."""
     runs = [parse(output_of(command, resume, number)) for number in range(1 if ROUNDS.search(command) else ROUNDS_MIN)]
-    return [{column: combine([row[column] for row in rows]) for column in rows[0]} for rows in zip(*runs, strict=True)]
+    return [combine_rows(rows) for rows in zip(*runs, strict=True)]
 
 
 def measured(page: str, titles: list[str], description: str, resume: bool) -> str:

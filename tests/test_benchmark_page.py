@@ -16,6 +16,18 @@ def test_the_lead_is_over_the_best_peer_and_follows_the_unit(capsys):
     ]
 
 
+def test_the_lead_is_the_ratio_of_the_medians_and_a_tie_within_their_spreads(capsys):
+    times = [(10, 30, 1), (12, 11, 1), (20, 13, 1)]
+    rounds = [{"zmesh": {"t, s": ours}, "peer": {"t, s": peer}, "wire": {"t, s": wire}} for ours, peer, wire in times]
+    print_table(rounds, ["wire"])
+    (together,) = report.parse(capsys.readouterr().out)
+    assert together["Lead"] == "1.08x, a tie"
+    for one in rounds:
+        print_table([one], ["wire"])
+        print()
+    assert report.combine_rows(tuple(report.parse(capsys.readouterr().out))) == together
+
+
 def test_the_readme_has_the_figures_of_the_page():
     assert report.headlines(report.PAGE.read_text()) in report.README.read_text()
 

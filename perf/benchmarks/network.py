@@ -102,8 +102,7 @@ def print_tables(rounds: list[dict[str, dict[str, Figures]]]) -> None:
             rows.append([SUMMARY, "", *cells, "", "", ""])
             continue
         _, *megabytes = map(statistics.median, zip(*(one["zmesh"][name] for one in rounds), strict=True))
-        ratio = lead(seconds, name, peers)
-        cells += [*(f"{one:.1f}" for one in megabytes), f"{format_number(ratio)}x" if ratio else ""]
+        cells += [*(f"{one:.1f}" for one in megabytes), lead(name, cells[0], cells[1:])]
         title = name.replace("_", " ").capitalize().replace(" mb", " MB")
         rows.append([f"{title}, s", format_number(PROGRAMS[name][1]), *cells])
     print(markdown(rows))

@@ -355,9 +355,8 @@ def main() -> None:
     for name in rounds[0][OURS]:
         columns = {engine: [one[engine][name] for one in rounds] for engine in engines}
         reasons = {engine: one for engine, values in columns.items() for one in values if isinstance(one, str)}
-        ratio = None if OURS in reasons else lead(rounds, name, {*engines[1:]} - {*reasons})
         cells = [reasons[engine] if engine in reasons else with_spread(values) for engine, values in columns.items()]
-        rows.append([f"Scale {args.scale:g}, {name}, s", *cells, f"{format_number(ratio)}x" if ratio else ""])
+        rows.append([f"Scale {args.scale:g}, {name}, s", *cells, lead(name, cells[0], cells[1:])])
     print(markdown(rows))
     if any(isinstance(outcome, str) for one in rounds for outcome in one[OURS].values()):
         raise SystemExit("zmesh did not return the rows of DuckDB in time")

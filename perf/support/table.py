@@ -1,10 +1,12 @@
 """The Markdown table that comparisons print: a row for each measure, and a column for each library."""
 
 import math
+import re
 import statistics
 from collections.abc import Collection, Sequence
 
-OURS, LEAD = "zmesh", "Lead"
+OURS, LEAD, TIE = "zmesh", "Lead", ", a tie"
+NUMBER = re.compile(r"(-?\d[\d,]*(?:\.\d+)?)(x?)(?: ±(\d+)%)?")
 ROUNDS_MIN = 3
 Round = dict[str, dict[str, float]]  # {library: {measure: value}}; a library may lack some measures
 
@@ -27,14 +29,21 @@ def with_spread(values: Sequence[float], suffix: str = "") -> str:
     return format_number(median) + suffix + (f" ±{spread}%" if spread else "")
 
 
-def lead(rounds: Sequence[Round], measure: str, peers: Collection[str]) -> float | None:
-    """Return how many times better zmesh is than the best peer, as the median of the ratios within each round."""
-    leads = []
-    for peer in peers:
-        pairs = [(one[OURS].get(measure), one.get(peer, {}).get(measure)) for one in rounds]
-        ratios = [ours / theirs if is_rate(measure) else theirs / ours for ours, theirs in pairs if ours and theirs]
-        leads += [statistics.median(ratios)] if ratios else []
-    return min(leads, default=None)
+def _figure(cell: str) -> tuple[float, float] | None:
+    """Return the median in a cell and its absolute spread, or None if the cell has no positive number."""
+    match = NUMBER.fullmatch(cell)
+    median = float(match[1].replace(",", "")) if match else 0.0
+    return (median, median * int(match[3] or 0) / 100) if match and median > 0 else None
+
+
+def lead(measure: str, ours: str, peers: Collection[str]) -> str:
+    """Return how many times better the cell of zmesh is than the best of the peers' cells, and whether that is a tie."""
+    figures = [figure for figure in map(_figure, peers) if figure is not None]
+    if not figures or (own := _figure(ours)) is None:
+        return ""
+    (median, spread), (best, its_spread) = own, max(figures) if is_rate(measure) else min(figures)
+    ratio = median / best if is_rate(measure) else best / median
+    return f"{format_number(ratio)}x" + (TIE if abs(median - best) <= spread + its_spread else "")
 
 
 def markdown(rows: Sequence[Sequence[str]]) -> str:
@@ -50,9 +59,8 @@ def print_table(rounds: Sequence[Round], references: Collection[str] = ()) -> No
     rows = [["", *names, LEAD]]
     for measure in dict.fromkeys(measure for one in rounds for measure in one[OURS]):
         columns = [[one[name][measure] for one in rounds if measure in one.get(name, {})] for name in names]
-        ratio = lead(rounds, measure, peers)
-        cells = [with_spread(values) if values else "" for values in columns]
-        rows.append([measure, *cells, "" if ratio is None else f"{format_number(ratio)}x"])
+        cells = {name: with_spread(values) if values else "" for name, values in zip(names, columns, strict=True)}
+        rows.append([measure, *cells.values(), lead(measure, cells[OURS], [cells[name] for name in peers])])
     print(markdown(rows), flush=True)
 
 
