@@ -37,7 +37,7 @@ def _figure(cell: str) -> tuple[float, float] | None:
 
 
 def lead(measure: str, ours: str, peers: Collection[str]) -> str:
-    """Return how many times better the cell of zmesh is than the best of the peers' cells, and whether that is a tie."""
+    """Return how many times better our cell is than the best of the peers' cells, and whether that is a tie."""
     figures = [figure for figure in map(_figure, peers) if figure is not None]
     if not figures or (own := _figure(ours)) is None:
         return ""
