@@ -97,8 +97,9 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._limit = max_workers or INT32_MAX
         self._max_workers = max_workers or max(1, int(sum(self._cpus.values())))  # libraries read this name
         self._initializer, self._initargs, self._max_tasks_per_child = initializer, initargs, max_tasks_per_child  # type: ignore[assignment]
-        self._processes, self._pending_work_items, self._work_ids = {}, {}, queue.Queue()  # type: ignore[assignment]
-        self._shutdown_lock, self._idle_worker_semaphore = Lock(), Semaphore(0)
+        # Only libraries read these, and a subclass may have properties of the same names.
+        vars(self).update(_processes={}, _pending_work_items={}, _work_ids=queue.Queue())
+        vars(self).update(_shutdown_lock=Lock(), _idle_worker_semaphore=Semaphore(0))
         self._destination = by_value.Pool()
         with by_value.for_pool(self._destination, is_initializer=True):
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
@@ -107,8 +108,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._placement = Placement(options or {})
         # It starts threads when they are needed, and lets them finish their work before the program ends.
         self._threads = futures.ThreadPoolExecutor(self._limit, "zmesh-executor")
-        self._lock = GuardedRLock()
-        self._finished = Event()  # set when the last thread finishes after `shutdown`
+        self._dispatch_lock = GuardedRLock()
+        self._threads_finished = Event()  # set when the last thread finishes after `shutdown`
         self._sending = Lock()  # held by the thread that sends calls: threads that take turns are faster
         self._calls: deque[Call] = deque()  # submitted, not sent
         self._idle: list[WorkerProxy] = []
@@ -142,7 +143,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return self._capturer.capture(function)
 
     def _add(self, call: Call) -> None:
-        with self._lock:
+        with self._dispatch_lock:
             if self._broken:
                 raise standard.BrokenProcessPool(self._broken)
             if self._closed:
@@ -160,7 +161,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     def _backlogs(self) -> list[internal.Backlog] | None:
         """Start workers on hosts that have joined, and return the calls that more hosts would run."""
-        with self._lock:
+        with self._dispatch_lock:
             if not self._calls:
                 self._is_watched = False
                 return None
@@ -254,12 +255,12 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             wait: Block until then.
             cancel_futures: Cancel the calls that have not started.
         """
-        with self._lock:
+        with self._dispatch_lock:
             self._closed = True
             self._idle.clear()
             self._capturer.clear()
             if not self._busy:
-                self._finished.set()
+                self._threads_finished.set()
             dropped = [call for call in self._calls if not call.is_running] if cancel_futures else []
             if cancel_futures:
                 self._calls = deque(call for call in self._calls if call.is_running)
@@ -267,7 +268,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             call.future.cancel()
             call.begin()  # notifies the threads that wait for it
         if wait:
-            self._finished.wait()
+            self._threads_finished.wait()
         if wait or not self._busy:
             self._threads.shutdown(wait=wait)
 
@@ -283,7 +284,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         Running calls raise BrokenProcessPool, and all others are cancelled.
         """
         self.shutdown(wait=False, cancel_futures=True)
-        with self._lock:
+        with self._dispatch_lock:
             self._killed = True
             active = list(self._active)
         for worker in active:
@@ -298,7 +299,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         worker: WorkerProxy | None = None
         while True:
             cpus = self._await_cpus() if worker is None and not self._idle else {}
-            with self._lock:
+            with self._dispatch_lock:
                 if worker is None:
                     worker = self._idle.pop() if self._idle else self._new_worker(cpus)
                     self._active.append(worker)
@@ -311,7 +312,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             is_alive = self._run_batch(worker, calls)
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
-                with self._lock:
+                with self._dispatch_lock:
                     self._active.remove(worker)
                 worker = None  # the actor exits when its handle is deleted
 
@@ -325,7 +326,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         return {}
 
     def _has_calls(self) -> bool:
-        with self._lock:
+        with self._dispatch_lock:
             return not all(call.future.cancelled() for call in self._calls)
 
     def _new_worker(self, cpus: dict[str, float]) -> WorkerProxy:
@@ -349,7 +350,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         if worker.started and worker.batch_size and not self._closed:
             self._idle.append(worker)
         if self._closed and not self._busy:
-            self._finished.set()
+            self._threads_finished.set()
             self._threads.shutdown(wait=False)
 
     def _run_batch(self, worker: WorkerProxy, calls: list[Call]) -> bool:
@@ -439,7 +440,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     def _requeue(self, call: Call) -> None:
         """Put a call that has not started back at the front of the queue."""
-        with self._lock:
+        with self._dispatch_lock:
             self._calls.appendleft(call)
             with contextlib.suppress(RuntimeError):  # the program ends: the threads that still run will do it
                 self._add_thread()
@@ -448,7 +449,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Fail a call whose worker has died. If no worker can start, fail all calls."""
         calls = [call]
         if getattr(error, "actor_init_failed", False):
-            with self._lock:
+            with self._dispatch_lock:
                 self._broken = f"the initializer failed: {error}"
                 calls += self._calls
                 self._calls.clear()
