@@ -147,7 +147,7 @@ def test_invalid_calls_raise_descriptive_errors(members):
 
 
 def test_waiting_for_a_live_member_warns(members, monkeypatch, caplog):
-    monkeypatch.setattr("zmesh.util.collective._group.SLOW_S", 0.01)
+    monkeypatch.setattr("zmesh.util.collective._group.SLOW_WARNING_S", 0.01)
     members[0].call.remote(collective.init_collective_group, 2, 1, "gloo", "late", 200_000)
     collective.init_collective_group(2, 0, "gloo", "late", 200_000)
     with ThreadPoolExecutor() as threads:

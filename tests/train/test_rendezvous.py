@@ -6,7 +6,7 @@ import os
 import pytest
 
 from zmesh.util.collective import _rendezvous
-from zmesh.util.collective._rendezvous import LISTED, TOKEN_BYTES, Rendezvous
+from zmesh.util.collective._rendezvous import EXPLICIT_SCOPE_PREFIX, TOKEN_BYTES, Rendezvous
 
 
 def gather(members, timeout_s=60.0):
@@ -39,11 +39,11 @@ def test_incomplete_groups_merge_after_the_delay_despite_a_long_timeout(monkeypa
     assert gather([(b"a", 0), (b"b", 1)], timeout_s=1e6) == [[b"a", b"b"]] * 2
 
 
-@pytest.mark.parametrize("scope", [b"a", LISTED + b"a"])
+@pytest.mark.parametrize("scope", [b"a", EXPLICIT_SCOPE_PREFIX + b"a"])
 def test_a_member_of_an_earlier_release_joins_at_once(scope, monkeypatch):
     monkeypatch.setattr(_rendezvous, "MERGE_DELAY_S", 1e6)
     assert gather([(b"", 0), (scope, 1)], timeout_s=1e6) == [[b"", scope]] * 2
 
 
 def test_listed_members_never_join_another_program():
-    assert gather([(LISTED + b"a", 0), (b"b", 1)], timeout_s=0.2) == [None, None]
+    assert gather([(EXPLICIT_SCOPE_PREFIX + b"a", 0), (b"b", 1)], timeout_s=0.2) == [None, None]
