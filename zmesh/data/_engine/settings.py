@@ -73,6 +73,7 @@ class RunSettings:
         self.cpus = max(1, int(min(there.get("CPU", 1), limits.cpu or math.inf)))
         self._node_cpus, self._has_fixed_budget = internal.node_cpus(), bool(limits.object_store_memory)
         self._cpus_limit = limits.cpu or math.inf
+        self._has_grown = False  # whether hosts have joined during the execution
         self.ahead = TASKS_IN_FLIGHT if self.cpus >= int(there.get("CPU", 1)) else 1
         store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
         self._store_bytes = store
@@ -120,9 +121,10 @@ class RunSettings:
     def follow_mesh(self) -> None:
         """Raise `budget_bytes` if hosts have joined, with their object stores."""
         before, self._node_cpus = self._node_cpus, internal.node_cpus()
-        if len(self._node_cpus) > len(before) and not self._has_fixed_budget:
-            store = cluster.cluster_resources().get("object_store_memory", 0)
-            self.budget_bytes = max(self.budget_bytes, int(STORE_SHARE * store))
+        self._has_grown |= len(self._node_cpus) > len(before)
+        if self._has_grown and not self._has_fixed_budget:  # the size of a host's store is known later than the host
+            resources = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
+            self.budget_bytes = max(self.budget_bytes, int(STORE_SHARE * resources.get("object_store_memory", 0)))
 
     def options_for(self, own: dict[str, Any]) -> dict[str, Any]:
         """Return the options of a task or actor of this run that asks for `own`.
