@@ -1,8 +1,8 @@
-"""Aggregates in two steps, as polars expressions: the totals of each block, and the result that they merge into.
+"""Builds the polars expressions for two-phase aggregation: the totals of each block, and the merge of those totals.
 
 Integers, decimals and times are summed exactly, in 128 bits, so a result does not depend on how the rows are split
-into blocks. Arrow has no such integers: between the steps they are decimals, beside an empty column `like` that has
-the type of the result. Blocks may have different types; their totals are widened as any other columns are.
+into blocks. Arrow has no 128-bit integers, so the totals are stored as decimals between the phases, and an all-null
+column named `like` carries the type of the result. If blocks differ in type, their totals are widened like any column.
 """
 
 import functools
@@ -13,10 +13,10 @@ from zmesh.data._engine.aliases import Frame
 from zmesh.data._engine.decimals import magnitude
 from zmesh.data._engine.lazy_modules import pl
 
-DIGITS_MAX = 38  # of a decimal in polars
-ROWS_DIGITS = 12  # no task has more rows
-WRAPS_ABOVE = 1.5e38  # between 10**38 and 2**127, far enough from both for an estimate in floats
-ORIGIN_ABOVE = 2**32  # the mean of smaller integers is exact to six digits after the point
+DIGITS_MAX = 38  # the maximum precision of a decimal in polars
+ROWS_DIGITS = 12  # a task is assumed to have fewer than 10**ROWS_DIGITS rows
+WRAPS_ABOVE = 1.5e38  # between 10**38 and 2**127, and far enough from both to detect overflow with floats
+ORIGIN_ABOVE = 2**32  # the float mean of smaller integers is accurate to six decimal places
 NANOSECONDS = {"ns": 1, "us": 10**3, "ms": 10**6}
 DAY_NS = 86_400 * 10**9
 
@@ -24,7 +24,7 @@ DAY_NS = 86_400 * 10**9
 def partial_expressions(kind: str, value: Any, series: Any, *, has_rows: bool = True) -> dict[str, Any]:
     """Return {name: expression} for the totals of `value`, apart from its counts.
 
-    `series` has its values, or without `has_rows` only its type.
+    `series` holds the values of the column. If `has_rows` is false, it is empty and only provides the type.
     """
     dtype = series.dtype
     if kind == "count":
@@ -55,13 +55,13 @@ def partial_expressions(kind: str, value: Any, series: Any, *, has_rows: bool = 
 
 
 def _sum_fits(series: Any) -> bool:
-    """Return whether no sum of some of these decimals can overflow."""
+    """Return whether every subset of these decimals can be summed without overflow."""
     digits = series.dtype.precision
     return bool((10**digits if digits < DIGITS_MAX else magnitude(series.to_physical())) * len(series) < 10**DIGITS_MAX)
 
 
 def _extreme(kind: str, value: Any, dtype: Any) -> Any:
-    """Return the minimum or maximum. For lists and structs, those of polars are null or an error."""
+    """Return the minimum or maximum. Lists and structs are sorted, because polars returns null or fails for them."""
     if dtype == pl.Null:
         return pl.lit(None)
     return value.drop_nulls().sort(descending=kind == "max").first() if dtype.is_nested() else getattr(value, kind)()
@@ -76,13 +76,13 @@ def _exact_totals(kind: str, value: Any, dtype: Any) -> dict[str, Any]:
         total = number.cast(pl.Int64).sum().cast(pl.Int128)
     else:
         total = number.cast(pl.Int128).sum()
-    like = dtype if dtype.is_temporal() or dtype == pl.UInt64 else pl.Int64
+    result_type = dtype if dtype.is_temporal() or dtype == pl.UInt64 else pl.Int64
     totals = {"max" if kind == "abs_max" else "sum": as_decimal(total * _int128(_unit_ns(dtype)), 0)}
-    return totals if kind == "mean" and dtype.is_integer() else totals | {"like": pl.lit(None, like)}
+    return totals if kind == "mean" and dtype.is_integer() else totals | {"like": pl.lit(None, result_type)}
 
 
 def _moments(value: Any, series: Any) -> dict[str, Any]:
-    """Return the mean and the sum of squares. Large integers count from an origin, as floats would round them."""
+    """Return the mean and the sum of squared deviations. Large integers are shifted first, to avoid rounding."""
     origin = {}
     if series.dtype.is_integer() and magnitude(series) > ORIGIN_ABOVE:
         origin["origin"] = as_decimal(value.max(), 0)
@@ -96,7 +96,7 @@ class AggregateMerger:
 
     Args:
         aggregate: One of `zmesh.data.aggregate`.
-        prefix: What the names of its columns begin with.
+        prefix: The common prefix of this aggregate's columns in `totals`.
         totals: The totals of all aggregates.
     """
 
@@ -105,8 +105,8 @@ class AggregateMerger:
         self._types = {
             name.removeprefix(prefix): kind for name, kind in totals.schema.items() if name.startswith(prefix)
         }
-        self._count = self._part("count").cast(pl.Int64).sum()  # signed, as NumPy would wrap differences
-        self._has_values = bool(totals[f"{prefix}count"].min())  # in every group
+        self._count = self._part("count").cast(pl.Int64).sum()  # signed, so that differences in NumPy do not wrap
+        self._has_values = bool(totals[f"{prefix}count"].min())  # every group has a non-null value
         self._may_wrap = (
             "sum" in self._types
             and self._types["sum"].is_decimal()
@@ -121,21 +121,21 @@ class AggregateMerger:
         return pl.col(self._prefix + name)
 
     def expressions(self) -> list[Any]:
-        """Return what to compute for each group, for `result`."""
+        """Return the expressions to evaluate for each group. Pass the resulting frame to `result`."""
         kind = self._aggregate.kind
         if kind == "count":
             return [self._count.alias(f"{self._prefix}value")]
-        wanted = {"value": self._value()}
+        outputs = {"value": self._value()}
         if kind == "sum" and self._may_wrap:
-            wanted["wrapped"] = self._part("sum").to_physical().cast(pl.Float64).sum().abs() >= WRAPS_ABOVE
+            outputs["wrapped"] = self._part("sum").to_physical().cast(pl.Float64).sum().abs() >= WRAPS_ABOVE
             if "overflow" in self._types:
-                wanted["wrapped"] |= self._part("overflow").any()
+                outputs["wrapped"] |= self._part("overflow").any()
         if self._has_values and self._aggregate.ignore_nulls:
-            return [one.alias(self._prefix + name) for name, one in wanted.items()]
+            return [output.alias(self._prefix + name) for name, output in outputs.items()]
         is_known = self._count > 0
         if not self._aggregate.ignore_nulls:
             is_known &= self._part("nulls").cast(pl.Int64).sum() == 0
-        return [pl.when(is_known).then(one).alias(self._prefix + name) for name, one in wanted.items()]
+        return [pl.when(is_known).then(output).alias(self._prefix + name) for name, output in outputs.items()]
 
     def _value(self) -> Any:
         kind = self._aggregate.kind
@@ -172,31 +172,31 @@ class AggregateMerger:
             OverflowError: A result does not fit its type.
         """
         values = groups[f"{self._prefix}value"]
-        totals, like = self._types.get("sum", self._types.get("max")), self._types.get("like")
-        if totals is None or not totals.is_decimal() or values.dtype.is_float() or self._is_small_decimal:
+        total_type, result_type = self._types.get("sum", self._types.get("max")), self._types.get("like")
+        if total_type is None or not total_type.is_decimal() or values.dtype.is_float() or self._is_small_decimal:
             return values
         value = pl.first()
-        if like is not None and totals.scale == 0 and "overflow" not in self._types:
-            kind = like
-            units = value.to_physical().sign() * (value.to_physical().abs() // _int128(_unit_ns(like)))
-            value = units.cast(pl.Int64 if like.is_temporal() else like, strict=False).cast(like)
+        if result_type is not None and total_type.scale == 0 and "overflow" not in self._types:
+            output_type = result_type
+            units = value.to_physical().sign() * (value.to_physical().abs() // _int128(_unit_ns(result_type)))
+            value = units.cast(pl.Int64 if result_type.is_temporal() else result_type, strict=False).cast(result_type)
         elif self._aggregate.kind == "sum":
-            kind = pl.Decimal(DIGITS_MAX, totals.scale)
-            value = as_decimal(pl.when(value.abs() < _int128(10**DIGITS_MAX)).then(value), totals.scale)
+            output_type = pl.Decimal(DIGITS_MAX, total_type.scale)
+            value = as_decimal(pl.when(value.abs() < _int128(10**DIGITS_MAX)).then(value), total_type.scale)
         else:
             return values
         results = values.to_frame().select(value).to_series().alias(values.name)
         wrapped = groups.get_column(f"{self._prefix}wrapped", default=None)
         if results.null_count() > values.null_count() or (wrapped is not None and wrapped.any()):
-            wider = '"float64"' if kind.is_decimal() else "pyarrow.decimal128(38, 0)"
+            wider = '"float64"' if output_type.is_decimal() else "pyarrow.decimal128(38, 0)"
             raise OverflowError(
-                f"overflow: {self._aggregate.name} does not fit {kind}; cast the column to {wider} first"
+                f"overflow: {self._aggregate.name} does not fit {output_type}; cast the column to {wider} first"
             )
         return results
 
 
 def _unit_ns(dtype: Any) -> int:
-    """Return the nanoseconds in one unit of a type of times; 1 for any other type."""
+    """Return the number of nanoseconds in one unit of a temporal type, or 1 for any other type."""
     return DAY_NS if dtype == pl.Date else NANOSECONDS[getattr(dtype, "time_unit", "ns")]
 
 
@@ -205,7 +205,7 @@ def _int128(number: int) -> Any:
 
 
 def as_decimal(digits: Any, scale: int) -> Any:
-    """Return the decimals that have these integers as their digits, `scale` of them after the point."""
+    """Reinterpret unscaled integers as decimals with `scale` decimal places."""
     if scale and not _can_shift_all_digits():
         text = digits.cast(pl.String).str.zfill(scale + 2)
         return (text.str.head(-scale) + "." + text.str.tail(scale)).cast(pl.Decimal(DIGITS_MAX, scale))
@@ -214,7 +214,7 @@ def as_decimal(digits: Any, scale: int) -> Any:
 
 @functools.cache
 def _can_shift_all_digits() -> bool:
-    """Return whether `_shifted` works for large numbers. polars 1.34 makes nulls of them."""
+    """Return whether `_shifted` works for large numbers. polars 1.34 turns them into nulls."""
     digits = pl.Series("digits", [10**DIGITS_MAX - 1] * 2, pl.Int128).to_frame()
     try:
         return not digits.select(_shifted(pl.first(), 2)).to_series().null_count()
@@ -223,5 +223,5 @@ def _can_shift_all_digits() -> bool:
 
 
 def _shifted(digits: Any, scale: int) -> Any:
-    whole = digits.cast(pl.Decimal(DIGITS_MAX, 0))
-    return whole * pl.lit(Decimal(1).scaleb(-scale), pl.Decimal(DIGITS_MAX, scale)) if scale else whole
+    unscaled = digits.cast(pl.Decimal(DIGITS_MAX, 0))
+    return unscaled * pl.lit(Decimal(1).scaleb(-scale), pl.Decimal(DIGITS_MAX, scale)) if scale else unscaled

@@ -10,16 +10,16 @@ import pyarrow as pa
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.arrow_numpy import DTYPES
 
-SMALL_BYTES = 64 << 10  # of a copy that the allocator of the C library makes: larger aligned ones fragment its heap
-KEPT_BYTES = 8 << 20  # the C library keeps freed arrays up to this size, and twice as much in all
+SMALL_BYTES = 64 << 10  # smaller copies use the system allocator; larger aligned allocations would fragment its heap
+KEPT_BYTES = 8 << 20  # the system allocator retains freed arrays up to this size, and twice this in total
 
 
 def size_of(table: Table) -> int:
     """Return the size of a table's rows in bytes. This is faster than `nbytes`, which allocates arrays."""
     size = 0
-    for one in table.columns:
-        dtype = DTYPES.get(one.type.id)
-        size += one.nbytes if dtype is None or one.null_count else len(one) * dtype.itemsize
+    for column in table.columns:
+        dtype = DTYPES.get(column.type.id)
+        size += column.nbytes if dtype is None or column.null_count else len(column) * dtype.itemsize
     return size
 
 
@@ -29,17 +29,17 @@ def pool_for(size: int) -> Any:
 
 
 def polars_variables(threads: int) -> dict[str, str]:
-    """Return the environment with which the allocator of polars reuses memory instead of faulting in new pages.
+    """Return environment variables that make the allocator of polars reuse memory instead of faulting in new pages.
 
-    It gets one arena for each CPU rather than for each of its many threads, and none apart for large arrays, which
-    would be returned to the system at once. Source: jemalloc(3).
+    They select one arena per CPU rather than per thread, and disable the separate arena for large arrays, which
+    returns freed memory to the system immediately. Source: jemalloc(3).
     """
     return {"_RJEM_MALLOC_CONF": f"narenas:{threads},oversize_threshold:0"}
 
 
 def reset() -> None:
     """Prepare the allocators for a new kind of work by releasing the memory that they have retained."""
-    # The largest allocation that was freed tells the C library how much to keep. Source: mallopt(3), M_MMAP_THRESHOLD.
+    # Freeing a large allocation raises how much the C library retains. Source: mallopt(3), M_MMAP_THRESHOLD.
     bytes(KEPT_BYTES)
     pa.default_memory_pool().release_unused()
     pa.system_memory_pool().release_unused()

@@ -1,8 +1,10 @@
 """Arithmetic on Arrow columns and scalars that returns the right value or raises OverflowError.
 
-A result has the type that Arrow gives it. Arrow's checked kernels compute it where they can, and NumPy computes `//`
+Result types follow Arrow's rules. Arrow's checked kernels compute the result where they can, and NumPy computes `//`
 and `%`. For operands without a common Arrow type, such as a huge uint64 and a negative integer, `decimals` does it in
 256 bits. Floats follow IEEE 754: they are rounded, and become infinite or NaN instead of raising.
+
+Expressions refer to the public functions of this module, so their names are part of pickles and cache keys.
 """
 
 import contextlib
@@ -24,7 +26,7 @@ from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pc
 
 QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wide for Arrow's own rule
-SLICE_ROWS = 1 << 15
+SLICE_ROWS = 1 << 15  # 256-bit arithmetic processes this many rows at a time
 ADVICE = 'cast to a wider type first, such as "int64" or pyarrow.decimal128(38, 0)'
 _CHECKED = {"+": "add_checked", "-": "subtract_checked", "*": "multiply_checked", "/": "divide_checked"}
 _EXACT: dict[str, Callable[[Any, Any], Any]] = {
@@ -44,25 +46,25 @@ _EXACT: dict[str, Callable[[Any, Any], Any]] = {
 _OVERFLOW = re.compile(r"overflow|not in range|out of range|does not fit", re.IGNORECASE)
 
 
-def calculate(sign: str, one: Any, two: Any) -> Any:
+def calculate(sign: str, left: Any, right: Any) -> Any:
     """Apply one of `+ - * / // %`. For integers `/` rounds towards zero; `//` and `%` are those of Python.
 
     Raises:
         OverflowError: A result does not fit its type.
         pyarrow.ArrowInvalid: An integer or a decimal is divided by zero.
     """
-    one, two = _in_one_zone(operand(one), operand(two))
-    kinds = (one.type, two.type)
+    left, right = _in_same_zone(operand(left), operand(right))
+    kinds = (left.type, right.type)
     with overflow_errors():
         if not all(map(is_number, kinds)):
             if sign not in _CHECKED and not any(map(pa.types.is_null, kinds)):
-                raise TypeError(f"{sign} needs numbers; got {one.type} and {two.type}")
-            return getattr(pc, _CHECKED.get(sign, "divide"))(one, two)
+                raise TypeError(f"{sign} needs numbers; got {left.type} and {right.type}")
+            return getattr(pc, _CHECKED.get(sign, "divide"))(left, right)
         if any(map(pa.types.is_floating, kinds)):
-            return _as_floats(functools.partial(_apply, sign), one, two)
+            return _as_floats(functools.partial(_apply, sign), left, right)
         if any(map(pa.types.is_decimal, kinds)):
-            return _decimal_arithmetic(sign, one, two)
-        return _integer_arithmetic(sign, one, two)
+            return _decimal_arithmetic(sign, left, right)
+        return _integer_arithmetic(sign, left, right)
 
 
 def has_remainder(dividend: Any, divisor: Any, quotient: Any) -> bool:
@@ -70,32 +72,39 @@ def has_remainder(dividend: Any, divisor: Any, quotient: Any) -> bool:
     return bool(pc.any(compare(pc.not_equal, calculate("*", quotient, divisor), dividend)).as_py())
 
 
-def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
+def compare(function: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
     """Apply a comparison of `pyarrow.compute`. Integers are compared exactly; a decimal and a float, as floats."""
-    is_ordered = any(categories.is_ordered(value.type) for value in (one, two) if _is_arrow(value))
+    is_ordered = any(categories.is_ordered(value.type) for value in (left, right) if _is_arrow(value))
     if is_ordered and function not in (pc.equal, pc.not_equal):
-        one, two = _category_ranks(one, two)
-    one, two = _in_precision_of(two, one), _in_precision_of(one, two)
-    one, two = _in_one_zone(operand(one), operand(two))
-    if isinstance(one.type, pa.BaseExtensionType) and one.type == two.type and not blocks.is_tensor_or_object(one.type):
-        one, two = (value.value if isinstance(value, pa.Scalar) else _column(value).storage for value in (one, two))
-    if not (is_number(one.type) and is_number(two.type)):
-        return function(one, two)
-    kinds = (one.type, two.type)
+        left, right = _category_ranks(left, right)
+    left, right = _in_precision_of(right, left), _in_precision_of(left, right)
+    left, right = _in_same_zone(operand(left), operand(right))
+    if (
+        isinstance(left.type, pa.BaseExtensionType)
+        and left.type == right.type
+        and not blocks.is_tensor_or_object(left.type)
+    ):
+        left, right = (
+            value.value if isinstance(value, pa.Scalar) else _column(value).storage for value in (left, right)
+        )
+    if not (is_number(left.type) and is_number(right.type)):
+        return function(left, right)
+    kinds = (left.type, right.type)
     if any(map(pa.types.is_decimal, kinds)) and any(map(pa.types.is_floating, kinds)):
-        return function(_float64(one), _float64(two))
-    with contextlib.suppress(pa.ArrowInvalid):  # no type holds all values of both
-        return function(one, two)
+        return function(_float64(left), _float64(right))
+    with contextlib.suppress(pa.ArrowInvalid):  # the operands have no common type
+        return function(left, right)
     if not any(map(pa.types.is_floating, kinds)):
         scale = max(map(decimals.scale_of, kinds))
         with contextlib.suppress(pa.ArrowInvalid):
-            return function(*(value.cast(pa.decimal256(76, scale)) for value in (one, two)))
-        return _like(pa.array(_row_by_row(_EXACT[function.__name__], one, two), pa.bool_()), one, two)
-    # Rounding keeps the order of values that stay different. In the other rows, the float is an integer.
-    rounded = _float64(one), _float64(two)
+            return function(*(value.cast(pa.decimal256(76, scale)) for value in (left, right)))
+        return _scalar_or_array(pa.array(_row_by_row(_EXACT[function.__name__], left, right), pa.bool_()), left, right)
+    # Values that still differ after rounding compare correctly. In a tie, the float is an integer: compare exactly.
+    rounded = _float64(left), _float64(right)
     is_tie, zero = pc.equal(*rounded), arrow_numpy.scalar(0.0)
     exact = (
-        pc.if_else(is_tie, _float64(value), zero) if pa.types.is_floating(value.type) else value for value in (one, two)
+        pc.if_else(is_tie, _float64(value), zero) if pa.types.is_floating(value.type) else value
+        for value in (left, right)
     )
     return pc.if_else(is_tie, function(*(value.cast(pa.decimal128(38, 0)) for value in exact)), function(*rounded))
 
@@ -113,22 +122,22 @@ def nearest_float32(value: float) -> float:
     return rounded if rounded and math.isfinite(rounded) else value
 
 
-def _in_one_zone(one: Any, two: Any) -> tuple[Any, Any]:
-    """Give two zoned times the same zone. Arrow lacks kernels for those that differ in both zone and unit."""
-    if getattr(one.type, "tz", None) and getattr(two.type, "tz", None):
-        return one, two.cast(pa.timestamp(two.type.unit, one.type.tz))
-    return one, two
+def _in_same_zone(left: Any, right: Any) -> tuple[Any, Any]:
+    """Convert two timestamps to one time zone. Arrow has no kernels for those that differ in both zone and unit."""
+    if getattr(left.type, "tz", None) and getattr(right.type, "tz", None):
+        return left, right.cast(pa.timestamp(right.type.unit, left.type.tz))
+    return left, right
 
 
-def _category_ranks(one: Any, two: Any) -> list[Any]:
-    """Return operands as their ranks among the ordered categories of one of them."""
-    ordered = next(value for value in (one, two) if categories.is_ordered(getattr(value, "type", pa.null())))
+def _category_ranks(left: Any, right: Any) -> list[Any]:
+    """Replace both operands by their ranks in the ordered categories that one of them has."""
+    ordered = next(value for value in (left, right) if categories.is_ordered(getattr(value, "type", pa.null())))
     ordered = categories.unify(pa.chunked_array(getattr(ordered, "chunks", [ordered]), ordered.type))
     if not categories.is_ordered(ordered.type) or ordered.null_count == len(ordered):
-        return [one, two]
+        return [left, right]
     dictionary = categories.dictionary_of(ordered)
-    values = [value if _is_arrow(value) else operand(value) for value in (one, two)]
-    return [_like(categories.ranks_in(_column(value), dictionary), value, value) for value in values]
+    values = [value if _is_arrow(value) else operand(value) for value in (left, right)]
+    return [_scalar_or_array(categories.ranks_in(_column(value), dictionary), value, value) for value in values]
 
 
 def negate(value: Any) -> Any:
@@ -149,7 +158,7 @@ def power(base: Any, exponent: Any) -> Any:
         if 0 < digits <= 76:
             result = base
             for factors in range(2, count + 1):
-                result = _exactly("*", result, base, pa.decimal256(76, base.type.scale * factors))
+                result = _calculate_exactly("*", result, base, pa.decimal256(76, base.type.scale * factors))
             return result.cast((pa.decimal128 if digits <= 38 else pa.decimal256)(digits, scale))
     with overflow_errors():
         if all(map(pa.types.is_integer, kinds)):
@@ -158,7 +167,7 @@ def power(base: Any, exponent: Any) -> Any:
             except pa.ArrowInvalid:
                 if not _lack_common_type(*kinds):
                     raise
-            return _narrowed(pc.power_checked(base.cast(pa.uint64()), exponent.cast(pa.uint64())))
+            return _int64_if_possible(pc.power_checked(base.cast(pa.uint64()), exponent.cast(pa.uint64())))
         return _as_floats(pc.power, base, exponent) if all(map(is_number, kinds)) else pc.power(base, exponent)
 
 
@@ -169,45 +178,47 @@ def unary(name: str, value: Any, *args: Any, **options: Any) -> Any:
 
 
 def approximate(name: str, value: Any) -> Any:
-    """Apply a function of `pyarrow.compute` whose result is rounded in any case, such as `ln` or `sin`."""
+    """Apply a function of `pyarrow.compute` whose result is inherently inexact, such as `ln` or `sin`."""
     value = operand(value)
     return getattr(pc, name)(_float64(value) if pa.types.is_integer(value.type) else value)
 
 
 def fill_null(value: Any, filler: Any) -> Any:
-    """Replace nulls. The column keeps its type if that holds the filler, and otherwise gets one that holds both."""
+    """Replace nulls. The column keeps its type if that can represent the filler, and is widened otherwise."""
     value = value if _is_arrow(value) else operand(value)
     if pa.types.is_dictionary(value.type):
         array = _column(value)
-        known = array.dictionary.to_pylist()
-        if not _is_arrow(filler) and filler in known:
-            return categories.from_ranks(array.indices.fill_null(known.index(filler)), array.dictionary, array.type)
+        labels = array.dictionary.to_pylist()
+        if not _is_arrow(filler) and filler in labels:
+            return categories.from_ranks(array.indices.fill_null(labels.index(filler)), array.dictionary, array.type)
     value, filler = categories.decode(value), categories.decode(filler)
-    if _is_finer(filler, value.type):
+    if _would_truncate(filler, value.type):
         zone = getattr(value.type, "tz", None)
         value = value.cast(pa.duration("us") if pa.types.is_duration(value.type) else pa.timestamp("us", zone))
-    other = operand(filler) if _is_arrow(filler) or isinstance(filler, int | float | Decimal | np.number) else None
-    if other is None or not (is_number(value.type) and is_number(other.type)):
+    replacement = (
+        operand(filler) if _is_arrow(filler) or isinstance(filler, int | float | Decimal | np.number) else None
+    )
+    if replacement is None or not (is_number(value.type) and is_number(replacement.type)):
         return pc.fill_null(value, filler)
-    if isinstance(other, pa.Scalar):
-        if pa.types.is_decimal(value.type) and other.is_valid and math.isfinite(other.as_py()):
-            other = operand(Decimal(str(other.as_py())))
+    if isinstance(replacement, pa.Scalar):
+        if pa.types.is_decimal(value.type) and replacement.is_valid and math.isfinite(replacement.as_py()):
+            replacement = operand(Decimal(str(replacement.as_py())))
         if pa.types.is_floating(value.type):
-            rounded = _float64(other).cast(value.type)
-            is_lost = rounded.as_py() != other.as_py() and (
-                pa.types.is_integer(other.type) or math.isinf(rounded.as_py())
+            rounded = _float64(replacement).cast(value.type)
+            is_lost = rounded.as_py() != replacement.as_py() and (
+                pa.types.is_integer(replacement.type) or math.isinf(rounded.as_py())
             )
             if is_lost:
-                return pc.coalesce(_float64(value), _float64(other))
+                return pc.coalesce(_float64(value), _float64(replacement))
             return pc.coalesce(operand(value), operand(rounded)).cast(value.type)
         with contextlib.suppress(pa.ArrowInvalid):
-            return pc.coalesce(value, other.cast(value.type))
+            return pc.coalesce(value, replacement.cast(value.type))
     with overflow_errors():
-        return pc.coalesce(operand(value), other)
+        return pc.coalesce(operand(value), replacement)
 
 
-def _is_finer(filler: Any, kind: Any) -> bool:
-    """Return whether a type of dates, timestamps or durations would cut off a part of a value."""
+def _would_truncate(filler: Any, kind: Any) -> bool:
+    """Return whether casting the filler to a date, timestamp or duration type would lose precision."""
     if isinstance(filler, datetime.datetime) and pa.types.is_date(kind):
         return filler.time() != datetime.time()
     if not (pa.types.is_timestamp(kind) or pa.types.is_duration(kind)):
@@ -217,10 +228,10 @@ def _is_finer(filler: Any, kind: Any) -> bool:
 
 
 def cast(value: Any, kind: Any, safe: bool) -> Any:
-    """Return what `pyarrow.compute.cast` does, but the nearest float64 for a decimal.
+    """Cast like `pyarrow.compute.cast`, except that a decimal becomes the nearest float64.
 
     Raises:
-        OverflowError: A hexadecimal string does not fit a signed type. Arrow would take its digits for the bits.
+        OverflowError: A hexadecimal string does not fit a signed type. Arrow would wrap it to a negative number.
     """
     if _is_arrow(value) and pa.types.is_decimal(value.type) and kind in (pa.float64(), "float64", "double"):
         return _float64(operand(value))
@@ -238,49 +249,55 @@ def is_in(value: Any, values: Sequence[Any]) -> Any:
     """Return whether each value is one of `values`. Numbers are compared by value, whatever their types."""
     value = operand(value)
     kind = value.type
-    if all(one is None for one in values):  # Arrow would find no type for them
+    if all(item is None for item in values):  # Arrow cannot infer a type from nulls alone
         return pc.and_(pc.is_null(value), arrow_numpy.scalar(bool(values)))
     if isinstance(kind, pa.BaseExtensionType) and not blocks.is_tensor_or_object(kind):
-        given = build_column(values, "values", "is_in")
-        if given.type == kind:
-            return pc.is_in(_column(value).storage, given.storage)
-    wanted = [one.item() if isinstance(one, np.number) else one for one in values]
-    for one in wanted if is_number(kind) else ():
-        if isinstance(one, str) and re.match(r"-?0[\dxX]|\+", one):  # Arrow would parse it, and lose the prefix
-            raise TypeError(f"is_in cannot compare {kind} with the string {one!r}: pass numbers, or cast the column")
+        candidates = build_column(values, "values", "is_in")
+        if candidates.type == kind:
+            return pc.is_in(_column(value).storage, candidates.storage)
+    items = [item.item() if isinstance(item, np.number) else item for item in values]
+    for item in items if is_number(kind) else ():
+        if isinstance(item, str) and re.match(r"-?0[\dxX]|\+", item):  # Arrow would parse it, and lose the prefix
+            raise TypeError(f"is_in cannot compare {kind} with the string {item!r}: pass numbers, or cast the column")
     if pa.types.is_temporal(kind) or pa.types.is_boolean(kind):
         return pc.is_in(value, _representable(values, kind))
-    if not is_number(kind) or not all(one is None or type(one) in (int, float, Decimal) for one in wanted):
+    if not is_number(kind) or not all(item is None or type(item) in (int, float, Decimal) for item in items):
         return pc.is_in(value, arrow_numpy.array(list(values)))
-    numbers = [one for one in wanted if one is not None]
+    numbers = [item for item in items if item is not None]
     if pa.types.is_floating(kind):
-        numbers = [_in_precision_of(value, one) for one in numbers]
+        numbers = [_in_precision_of(value, item) for item in numbers]
         value, kind = _float64(value), pa.float64()
-        held: list[Any] = [float(one) for one in numbers if not isinstance(one, int) or float(one) == one]
-        held += [0.0, -0.0] if 0 in held else []  # Arrow tells them apart
+        representable: list[Any] = [float(item) for item in numbers if not isinstance(item, int) or float(item) == item]
+        representable += [0.0, -0.0] if 0 in representable else []  # Arrow treats the two zeros as different values
     elif pa.types.is_integer(kind):
         limits = np.iinfo(arrow_numpy.DTYPES[kind.id])
-        held = [
-            int(one) for one in numbers if math.isfinite(one) and one == int(one) and limits.min <= one <= limits.max
+        representable = [
+            int(item)
+            for item in numbers
+            if math.isfinite(item) and item == int(item) and limits.min <= item <= limits.max
         ]
     else:
-        scaled = [Fraction(str(one)) * Fraction(10) ** kind.scale for one in numbers if math.isfinite(one)]
-        held = [Decimal(f"{one}e{-kind.scale}") for one in scaled if one % 1 == 0 and abs(one) < 10**kind.precision]
-    if None in wanted or pa.types.is_decimal(kind):
-        return pc.is_in(value, pa.array([*held, *[None] * (None in wanted)], kind))
-    return pc.is_in(value, arrow_numpy.array(np.array(held, arrow_numpy.DTYPES[kind.id])))
+        scaled = [Fraction(str(item)) * Fraction(10) ** kind.scale for item in numbers if math.isfinite(item)]
+        representable = [
+            Decimal(f"{item}e{-kind.scale}") for item in scaled if item % 1 == 0 and abs(item) < 10**kind.precision
+        ]
+    if None in items or pa.types.is_decimal(kind):
+        return pc.is_in(value, pa.array([*representable, *[None] * (None in items)], kind))
+    return pc.is_in(value, arrow_numpy.array(np.array(representable, arrow_numpy.DTYPES[kind.id])))
 
 
 def _representable(values: Sequence[Any], kind: Any) -> Any:
-    """Return those of the values that a temporal or boolean type holds. Arrow would truncate the others to it."""
-    if any(isinstance(one, datetime.datetime) for one in values):  # after a date, Arrow would drop their hours
+    """Return the values that a temporal or boolean type can represent. Arrow would truncate the others."""
+    if any(isinstance(value, datetime.datetime) for value in values):  # in a list of dates, Arrow would drop the times
         midnight = datetime.time()
-        values = [datetime.datetime.combine(one, midnight) if type(one) is datetime.date else one for one in values]
-    given = arrow_numpy.array(list(values))
-    if not (pa.types.is_temporal(given.type) or (is_number(given.type) and pa.types.is_boolean(kind))):
-        return given
-    restored = given.cast(kind, safe=False).cast(given.type, safe=False)
-    return given.filter(pc.or_kleene(pc.equal(given, restored), given.is_null()))
+        values = [
+            datetime.datetime.combine(value, midnight) if type(value) is datetime.date else value for value in values
+        ]
+    candidates = arrow_numpy.array(list(values))
+    if not (pa.types.is_temporal(candidates.type) or (is_number(candidates.type) and pa.types.is_boolean(kind))):
+        return candidates
+    restored = candidates.cast(kind, safe=False).cast(candidates.type, safe=False)
+    return candidates.filter(pc.or_kleene(pc.equal(candidates, restored), candidates.is_null()))
 
 
 def operand(value: Any) -> Any:
@@ -316,23 +333,23 @@ def overflow_errors() -> Iterator[None]:
         raise OverflowError(f"overflow: a result does not fit its type{detail}; {ADVICE}") from None
 
 
-def _as_floats(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
+def _as_floats(function: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
     """Call a function with floats. Arrow refuses to round large integers, so they are converted here."""
-    if one.type == two.type and pa.types.is_floating(one.type):
-        return function(one, two)
-    result = function(_float64(one), _float64(two))
-    is_single = all(kind == pa.float32() or pa.types.is_integer(kind) for kind in (one.type, two.type))
-    return result.cast(pa.float32()) if is_single else result
+    if left.type == right.type and pa.types.is_floating(left.type):
+        return function(left, right)
+    result = function(_float64(left), _float64(right))
+    is_float32 = all(kind == pa.float32() or pa.types.is_integer(kind) for kind in (left.type, right.type))
+    return result.cast(pa.float32()) if is_float32 else result
 
 
-def _integer_arithmetic(sign: str, one: Any, two: Any) -> Any:
-    if not _lack_common_type(one.type, two.type):
-        kind = pc.add(pa.nulls(0, one.type), pa.nulls(0, two.type)).type
-        return _apply(sign, one.cast(kind), two.cast(kind))
+def _integer_arithmetic(sign: str, left: Any, right: Any) -> Any:
+    if not _lack_common_type(left.type, right.type):
+        kind = pc.add(pa.nulls(0, left.type), pa.nulls(0, right.type)).type
+        return _apply(sign, left.cast(kind), right.cast(kind))
     for kind in (pa.int64(), pa.uint64()):
         with contextlib.suppress(pa.ArrowInvalid):
-            return _narrowed(_apply(sign, one.cast(kind), two.cast(kind)))
-    results = _exactly(sign, one, two, pa.decimal256(76, 0))
+            return _int64_if_possible(_apply(sign, left.cast(kind), right.cast(kind)))
+    results = _calculate_exactly(sign, left, right, pa.decimal256(76, 0))
     for kind in (pa.int64(), pa.uint64()):
         with contextlib.suppress(pa.ArrowInvalid):
             return results.cast(kind)
@@ -343,94 +360,100 @@ def _lack_common_type(*kinds: Any) -> bool:
     return pa.uint64() in kinds and any(map(pa.types.is_signed_integer, kinds))
 
 
-def _narrowed(value: Any) -> Any:
-    """Return integers as int64 if they fit: as in `blocks.column`, only the blocks that need uint64 have it."""
+def _int64_if_possible(value: Any) -> Any:
+    """Cast integers to int64 if they fit. As in `build_column`, only the blocks that need uint64 get it."""
     with contextlib.suppress(pa.ArrowInvalid):
         return value.cast(pa.int64())
     return value
 
 
-def _decimal_arithmetic(sign: str, one: Any, two: Any) -> Any:
+def _decimal_arithmetic(sign: str, left: Any, right: Any) -> Any:
     if sign in _CHECKED:
         with contextlib.suppress(pa.ArrowInvalid):  # Arrow's type for the result would have too many digits
-            kind = _apply(sign, pa.nulls(0, one.type), pa.nulls(0, two.type)).type
-            result = _in_128_bits(sign, one, two, kind)
-            return _apply(sign, one, two) if result is None else _like(result, one, two)
-    scales = [getattr(value.type, "scale", 0) for value in (one, two)]
+            kind = _apply(sign, pa.nulls(0, left.type), pa.nulls(0, right.type)).type
+            result = _in_128_bits(sign, left, right, kind)
+            return _apply(sign, left, right) if result is None else _scalar_or_array(result, left, right)
+    scales = [getattr(value.type, "scale", 0) for value in (left, right)]
     scale = {"*": sum(scales), "/": max(*scales, QUOTIENT_SCALE_MIN), "//": 0}.get(sign, max(scales))
-    is_wide = scale > 38 or any(pa.types.is_decimal256(value.type) for value in (one, two))
+    is_wide = scale > 38 or any(pa.types.is_decimal256(value.type) for value in (left, right))
     kind = pa.decimal256(76, scale) if is_wide else pa.decimal128(38, scale)
-    return _exactly(sign, one, two, kind)
+    return _calculate_exactly(sign, left, right, kind)
 
 
-def _in_128_bits(sign: str, one: Any, two: Any, kind: Any) -> Any:
-    one, two = (_column(value) if isinstance(value, pa.Scalar) else value for value in (one, two))
-    return decimals.calculate_small(sign, one, two, kind)
+def _in_128_bits(sign: str, left: Any, right: Any, kind: Any) -> Any:
+    left, right = (_column(value) if isinstance(value, pa.Scalar) else value for value in (left, right))
+    return decimals.calculate_small(sign, left, right, kind)
 
 
-def _in_256_bits(sign: str, one: Any, two: Any, kind: Any) -> Any:
-    """Call `decimals.calculate` on slices whose temporary arrays fit the cache. None if it declines one."""
-    rows = next((len(value) for value in (one, two) if not isinstance(value, pa.Scalar)), 1)
+def _in_256_bits(sign: str, left: Any, right: Any, kind: Any) -> Any:
+    """Call `decimals.calculate` on slices that fit the CPU cache. Return None if it does for any slice."""
+    rows = next((len(value) for value in (left, right) if not isinstance(value, pa.Scalar)), 1)
     results = []
     for start in range(0, max(1, rows), SLICE_ROWS):
-        parts = (value if isinstance(value, pa.Scalar) else value.slice(start, SLICE_ROWS) for value in (one, two))
-        left, right = map(_column, parts)
-        results.append(decimals.calculate(sign, left, right, kind))
+        parts = (value if isinstance(value, pa.Scalar) else value.slice(start, SLICE_ROWS) for value in (left, right))
+        left_slice, right_slice = map(_column, parts)
+        results.append(decimals.calculate(sign, left_slice, right_slice, kind))
         if results[-1] is None:
             return None
     return results[0] if len(results) == 1 else pa.chunked_array(results)
 
 
-def _exactly(sign: str, one: Any, two: Any, kind: Any) -> Any:
+def _calculate_exactly(sign: str, left: Any, right: Any, kind: Any) -> Any:
     """Return the result for integers or decimals, as decimals of the given type."""
     for method in (_in_128_bits, _in_256_bits):
-        result = method(sign, one, two, kind)
+        result = method(sign, left, right, kind)
         if result is not None:
-            return _like(result, one, two)
+            return _scalar_or_array(result, left, right)
     scale = kind.scale
     unit = Fraction(10) ** scale
 
-    def exact(left: Any, right: Any) -> Decimal:
-        digits = int(_EXACT[sign](Fraction(left), Fraction(right)) * unit)
+    def exact(left_value: Any, right_value: Any) -> Decimal:
+        digits = int(_EXACT[sign](Fraction(left_value), Fraction(right_value)) * unit)
         if abs(digits) >= 10**kind.precision:
-            raise OverflowError(f'overflow: {left} {sign} {right} does not fit {kind}; cast to "float64" first')
+            raise OverflowError(
+                f'overflow: {left_value} {sign} {right_value} does not fit {kind}; cast to "float64" first'
+            )
         return Decimal(f"{digits}e{-scale}")
 
-    return _like(pa.array(_row_by_row(exact, one, two), kind), one, two)
+    return _scalar_or_array(pa.array(_row_by_row(exact, left, right), kind), left, right)
 
 
-def _apply(sign: str, one: Any, two: Any) -> Any:
+def _apply(sign: str, left: Any, right: Any) -> Any:
     """Apply an operator with a vectorized kernel. For `//` and `%` the operands must have the same type."""
-    if sign == "/" and pa.types.is_floating(one.type):
-        return pc.divide(one, two)  # the checked kernel refuses zero
+    if sign == "/" and pa.types.is_floating(left.type):
+        return pc.divide(left, right)  # the checked kernel refuses zero
     if sign in _CHECKED:
-        return getattr(pc, _CHECKED[sign])(one, two)
-    kind = one.type
-    is_valid = pc.and_(pc.is_valid(one), pc.is_valid(two))
+        return getattr(pc, _CHECKED[sign])(left, right)
+    kind = left.type
+    is_valid = pc.and_(pc.is_valid(left), pc.is_valid(right))
     if isinstance(is_valid, pa.Scalar):
-        return _apply(sign, _column(one), _column(two))[0]
+        return _apply(sign, _column(left), _column(right))[0]
     neutral = _scalar(1, kind)
-    left, right = (arrow_numpy.to_numpy(_column(pc.if_else(is_valid, value, neutral))) for value in (one, two))
+    dividend, divisor = (arrow_numpy.to_numpy(_column(pc.if_else(is_valid, value, neutral))) for value in (left, right))
     try:
         with np.errstate(all="raise" if pa.types.is_integer(kind) else "ignore"):
-            result = arrow_numpy.array(np.floor_divide(left, right) if sign == "//" else np.remainder(left, right))
+            result = arrow_numpy.array(
+                np.floor_divide(dividend, divisor) if sign == "//" else np.remainder(dividend, divisor)
+            )
     except FloatingPointError as error:
         raise pa.ArrowInvalid("overflow" if "overflow" in str(error) else "divide by zero") from None
     return pc.if_else(is_valid, result, pa.nulls(1, kind)[0])
 
 
-def _row_by_row(function: Callable[[Any, Any], Any], one: Any, two: Any) -> list[Any]:
-    count = next((len(value) for value in (one, two) if not isinstance(value, pa.Scalar)), 1)
-    columns = [[value.as_py()] * count if isinstance(value, pa.Scalar) else value.to_pylist() for value in (one, two)]
+def _row_by_row(function: Callable[[Any, Any], Any], left: Any, right: Any) -> list[Any]:
+    count = next((len(value) for value in (left, right) if not isinstance(value, pa.Scalar)), 1)
+    columns = [
+        [value.as_py()] * count if isinstance(value, pa.Scalar) else value.to_pylist() for value in (left, right)
+    ]
     try:
         return [None if None in pair else function(*pair) for pair in zip(*columns, strict=True)]
     except ZeroDivisionError:
         raise pa.ArrowInvalid("divide by zero") from None
 
 
-def _like(result: Any, one: Any, two: Any) -> Any:
+def _scalar_or_array(result: Any, left: Any, right: Any) -> Any:
     """Return an array as a scalar if both operands were scalars."""
-    return result[0] if isinstance(one, pa.Scalar) and isinstance(two, pa.Scalar) else result
+    return result[0] if isinstance(left, pa.Scalar) and isinstance(right, pa.Scalar) else result
 
 
 def _column(value: Any) -> Any:
@@ -441,13 +464,13 @@ def _column(value: Any) -> Any:
 
 
 def _float64(value: Any) -> Any:
-    """Return the nearest floats. Arrow's own cast misses them for decimals, so that 879.93 would not equal itself."""
+    """Convert to the nearest float64. Arrow's cast of decimals is less exact: 879.93 would not equal itself."""
     kind = value.type
     if not pa.types.is_decimal(kind):
         return value.cast(pa.float64(), safe=False)
-    whole = (pa.decimal128 if kind.bit_width == 128 else pa.decimal256)(kind.precision, 0)
-    digits = _column(value).view(whole).cast(pa.float64())
-    return _like(pc.divide(digits, arrow_numpy.scalar(10.0**kind.scale)), value, value)
+    unscaled_type = (pa.decimal128 if kind.bit_width == 128 else pa.decimal256)(kind.precision, 0)
+    digits = _column(value).view(unscaled_type).cast(pa.float64())
+    return _scalar_or_array(pc.divide(digits, arrow_numpy.scalar(10.0**kind.scale)), value, value)
 
 
 def _scalar(number: int, kind: Any) -> Any:

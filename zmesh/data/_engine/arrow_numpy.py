@@ -92,6 +92,6 @@ def _pack_bits(booleans: Any) -> pa.Buffer:
 
 def _unpack_bits(buffer: pa.Buffer, cells: pa.Array) -> Any:
     """Return the bits of one of the buffers of an array as booleans."""
-    first, skipped = divmod(cells.offset, 8)
-    bits = np.unpackbits(np.frombuffer(buffer, "u1")[first:], count=skipped + len(cells), bitorder="little")
-    return bits[skipped:].view(bool)
+    first_byte, skipped_bits = divmod(cells.offset, 8)
+    bits = np.unpackbits(np.frombuffer(buffer, "u1")[first_byte:], count=skipped_bits + len(cells), bitorder="little")
+    return bits[skipped_bits:].view(bool)

@@ -18,12 +18,13 @@ from zmesh.data._engine.blocks import (
     Objects,
     RaggedTensor,
     check_columns,
+    is_any_list,
     is_tensor_or_object,
     single_chunk,
 )
 
 BATCH_FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
-BLOCK_FORMAT = "block"  # internal: the table as the engine holds it
+BLOCK_FORMAT = "block"  # internal: the table in the engine's own representation
 
 
 def to_batch(table: Table, batch_format: str | None, *, writable: bool = False, packs_tensors: bool = False) -> Any:
@@ -31,7 +32,7 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False, 
 
     Args:
         writable: Return arrays that the caller may modify, instead of views of the object store.
-        packs_tensors: In a DataFrame, leave a column of equal tensors in Arrow, without an object for each row.
+        packs_tensors: In a DataFrame, keep fixed-shape tensors as an Arrow array instead of one object per row.
     """
     if batch_format == BLOCK_FORMAT:
         return table
@@ -42,30 +43,30 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False, 
         import pandas
 
         columns = {name: table[name] for name in table.column_names}
-        tensors = {}
-        for name, one in columns.items():
-            if packs_tensors and isinstance(one.type, pa.FixedShapeTensorType) and not one.null_count:
-                tensors[name] = pandas.arrays.ArrowExtensionArray(one)
-            elif is_tensor_or_object(one.type) or _is_nested(one.type):
-                tensors[name] = list(column_to_numpy(one))
-            elif pa.types.is_nested(one.type):  # as below, for numbers in lists and dicts
-                tensors[name] = single_chunk(one).to_pandas(integer_object_nulls=True).tolist()
-            elif pa.types.is_dictionary(one.type) and isinstance(one.type.value_type, pa.BaseExtensionType):
-                tensors[name] = _categorical(single_chunk(one))
-        frame = table.drop_columns(list(tensors)).to_pandas(split_blocks=writable)
-        for name, one in columns.items():
-            if one.null_count and pa.types.is_integer(one.type):  # as floats, large ones would change
-                kind = f"{'U' * pa.types.is_unsigned_integer(one.type)}Int{one.type.bit_width}"
-                frame[name] = pandas.api.types.pandas_dtype(kind).__from_arrow__(one)
+        custom_columns = {}
+        for name, column in columns.items():
+            if packs_tensors and isinstance(column.type, pa.FixedShapeTensorType) and not column.null_count:
+                custom_columns[name] = pandas.arrays.ArrowExtensionArray(column)
+            elif is_tensor_or_object(column.type) or _is_nested(column.type):
+                custom_columns[name] = list(column_to_numpy(column))
+            elif pa.types.is_nested(column.type):  # keep integers with nulls exact within lists and dicts
+                custom_columns[name] = single_chunk(column).to_pandas(integer_object_nulls=True).tolist()
+            elif pa.types.is_dictionary(column.type) and isinstance(column.type.value_type, pa.BaseExtensionType):
+                custom_columns[name] = _categorical(single_chunk(column))
+        frame = table.drop_columns(list(custom_columns)).to_pandas(split_blocks=writable)
+        for name, column in columns.items():
+            if column.null_count and pa.types.is_integer(column.type):  # float64 would round large integers
+                kind = f"{'U' * pa.types.is_unsigned_integer(column.type)}Int{column.type.bit_width}"
+                frame[name] = pandas.api.types.pandas_dtype(kind).__from_arrow__(column)
         if writable:
             frame = frame.copy()
-        for place, name in enumerate(columns):
-            if name in tensors:
-                dtype = object if isinstance(tensors[name], list) else None
-                frame.insert(place, name, pandas.Series(tensors[name], index=frame.index, dtype=dtype))
+        for index, name in enumerate(columns):
+            if name in custom_columns:
+                dtype = object if isinstance(custom_columns[name], list) else None
+                frame.insert(index, name, pandas.Series(custom_columns[name], index=frame.index, dtype=dtype))
         return frame
     arrays = {name: column_to_numpy(table[name]) for name in table.column_names}
-    arrays = {name: one.copy() if writable and not one.flags.writeable else one for name, one in arrays.items()}
+    arrays = {name: array.copy() if writable and not array.flags.writeable else array for name, array in arrays.items()}
     padding = optional_keys.padding(table)
     return Padded.of(arrays, {name: arrays[name] for name in padding}) if padding else arrays
 
@@ -94,7 +95,7 @@ def with_structs(table: Table) -> Table:
 
 
 def column_to_cells(column: pa.ChunkedArray) -> Any:
-    """Return the values that a column has in rows."""
+    """Convert a column to the Python values that appear in rows."""
     if pa.types.is_list(column.type) and _is_period(column.type.value_type):
         return [list(column_to_cells(pa.chunked_array([cell.values]))) if cell.is_valid else None for cell in column]
     if _is_period(column.type):
@@ -113,26 +114,28 @@ def column_to_numpy(chunks: pa.ChunkedArray) -> Any:
     if is_tensor_or_object(kind):
         read = {RaggedTensor: _ragged, Objects: _objects, Dicts: _dicts}.get(type(kind), _nullable_tensors)
         cells = np.empty(len(chunks), dtype=object)
-        for place, cell in enumerate(read(chunks)):
-            cells[place] = cell
+        for index, cell in enumerate(read(chunks)):
+            cells[index] = cell
         return cells
-    if pa.types.is_struct(kind) and any(pa.types.is_integer(one.type) and one.null_count for one in chunks.flatten()):
-        return np.fromiter(chunks.to_pylist(), object, len(chunks))  # Arrow would make floats of all
+    if pa.types.is_struct(kind) and any(
+        pa.types.is_integer(child.type) and child.null_count for child in chunks.flatten()
+    ):
+        return np.fromiter(chunks.to_pylist(), object, len(chunks))  # Arrow would convert them to floats
     if _would_round(chunks):
         return np.fromiter(chunks.to_pylist(), object, len(chunks))
     values = arrow_numpy.to_numpy(single_chunk(chunks))
     if values.dtype == object and _is_nested(kind):
-        for place, cell in enumerate(values):
-            whole: Any = cell if cell is None else stack_arrays(cell)
-            if whole is not cell:
-                values[place] = whole.view(NestedList)
+        for index, cell in enumerate(values):
+            stacked: Any = cell if cell is None else stack_arrays(cell)
+            if stacked is not cell:
+                values[index] = stacked.view(NestedList)
     return values
 
 
 def _would_round(chunks: pa.ChunkedArray) -> bool:
     """Return whether nulls would turn integers into floats that cannot hold them, also within lists and structs."""
     kind = chunks.type
-    if _is_list(kind):
+    if is_any_list(kind):
         return any(_would_round(pa.chunked_array([chunk.flatten()])) for chunk in chunks.chunks)
     if pa.types.is_struct(kind):
         return any(map(_would_round, chunks.flatten()))
@@ -142,24 +145,20 @@ def _would_round(chunks: pa.ChunkedArray) -> bool:
 
 
 def _is_nested(kind: pa.DataType) -> bool:
-    return _is_list(kind) and _is_list(kind.value_type)
-
-
-def _is_list(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
+    return is_any_list(kind) and is_any_list(kind.value_type)
 
 
 def stack_arrays(values: Any) -> Any:
     """Stack an object array of equally shaped arrays into one array; return any other array unchanged."""
-    if values.dtype == object and len(values) and all(isinstance(one, np.ndarray) for one in values):
-        parts = [stack_arrays(one) for one in values]
-        if len({one.shape for one in parts}) == 1:
+    if values.dtype == object and len(values) and all(isinstance(cell, np.ndarray) for cell in values):
+        parts = [stack_arrays(cell) for cell in values]
+        if len({part.shape for part in parts}) == 1:
             return np.stack(parts)
     return values
 
 
 def _stacked(chunks: pa.ChunkedArray) -> Any:
-    """Return tensors of one shape, of which none is missing, as one array. Arrow itself does that for numbers only."""
+    """Return fixed-shape tensors without nulls as one array. Arrow can do that only for numeric tensors."""
     kind = chunks.type
     if not len(chunks):
         return np.empty((0, *kind.shape), kind.value_type.to_pandas_dtype())
@@ -169,8 +168,8 @@ def _stacked(chunks: pa.ChunkedArray) -> Any:
 
 
 def _nullable_tensors(chunks: pa.ChunkedArray) -> Iterator[Any]:
-    there = iter(_stacked(chunks.drop_null()))
-    return (next(there) if is_there else None for is_there in chunks.is_valid().to_pylist())
+    tensors = iter(_stacked(chunks.drop_null()))
+    return (next(tensors) if is_valid else None for is_valid in chunks.is_valid().to_pylist())
 
 
 def _ragged(chunks: pa.ChunkedArray) -> Iterator[Any]:
@@ -195,7 +194,7 @@ def _dicts(chunks: pa.ChunkedArray) -> Iterator[Any]:
 
 
 def to_arrays(table: Table, column: str | None) -> Any:
-    """Return {column: array} of a table; with `column`, its array."""
+    """Return {name: array} for a table, or only the array of `column` if that is given."""
     if column is None:
         return to_batch(table, "numpy")
     check_columns(table, [column])
@@ -204,7 +203,7 @@ def to_arrays(table: Table, column: str | None) -> Any:
 
 def to_rows(table: Table) -> Iterator[dict[str, Any]]:
     """Yield the rows: dicts of Python values. Cells of tensor columns are arrays."""
-    return rows_from_cells(table, [column_to_cells(one) for one in table.columns])
+    return rows_from_cells(table, [column_to_cells(column) for column in table.columns])
 
 
 def rows_from_cells(table: Table, columns: Sequence[Any]) -> Iterator[dict[str, Any]]:

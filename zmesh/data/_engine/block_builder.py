@@ -29,11 +29,13 @@ from zmesh.data._engine.blocks import (
 )
 from zmesh.exceptions import SchemaError
 
-SCALARS = (bool, int, float, str, bytes, np.generic)  # those of unlike types are a mistake, and no column of objects
+SCALARS = (bool, int, float, str, bytes, np.generic)  # a mix of these raises an error rather than being pickled
 NON_ARROW_KINDS = "OcV"  # kinds of dtypes for which Arrow has no type: objects, complex numbers, records
-NUMPY_ONLY_UNITS = {"M": ("[Y]", "[M]", "[W]", "[h]", "[m]"), "m": ("[W]", "[D]", "[h]", "[m]")}  # {kind: not Arrow's}
+# {dtype kind: the time units that Arrow does not support}
+NUMPY_ONLY_UNITS = {"M": ("[Y]", "[M]", "[W]", "[h]", "[m]"), "m": ("[W]", "[D]", "[h]", "[m]")}
 
-Restore = Callable[[str, Any], "Column | None"]  # takes a name and values, and returns their column if it knows it
+# Takes a column name and its values. Returns the original column if the user function left them unmodified, or None.
+Restore = Callable[[str, Any], "Column | None"]
 
 
 def from_batch(batch: Any, caller: str, restore: Restore | None = None, *, warns: bool = True) -> Table:
@@ -100,22 +102,22 @@ def _aligned(batch: dict[Any, Any]) -> dict[Any, Any]:
 def align(values: Any, index: Any) -> Any:
     """Reorder a Series or DataFrame whose index is a permutation of `index`, as assigning it in pandas would.
 
-    Levels that `groupby` has put in front are ignored. With any other index, the values count by position.
+    Index levels that `groupby` has prepended are ignored. With any other index, values are matched by position.
     """
-    own = values.index.get_level_values(-1) if index.nlevels == 1 else values.index
+    own_index = values.index.get_level_values(-1) if index.nlevels == 1 else values.index
     if (
-        own.equals(index)
-        or own.names != index.names
-        or len(own) != len(index)
-        or not (own.is_unique and index.is_unique)
+        own_index.equals(index)
+        or own_index.names != index.names
+        or len(own_index) != len(index)
+        or not (own_index.is_unique and index.is_unique)
     ):
         return values
-    positions = own.get_indexer(index)
+    positions = own_index.get_indexer(index)
     return values if (positions < 0).any() else values.iloc[positions]
 
 
 def from_series(series: Any) -> Any:
-    """Return the values of a column of pandas. Its missing values are nulls, as it has no other mark for them."""
+    """Return the values of a pandas Series. NaN becomes null, because pandas uses it to mark missing values."""
     if series.dtype == object:
         values = series.tolist()
         return [None if value is None or value != value else value for value in values] if _has_nan(values) else values
@@ -124,6 +126,10 @@ def from_series(series: Any) -> Any:
 
 def _has_nan(values: list[Any]) -> bool:
     return any(isinstance(value, float) and value != value for value in values)
+
+
+def _nan_to_none(values: list[Any]) -> list[Any]:
+    return [None if isinstance(value, float) and value != value else value for value in values]
 
 
 def from_rows(rows: Sequence[Any], caller: str, restore: Restore | None = None) -> Table:
@@ -146,9 +152,9 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     """Return an Arrow array of the values of a column."""
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
-    if hasattr(values, "detach"):  # a tensor of torch
+    if hasattr(values, "detach"):  # a PyTorch tensor
         values = values.detach().cpu().numpy()
-    if hasattr(getattr(values, "dtype", None), "na_value"):  # a dtype of pandas, such as categories or periods
+    if hasattr(getattr(values, "dtype", None), "na_value"):  # a pandas extension dtype, such as categorical
         with suppress(pa.ArrowException, TypeError):
             return pa.array(values, from_pandas=True)
     if is_masked(values) and values.ndim > 1:
@@ -173,7 +179,7 @@ def build_column(values: Any, name: str, caller: str) -> Column:
         elif first.ndim and first.dtype.kind not in NON_ARROW_KINDS:
             return _from_arrays(values)
     if type(first) is datetime.date and any(isinstance(value, datetime.datetime) for value in values):
-        raise SchemaError(f"{caller}: the column {name!r} cannot hold date and datetime")  # Arrow would drop the hours
+        raise SchemaError(f"{caller}: the column {name!r} cannot hold date and datetime")  # Arrow would drop the times
     try:
         if isinstance(first, np.datetime64 | np.timedelta64):
             missing = type(first)("NaT")
@@ -184,18 +190,16 @@ def build_column(values: Any, name: str, caller: str) -> Column:
         if _contains_dict(first):
             inferred = optional_keys.with_optional_fields(pa.infer_type(values), values)
             if _has_uneven_keys(values, inferred):
-                return _dict_column(values, inferred)  # before Arrow makes a column of every key
+                return _dict_column(values, inferred)  # avoids building a struct with a field for every key
         if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
-            return pa.array(sys.modules["pandas"].Series(values))  # Arrow would cut them off
+            return pa.array(sys.modules["pandas"].Series(values))  # Arrow would drop the nanoseconds
         array = arrow_numpy.array(values)
     except (pa.ArrowException, OverflowError, TypeError, ValueError) as error:
         kinds = {type(value) for value in values if value is not None}
         if kinds == {int} and all(0 <= value < 2**64 for value in values if value is not None):
             return pa.array(values, pa.uint64())
-        if len(kinds) > 1 and _has_nan(values):  # among texts it is how pandas marks a missing one
-            return build_column(
-                [None if isinstance(one, float) and one != one else one for one in values], name, caller
-            )
+        if len(kinds) > 1 and _has_nan(values):  # pandas marks a missing string with NaN
+            return build_column(_nan_to_none(values), name, caller)
         if len(kinds) > 1 and all(issubclass(kind, SCALARS) for kind in kinds):
             names = " and ".join(sorted(kind.__name__ for kind in kinds))
             raise SchemaError(f"{caller}: the column {name!r} cannot hold {names}: {error}") from None
@@ -204,9 +208,9 @@ def build_column(values: Any, name: str, caller: str) -> Column:
         return object_column(values)
     if not _contains_dict(first) and _has_uneven_keys(values, array.type):
         return _dict_column(values, array.type)
-    mixture = _coerced(values, array.type)
+    mixture = _describe_coercion(values, array.type)
     if mixture and _has_nan(values):
-        return build_column([None if isinstance(one, float) and one != one else one for one in values], name, caller)
+        return build_column(_nan_to_none(values), name, caller)
     if mixture:
         raise SchemaError(f"{caller}: the column {name!r} cannot hold {mixture}: convert the values to one type")
     return array
@@ -259,21 +263,26 @@ def _nested_values(values: Iterable[Any], kind: pa.DataType) -> Iterator[tuple[I
 def _has_uneven_keys(values: list[Any], kind: pa.DataType) -> bool:
     """Return whether a dict lacks a field of its struct."""
     parts = _nested_values(values, kind)
-    return any(pa.types.is_struct(own) and set(map(len, cells)) - {own.num_fields} for cells, own in parts)
+    return any(
+        pa.types.is_struct(part_type) and set(map(len, cells)) - {part_type.num_fields} for cells, part_type in parts
+    )
 
 
 def _has_time_offsets(values: list[Any], kind: pa.DataType) -> bool:
-    """Return whether there are times of day with an offset, which Arrow drops."""
+    """Return whether any time of day has a UTC offset, which Arrow would drop."""
     parts = _nested_values(values, kind)
-    return any(pa.types.is_time(own) and any(getattr(cell, "tzinfo", None) for cell in cells) for cells, own in parts)
+    return any(
+        pa.types.is_time(part_type) and any(getattr(cell, "tzinfo", None) for cell in cells)
+        for cells, part_type in parts
+    )
 
 
 def _dict_column(values: list[Any], kind: pa.DataType) -> Column:
     return object_column(values, None if _has_time_offsets(values, kind) else Dicts(kind))
 
 
-def _coerced(values: list[Any], kind: pa.DataType) -> str | None:
-    """Return the kinds of values that Arrow has silently converted to one type, if there are such."""
+def _describe_coercion(values: list[Any], kind: pa.DataType) -> str | None:
+    """Describe the mix of Python types that Arrow has silently coerced to `kind`, or return None if there is none."""
     if pa.types.is_floating(kind):
         return "bool and float" if {bool, np.bool_} & set(map(type, values)) else None
     if pa.types.is_binary(kind):
@@ -281,7 +290,7 @@ def _coerced(values: list[Any], kind: pa.DataType) -> str | None:
     if (pa.types.is_timestamp(kind) or pa.types.is_date(kind)) and {int, float} & set(map(type, values)):
         return "times and numbers"
     if pa.types.is_timestamp(kind):
-        is_naive = {one.tzinfo is None for one in values if isinstance(one, datetime.datetime) and one == one}
+        is_naive = {value.tzinfo is None for value in values if isinstance(value, datetime.datetime) and value == value}
         return "datetimes with and without a time zone" if len(is_naive) > 1 else None
     return None
 
@@ -294,18 +303,18 @@ def object_column(values: Iterable[Any], kind: Objects | Dicts | None = None) ->
 
 
 def _nanoseconds(value: Any) -> int:
-    """Return those of a time or a duration of pandas; 0 of anything else."""
+    """Return the nanosecond component of a pandas Timestamp or Timedelta, and 0 for any other value."""
     return getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0)
 
 
 def _to_nested_lists(value: Any) -> Any:
-    """Return an array of several dimensions, or of arrays, as lists of arrays that have one."""
+    """Convert a multidimensional array, or an array of arrays, to nested lists of one-dimensional arrays."""
     is_nested = isinstance(value, np.ndarray) and (value.ndim > 1 or value.dtype == object)
-    return [_to_nested_lists(one) for one in value] if is_nested else value
+    return [_to_nested_lists(item) for item in value] if is_nested else value
 
 
 def _from_vector(values: Any) -> Column:
-    """Return a column from an array of one dimension. Arrow has not all units of time that numpy has."""
+    """Convert a one-dimensional array to a column. Time units that Arrow does not support become seconds."""
     values = values if values.dtype.isnative else values.astype(values.dtype.newbyteorder())
     if values.dtype.kind in "mM" and values.dtype.name.endswith(NUMPY_ONLY_UNITS[values.dtype.kind]):
         values = values.astype(f"{values.dtype.kind}8[s]")
@@ -317,7 +326,7 @@ def _tensor_column(values: Any) -> Column:
     if not len(values):
         kind = pa.fixed_shape_tensor(pa.from_numpy_dtype(values.dtype), values.shape[1:])
         return pa.ExtensionArray.from_storage(kind, pa.array([], kind.storage_type))
-    if not values.size:  # parquet cannot hold lists whose fixed size is 0
+    if not values.size:  # Parquet cannot store fixed-size lists of length 0
         return ragged_column(values, RaggedTensor(pa.from_numpy_dtype(values.dtype)))
     flat = _from_vector(values.ravel())
     kind = pa.fixed_shape_tensor(flat.type, values.shape[1:], permutation=[*range(values.ndim - 1)])
@@ -335,7 +344,9 @@ def _from_arrays(values: list[Any]) -> Column:
 def ragged_column(values: Iterable[Any], kind: RaggedTensor) -> Column:
     dtype = tensor_value_type(kind).to_pandas_dtype()
     cells = [
-        None if one is None else {"data": np.asarray(one, dtype).ravel(), "shape": np.array(np.shape(one), "int32")}
-        for one in values
+        None
+        if array is None
+        else {"data": np.asarray(array, dtype).ravel(), "shape": np.array(np.shape(array), "int32")}
+        for array in values
     ]
     return pa.ExtensionArray.from_storage(kind, pa.array(cells, kind.storage_type))

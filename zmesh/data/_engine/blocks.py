@@ -15,10 +15,10 @@ from zmesh.data._engine import allocators, arrow_numpy
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.lazy_modules import pc
 
-CHUNKS_MAX = 16  # of a column: each costs some 20 us when a block is pickled
-ROW_TEXT_MAX = 200  # characters of a row in an error
-EXACT_MAX = 2**53  # a float holds every integer up to this
-PER_TABLE = 0  # as the size of batches: each table is one
+CHUNKS_MAX = 16  # a column with more chunks is compacted, because each takes about 20 us to pickle
+ROW_TEXT_MAX = 200  # the maximum number of characters of a row in an error message
+EXACT_MAX = 2**53  # float64 represents every integer up to this exactly
+PER_TABLE = 0  # a special batch size: each input table is one batch
 CANONICAL_TYPES = {
     pa.large_string(): pa.string(),
     pa.string_view(): pa.string(),
@@ -105,10 +105,10 @@ class Objects(pa.ExtensionType):  # type: ignore[misc]  # as above
 
 
 class Dicts(pa.ExtensionType):  # type: ignore[misc]  # as above
-    """The type of pickled dicts with different keys, or of lists of them. A struct would give each dict all keys.
+    """The type of pickled dicts with differing keys, or of lists of them. A struct would add the missing keys.
 
     Attributes:
-        arrow_type: The type with structs that the column has wherever Arrow sees it, as in expressions and files.
+        arrow_type: The struct-based type to which the column is converted for Arrow, as in expressions and files.
     """
 
     def __init__(self, arrow_type: pa.DataType) -> None:
@@ -168,13 +168,13 @@ def without_views(table: Table) -> Table:
 
 
 def canonical_schema(schema: pa.Schema) -> pa.Schema:
-    """Return a schema with Arrow's usual types."""
+    """Return a schema with the `canonical_type` of each column, and without metadata."""
     return pa.schema([field.with_type(canonical_type(field.type)).remove_metadata() for field in schema])
 
 
 def canonical_type(kind: pa.DataType) -> pa.DataType:
     """Return a type with the standard strings, bytes and lists in place of large ones and views."""
-    if kind.id in arrow_numpy.DTYPES:  # the hash of a type is that of its text, which takes long to make
+    if kind.id in arrow_numpy.DTYPES:  # fast path: hashing a type formats it as a string, which is slow
         return kind
     if isinstance(kind, RaggedVector):
         return RaggedTensor(kind.storage_type.value_type)
@@ -189,9 +189,14 @@ def single_chunk(chunks: pa.ChunkedArray) -> pa.Array:
     if not chunks.num_chunks:
         return pa.nulls(0, chunks.type)
     if chunks.num_chunks > 1 and chunks.type.id in arrow_numpy.DTYPES and not chunks.null_count:
-        # numpy uses pages that the C library has kept, and Arrow would take fresh ones.
-        return arrow_numpy.array(np.concatenate([arrow_numpy.to_numpy(one) for one in chunks.chunks]))
+        # NumPy reuses pages that the system allocator has retained, whereas Arrow would fault in new ones.
+        return arrow_numpy.array(np.concatenate([arrow_numpy.to_numpy(chunk) for chunk in chunks.chunks]))
     return chunks.chunk(0) if chunks.num_chunks == 1 else chunks.combine_chunks()
+
+
+def is_any_list(kind: pa.DataType) -> bool:
+    """Return whether a type is a list, a large list or a fixed-size list. A map is not."""
+    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
 
 
 def is_tensor_or_object(kind: pa.DataType) -> bool:
@@ -204,7 +209,7 @@ def tensor_value_type(kind: pa.DataType) -> pa.DataType:
 
 
 def with_keys(table: Table, keys: Sequence[str]) -> Table:
-    """Give these null columns to a table that has neither rows nor columns; return any other table unchanged."""
+    """Add the keys as empty columns if a table has neither rows nor columns. Return any other table unchanged."""
     return pa.table({name: pa.nulls(0) for name in keys}) if table.shape == (0, 0) else table
 
 
@@ -213,20 +218,20 @@ def table_without_columns(rows: int) -> Table:
 
 
 def without_metadata(table: Table) -> Table:
-    """Return a table without the metadata of its schema. One without columns would lose its rows with them."""
+    """Remove the schema metadata. A table without columns is left alone, because it would lose its row count."""
     return table.replace_schema_metadata(None) if table.num_columns else table
 
 
 def deduplicate_names(names: Iterable[str]) -> list[str]:
     """Make column names unique by appending `_1`, `_2` and so on to repeats."""
-    found: dict[str, int] = {}  # {name: the last number that was tried for it}
+    suffixes: dict[str, int] = {}  # {name: the last suffix that was tried for it}
     for name in names:
-        free = name
-        while free in found:
-            found[name] += 1
-            free = f"{name}_{found[name]}"
-        found[free] = 0
-    return list(found)
+        candidate = name
+        while candidate in suffixes:
+            suffixes[name] += 1
+            candidate = f"{name}_{suffixes[name]}"
+        suffixes[candidate] = 0
+    return list(suffixes)
 
 
 def column_names(table: Table | Frame) -> list[str]:
@@ -239,29 +244,32 @@ def check_columns(table: Table | Frame, names: Iterable[str]) -> None:
     check_names(column_names(table), names)
 
 
-def check_names(there: Sequence[str], names: Iterable[str], source: str = "") -> None:
-    """As `check_columns`, for the names of the columns. `source` is what has them, for the error."""
+def check_names(available: Sequence[str], names: Iterable[str], source: str = "") -> None:
+    """Like `check_columns`, but for a list of names. `source` says in the error where they come from."""
     for name in names:
-        if name not in there:
-            near = difflib.get_close_matches(str(name), there, 1)
-            hint = f"; did you mean {near[0]!r}?" if near else ""
-            for mark in ";\t|" if len(there) == 1 else "":
-                if name in there[0].split(mark):
-                    hint = f"; if the file is CSV, use read_csv(..., delimiter={mark!r})"
+        if name not in available:
+            suggestions = difflib.get_close_matches(str(name), available, 1)
+            hint = f"; did you mean {suggestions[0]!r}?" if suggestions else ""
+            for delimiter in ";\t|" if len(available) == 1 else "":
+                if name in available[0].split(delimiter):
+                    hint = f"; if the file is CSV, use read_csv(..., delimiter={delimiter!r})"
             subject = f"{source} has" if source else "there is"
-            raise KeyError(f"{subject} no column {name!r}; available columns: {', '.join(map(repr, there))}{hint}")
+            raise KeyError(f"{subject} no column {name!r}; available columns: {', '.join(map(repr, available))}{hint}")
 
 
 def compact(table: Table) -> Table:
     """Copy a table if it keeps larger buffers alive or has many chunks. A pickled slice includes its whole parent."""
-    chunks = max((one.num_chunks for one in table.columns), default=0)
+    chunks = max((column.num_chunks for column in table.columns), default=0)
     size = allocators.size_of(table)
     if table.get_total_buffer_size() <= 1.1 * size + 4096 and chunks <= CHUNKS_MAX:
         return table
-    # An empty second piece, as one array alone is returned as it is.
+    # `concat_arrays` does not copy a single array, so an empty one is appended.
     pool = allocators.pool_for(size)
-    whole = [pa.concat_arrays([*one.chunks, one.chunk(0)[:0]], pool) if one.num_chunks else one for one in table]
-    return pa.table(whole, schema=table.schema)
+    columns = [
+        pa.concat_arrays([*column.chunks, column.chunk(0)[:0]], pool) if column.num_chunks else column
+        for column in table
+    ]
+    return pa.table(columns, schema=table.schema)
 
 
 def short_repr(row: Any) -> str:

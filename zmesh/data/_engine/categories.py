@@ -10,12 +10,12 @@ from zmesh.data._engine.aliases import Column
 
 
 def is_ordered(kind: pa.DataType) -> bool:
-    """Return whether a type is that of ordered categories."""
+    """Return whether a type is an ordered dictionary type."""
     return bool(pa.types.is_dictionary(kind) and kind.ordered)
 
 
 def decode(column: Any) -> Any:
-    """Return the values of a column of categories, and anything else unchanged."""
+    """Decode a dictionary-encoded column. Return anything else unchanged."""
     if isinstance(column, pa.DictionaryArray):
         return column.dictionary_decode()
     if isinstance(column, pa.ChunkedArray) and pa.types.is_dictionary(column.type):

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -43,11 +43,11 @@ from zmesh.data._types import (
     SkippedRecord,
 )
 
-SLICE_ROWS_MAX = 1 << 20  # rows
+SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time
 SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
 
 
-@dataclass(frozen=True)  # as above
+@dataclass(frozen=True)  # no slots, because they slow down pickling
 class TaskResult:
     """Metadata about the output of a task: its second, small return value.
 
@@ -68,6 +68,14 @@ class TaskResult:
     fallbacks: Sequence[tuple[str, str]] = ()
 
 
+class _BufferedTable(NamedTuple):
+    """A table that is waiting to be concatenated, with its size and the file that it came from."""
+
+    table: Any
+    bytes: int
+    file: str
+
+
 class _ChainInput:
     """Feeds the input to a chain in growing slices until the chain has produced a full block.
 
@@ -79,91 +87,96 @@ class _ChainInput:
     def __init__(
         self, tables: Iterable[Table | Frame], steps: Sequence[Step], task: TaskContext, rows_max: int | None
     ) -> None:
-        self._tables, self._start, self._enough, self._most = tables, task.start, task.block_bytes, task.max_bytes
-        self._full = math.inf if task.is_single_task else task.block_bytes
-        self._first = FIRST_ROWS if rows_max is None else min(FIRST_ROWS, rows_max)
-        first = steps[0] if steps else None
-        size = first.size if isinstance(first, BatchStep) else 1
-        self._unit = size or 1
-        calls = any(step.is_udf for step in steps)
-        self._may_stop = calls or task.reads
-        self._may_cut = calls and bool(size) and not (first is not None and first.gathers)
+        self._tables, self._start, self._block_bytes, self._max_bytes = (
+            tables,
+            task.start,
+            task.block_bytes,
+            task.max_bytes,
+        )
+        self._stop_at_bytes = math.inf if task.is_single_task else task.block_bytes
+        self._first_slice_rows = FIRST_ROWS if rows_max is None else min(FIRST_ROWS, rows_max)
+        first_step = steps[0] if steps else None
+        batch_size = first_step.size if isinstance(first_step, BatchStep) else 1
+        self._batch_rows = batch_size or 1
+        has_udf = any(step.is_udf for step in steps)
+        self._may_stop = has_udf or task.reads
+        self._may_slice = has_udf and bool(batch_size) and not (first_step is not None and first_step.gathers)
         self.output_bytes = 0
         self.rest: int | None = None
 
     def __iter__(self) -> Iterator[Any]:
-        before = self._start  # rows that earlier tasks have done
-        given = 0
-        share = max(self._first, self._unit)
-        for table in computed(self._tables) if self._may_cut else self._tables:
-            if before and before >= len(table):
-                before -= len(table)
+        skip_rows = self._start  # earlier tasks have already processed these
+        fed_rows = 0
+        slice_rows = max(self._first_slice_rows, self._batch_rows)
+        for table in computed(self._tables) if self._may_slice else self._tables:
+            if skip_rows and skip_rows >= len(table):
+                skip_rows -= len(table)
                 continue
-            if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._full:
-                self.rest = self._start + given
+            if (self._may_stop or isinstance(table, LazyTable | Query)) and self.output_bytes >= self._stop_at_bytes:
+                self.rest = self._start + fed_rows
                 return
-            rest = table.load() if isinstance(table, LazyTable) else table
-            rest, before = rest.slice(before) if before else rest, 0
-            if not self._may_cut:
-                given += len(rest)
-                yield rest
+            remaining = table.load() if isinstance(table, LazyTable) else table
+            remaining, skip_rows = remaining.slice(skip_rows) if skip_rows else remaining, 0
+            if not self._may_slice:
+                fed_rows += len(remaining)
+                yield remaining
                 continue
-            while len(rest):
-                if self.output_bytes >= self._full:
-                    self.rest = self._start + given
+            while len(remaining):
+                if self.output_bytes >= self._stop_at_bytes:
+                    self.rest = self._start + fed_rows
                     return
-                share = self._next(share, given)
-                yield rest.slice(0, share)
-                given += min(share, len(rest))
-                rest = rest.slice(share)
+                slice_rows = self._next_slice_rows(slice_rows, fed_rows)
+                yield remaining.slice(0, slice_rows)
+                fed_rows += min(slice_rows, len(remaining))
+                remaining = remaining.slice(slice_rows)
 
     def gathered(self, tables: Iterable[Table | Frame]) -> Iterator[Any]:
-        """Yield all rows as one table, and note its bytes. If that would be too large, yield tables of a block each."""
-        held: deque[tuple[Any, int, str]] = deque()  # (table, its bytes, its file)
-        total = size = 0
+        """Yield all rows as one table, or as block-sized tables if that would be too large. Update `output_bytes`."""
+        buffered: deque[_BufferedTable] = deque()
+        total_bytes = buffered_bytes = 0
         for table in computed(tables):
-            for part, part_bytes in self._cut(table):
-                held.append((part, part_bytes, last_file()))
-                total, size = total + part_bytes, size + part_bytes
-                self.output_bytes = max(self.output_bytes, total)
-                while size > self._most and len(held) > 1:
-                    ends = list(itertools.accumulate(one[1] for one in held))
-                    count = max(1, bisect.bisect_right(ends, self._enough))
-                    size -= ends[count - 1]
-                    yield _pop_concatenated(held, count)
-        table = part = None  # the steps that follow need the room
-        yield _pop_concatenated(held, len(held))
+            for part, part_bytes in self._split_if_large(table):
+                buffered.append(_BufferedTable(part, part_bytes, last_file()))
+                total_bytes, buffered_bytes = total_bytes + part_bytes, buffered_bytes + part_bytes
+                self.output_bytes = max(self.output_bytes, total_bytes)
+                while buffered_bytes > self._max_bytes and len(buffered) > 1:
+                    ends = list(itertools.accumulate(entry.bytes for entry in buffered))
+                    count = max(1, bisect.bisect_right(ends, self._block_bytes))
+                    buffered_bytes -= ends[count - 1]
+                    yield _pop_concatenated(buffered, count)
+        table = part = None  # release the memory before the next steps run
+        yield _pop_concatenated(buffered, len(buffered))
 
-    def _cut(self, table: Table | Frame) -> Iterator[tuple[Any, int]]:
-        """Yield a table and its bytes, or parts of it if it is too large. A row is not cut."""
+    def _split_if_large(self, table: Table | Frame) -> Iterator[tuple[Any, int]]:
+        """Yield (table, size in bytes), or several such slices if it is too large. A single row is never split."""
         size = allocators.size_of(table) if hasattr(table, "column_names") else table.estimated_size()
-        if size > self._most:
+        if size > self._max_bytes:
             table = kernels.as_table(table)
-            size = allocators.size_of(table) - allocators.size_of(table.slice(0, 0))  # each part has all categories
-        if size <= self._most or len(table) < 2:
+            size = allocators.size_of(table) - allocators.size_of(table.slice(0, 0))  # exclude the dictionaries
+        if size <= self._max_bytes or len(table) < 2:
             yield table, size
             return
-        rows = max(1, len(table) * self._enough // size)
+        rows = max(1, len(table) * self._block_bytes // size)
         for start in range(0, len(table), rows):
-            yield from self._cut(table.slice(start, rows))
+            yield from self._split_if_large(table.slice(start, rows))
 
-    def _next(self, share: int, given: int) -> int:
-        """Return the number of rows to give out next: as many as make a block, if they are like those before."""
-        if not given:
-            return share
+    def _next_slice_rows(self, slice_rows: int, fed_rows: int) -> int:
+        """Return the size of the next input slice: enough to fill the block, judging by the output so far."""
+        if not fed_rows:
+            return slice_rows
         fitting = (
-            int((self._enough - self.output_bytes % self._enough) * given / self.output_bytes)
+            int((self._block_bytes - self.output_bytes % self._block_bytes) * fed_rows / self.output_bytes)
             if self.output_bytes
-            else share * GROWTH
+            else slice_rows * GROWTH
         )
-        share = max(min(share * GROWTH, fitting, SLICE_ROWS_MAX), 1)
-        return -(-share // self._unit) * self._unit
+        slice_rows = max(min(slice_rows * GROWTH, fitting, SLICE_ROWS_MAX), 1)
+        return -(-slice_rows // self._batch_rows) * self._batch_rows
 
 
-def _pop_concatenated(held: deque[tuple[Any, int, str]], count: int) -> Any:
-    """Take the first tables out, and return them as one."""
-    some = [held.popleft() for _ in range(count)]
-    return kernels.concat([table for table, _, _ in some], [file for _, _, file in some])
+def _pop_concatenated(buffered: deque[_BufferedTable], count: int) -> Any:
+    """Remove the first `count` tables from the buffer, and return their concatenation."""
+    entries = [buffered.popleft() for _ in range(count)]
+    return kernels.concat([entry.table for entry in entries], [entry.file for entry in entries])
 
 
 def run_chain(
@@ -180,47 +193,48 @@ def run_chain(
         rows_max: Stop after this many rows.
         keeps: Store the last block too, and return None in its place.
     """
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     source = _ChainInput(tables, steps, task, rows_max)
-    made: list[Block] = []
+    outputs: list[Block] = []
     last = None
-    with collect_diagnostics() as notes:
+    with collect_diagnostics() as diagnostics:
         try:
             for table in _apply_steps(source, steps, task, rows_max):
                 if last is not None:
-                    made.append(_store_replicated(last))
+                    outputs.append(_store_replicated(last))
                 last = blocks.compact(with_structs(table) if task.is_earlier_release else table)
         except Exception as error:
-            for name in missing_columns.unseen(notes.columns):
+            for name in missing_columns.unseen(diagnostics.columns):
                 with suppress(AttributeError):  # it may be a frozen dataclass
                     error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
             raise
     assert last is not None
-    made.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))
-    seconds = time.perf_counter() - began
+    outputs.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))
+    seconds = time.perf_counter() - started_at
     return None if keeps else last, TaskResult(
-        made,
+        outputs,
         source.rest,
         seconds,
-        notes.skipped,
-        notes.warnings,
-        [*notes.divisions],
-        notes.columns,
-        [*notes.fallbacks.items()],
+        diagnostics.skipped,
+        diagnostics.warnings,
+        [*diagnostics.divisions],
+        diagnostics.columns,
+        [*diagnostics.fallbacks.items()],
     )
 
 
 def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, rows_max: int | None) -> Iterator[Any]:
-    """Return the blocks that a chain makes: one at least."""
+    """Connect the steps, and return an iterator over the output tables. There is always at least one."""
     stream: Iterable[Any] = source
-    for number, (before, step) in enumerate(zip([None, *steps], steps, strict=False)):
-        # A key that only some rows of a function have is a column of their block, but not of each share.
-        is_uneven = isinstance(before, RowStep) and before.kind != FILTER and not step.is_udf and rows_max is None
-        if before is None and task.has_batches:
+    for number, (previous, step) in enumerate(zip([None, *steps], steps, strict=False)):
+        # If a row function returns a key for only some rows, a slice of its output may lack that column. A built-in
+        # step that follows therefore receives the whole block.
+        is_uneven = isinstance(previous, RowStep) and previous.kind != FILTER and not step.is_udf and rows_max is None
+        if previous is None and task.has_batches:
             stream = (batch for table in source for batch in source.gathered([table]))
         elif step.gathers or is_uneven:
             stream = source.gathered(stream)
-        elif before is None and rows_max is None and not any(one.is_udf for one in steps):
+        elif previous is None and rows_max is None and not any(other.is_udf for other in steps):
             stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, task.block_bytes))
         if step.groups:
             stream = _coalesce_queries(stream, task.block_bytes)
@@ -234,32 +248,38 @@ def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, 
     return source.gathered(stream if rows_max is None else _limit(stream, rows_max, source))
 
 
-def coalesce_tables(tables: Iterable[Table | Frame], enough: int) -> Iterator[Table | Frame]:
+def coalesce_tables(tables: Iterable[Table | Frame], target_bytes: int) -> Iterator[Table | Frame]:
     """Concatenate consecutive small tables with the same schema, such as those of small files."""
-    held: list[Table | Frame] = []
+    buffered: list[Table | Frame] = []
     size = 0
     for table in tables:
-        own = table.get_total_buffer_size() if isinstance(table, pa.Table) else table.estimated_size()
-        if held and (size + own >= enough or type(table) is not type(held[0]) or table.schema != held[0].schema):
-            yield _merged(held)
+        table_bytes = table.get_total_buffer_size() if isinstance(table, pa.Table) else table.estimated_size()
+        if buffered and (
+            size + table_bytes >= target_bytes
+            or type(table) is not type(buffered[0])
+            or table.schema != buffered[0].schema
+        ):
+            yield _drain_concatenated(buffered)
             size = 0
-        if own >= enough:
+        if table_bytes >= target_bytes:
             yield table
         else:
-            held.append(table)
-            size += own
-    if held:
-        yield _merged(held)
+            buffered.append(table)
+            size += table_bytes
+    if buffered:
+        yield _drain_concatenated(buffered)
 
 
-def _coalesce_queries(tables: Iterable[Any], enough: int) -> Iterator[Any]:
-    """Concatenate consecutive queries, such as those of several files. Tables would all be in memory at once."""
+def _coalesce_queries(tables: Iterable[Any], target_bytes: int) -> Iterator[Any]:
+    """Concatenate consecutive queries, such as those of several files. Tables pass through, to save memory."""
     runs = itertools.groupby(tables, lambda table: isinstance(table, Query))
-    return itertools.chain.from_iterable(coalesce_tables(run, enough) if is_query else run for is_query, run in runs)
+    return itertools.chain.from_iterable(
+        coalesce_tables(run, target_bytes) if is_query else run for is_query, run in runs
+    )
 
 
-def _merged(tables: list[Table | Frame]) -> Table | Frame:
-    """Return the tables of a list as one with few chunks, and empty the list."""
+def _drain_concatenated(tables: list[Table | Frame]) -> Table | Frame:
+    """Concatenate the tables into one with few chunks, and clear the list."""
     count = len(tables)
     table = Query.concat([*tables]) if count > 1 and isinstance(tables[0], Query) else kernels.concat(tables)
     tables.clear()

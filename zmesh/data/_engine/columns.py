@@ -20,7 +20,7 @@ from zmesh.data._engine.schemas import conform, unify_schemas
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.task_context import TaskContext
 
-TYPED_ROWS_MAX = 10_000  # `schema()` looks no further for a value: a column may have none in a million images
+TYPED_ROWS_MAX = 10_000  # `schema()` reads at most this many rows to find the type of an all-null column
 
 
 class Schema:
@@ -43,25 +43,25 @@ class Schema:
     __hash__ = None  # type: ignore[assignment]
 
     def __repr__(self) -> str:
-        wide = max([6, *map(len, self.names)])
+        width = max([6, *map(len, self.names)])
         rows = [("Column", "Type"), ("-" * 6, "-" * 4), *zip(self.names, map(str, self.types), strict=True)]
-        return "\n".join(f"{name:{wide}}  {kind}" for name, kind in rows)
+        return "\n".join(f"{name:{width}}  {kind}" for name, kind in rows)
 
 
 def first_schema(run: Callable[[int], Iterator[Block]], rows_max: int) -> pa.Schema:
     """Return the schema of the first row. If it has nulls, further rows give the types, up to about `rows_max`.
 
     Args:
-        run: called with the number of rows that are enough, yields the blocks of a dataset.
+        run: Takes the number of rows that are needed, and yields the blocks of the dataset.
     """
-    found = next((block.schema for block in run(1) if len(block.schema)), pa.schema([]))
-    if rows_max > 1 and pa.null() in found.types:
+    schema = next((block.schema for block in run(1) if len(block.schema)), pa.schema([]))
+    if rows_max > 1 and pa.null() in schema.types:
         for block in run(rows_max):
-            found = unify_schemas([found, block.schema]) if block.rows else found
+            schema = unify_schemas([schema, block.schema]) if block.rows else schema
             rows_max -= block.rows
-            if rows_max <= 0 or pa.null() not in found.types:
+            if rows_max <= 0 or pa.null() not in schema.types:
                 break
-    return found
+    return schema
 
 
 def identity(table: Table | Frame, task: TaskContext) -> Table | Frame:
@@ -70,12 +70,12 @@ def identity(table: Table | Frame, task: TaskContext) -> Table | Frame:
 
 
 def where(expression: Any, table: Table, task: TaskContext) -> Table:
-    """Return the rows for which an expression of pyarrow is true."""
+    """Return the rows for which a pyarrow expression is true."""
     return table.filter(expression)
 
 
 def select(names: Sequence[str], table: Table | Frame, task: TaskContext) -> Table | Frame:
-    """Return these columns."""
+    """Return only the named columns."""
     blocks.check_columns(table, names)
     return table.select(list(names)) if isinstance(table, pa.Table) else pl.DataFrame([table[name] for name in names])
 
@@ -93,27 +93,27 @@ def with_nulls(types: Mapping[str, pa.DataType], table: Table, task: TaskContext
 
 
 def drop(names: Sequence[str], table: Table, task: TaskContext) -> Table:
-    """Return the other columns."""
+    """Return the table without the named columns."""
     blocks.check_columns(table, names)
     return table.drop_columns(list(names))
 
 
 def rename(names: Mapping[str, str] | Sequence[str], table: Table, task: TaskContext) -> Table:
-    """Return the table with other names."""
+    """Rename the columns in a mapping, or all columns by position."""
     if isinstance(names, Mapping):
         blocks.check_columns(table, list(names))
-        new = [names.get(name, name) for name in table.column_names]
-        twice = [name for name in new if new.count(name) > 1]
-        if twice:
-            raise ValueError(f"two columns would be named {twice[0]!r}; drop or rename the existing one")
-        return table.rename_columns(new)
+        new_names = [names.get(name, name) for name in table.column_names]
+        duplicates = [name for name in new_names if new_names.count(name) > 1]
+        if duplicates:
+            raise ValueError(f"two columns would be named {duplicates[0]!r}; drop or rename the existing one")
+        return table.rename_columns(new_names)
     if len(names) != table.num_columns:
         raise ValueError(f"expected {table.num_columns} column names; got {len(names)}: {', '.join(names)}")
     return table.rename_columns(list(names))
 
 
 def project(function: Callable[[Table, TaskContext], Table], query: Query) -> Any:
-    """Add `select`, `drop` or `rename` to a query. A row of column numbers shows what the function does."""
+    """Add `select`, `drop` or `rename` to a query. Applying it to a row of column indexes reveals the mapping."""
     names = query.empty.columns
     row = function(pa.table({name: arrow_numpy.array([number]) for number, name in enumerate(names)}), TaskContext())
     if not (kernels.fits_frame(row) and 0 < row.num_columns == len({*row.column_names})):
@@ -122,25 +122,25 @@ def project(function: Callable[[Table, TaskContext], Table], query: Query) -> An
 
 
 def add(name: str, function: Callable[[Any], Any], batch_format: str | None, table: Table) -> Table:
-    """Return the table with the column that a function makes of it."""
+    """Add or replace a column with the values that a function computes from the table."""
     batch = to_batch(table, batch_format, writable=True)
     index = batch.index if batch_format == "pandas" else None
     values = function(batch)
-    if hasattr(values, "iloc"):  # of pandas
+    if hasattr(values, "iloc"):  # a pandas Series or DataFrame
         values = align(values, sys.modules["pandas"].RangeIndex(len(table)) if index is None else index)
         values = from_series(values) if values.ndim == 1 else values.to_numpy()
     elif not isinstance(values, list | tuple | pa.Array | pa.ChunkedArray) and np.ndim(values) == 0:
         values = np.full(len(table), values)
-    made = build_column(values, name, "add_column")
+    column = build_column(values, name, "add_column")
     if name in table.column_names:
-        return table.set_column(table.column_names.index(name), name, made)
-    return table.append_column(name, made)
+        return table.set_column(table.column_names.index(name), name, column)
+    return table.append_column(name, column)
 
 
 def split_group(fraction: float, is_last: bool, table: Table) -> Table:
     """Return the last `fraction` of the rows of a group if `is_last`, and otherwise the other rows."""
-    last = round(len(table) * fraction)
-    return table.slice(len(table) - last) if is_last else table.slice(0, len(table) - last)
+    last_rows = round(len(table) * fraction)
+    return table.slice(len(table) - last_rows) if is_last else table.slice(0, len(table) - last_rows)
 
 
 def split_indices(shares: Sequence[float], rows: int) -> list[int]:
@@ -151,7 +151,7 @@ def split_indices(shares: Sequence[float], rows: int) -> list[int]:
     """
     ends = [rows]
     for share_before in reversed(list(itertools.accumulate(shares))):
-        ends.append(min(int(round(rows * share_before, 6)), ends[-1] - 1))  # 0.7 + 0.1 is below 0.8
+        ends.append(min(int(round(rows * share_before, 6)), ends[-1] - 1))  # as floats, 0.7 + 0.1 < 0.8
     if ends[-1] < 1:
         raise ValueError(f"proportions={list(shares)} would leave one part empty; the dataset has {rows} rows")
     return ends[:0:-1]
@@ -170,7 +170,7 @@ def count(table: Table | Frame, task: TaskContext) -> Table:
 
 
 def top_rows(order: Order, count: int, table: Table | Frame, task: TaskContext) -> Table | Frame:
-    """Return the only rows of a table that can be among the first `count` of a sort."""
+    """Drop the rows of a table that cannot be among the first `count` of a sort."""
     if isinstance(table, pa.Table) and any(
         categories.is_ordered(table[name].type) for name in order.keys if name in table.column_names
     ):
@@ -181,8 +181,8 @@ def top_rows(order: Order, count: int, table: Table | Frame, task: TaskContext) 
 def partial_aggregates(
     keys: Sequence[str], aggregates: Sequence[Any], table: Table | Frame, task: TaskContext
 ) -> Table:
-    """Return what aggregates need to know of each group of a block."""
+    """Return the partial aggregates of each group in a block."""
     return aggregate_block(table, keys, aggregates)
 
 
-sort = earlier_tasks.sort_block  # its name in tasks of release 0.2.0
+sort = earlier_tasks.sort_block  # drivers of release 0.2.0 refer to it by this name

@@ -5,7 +5,7 @@ from zmesh._base.validation import as_integer
 
 def parse_count(name: str, value: object, minimum: int | None = 1) -> int:
     """Return a count as an int. NumPy integers and whole floats, such as 1e6, are accepted."""
-    return as_integer(name, _whole(value), minimum, allow_bool=True, error=ValueError)
+    return as_integer(name, _int_if_integral(value), minimum, allow_bool=True, error=ValueError)
 
 
 def parse_optional_count(name: str, value: object, minimum: int | None = 1) -> int | None:
@@ -13,7 +13,7 @@ def parse_optional_count(name: str, value: object, minimum: int | None = 1) -> i
     return (
         None
         if value is None
-        else as_integer(name, _whole(value), minimum, special={None: ""}, allow_bool=True, error=ValueError)
+        else as_integer(name, _int_if_integral(value), minimum, special={None: ""}, allow_bool=True, error=ValueError)
     )
 
 
@@ -29,5 +29,5 @@ def check_number(name: str, value: object) -> None:
         raise ValueError(f"{name} must be a number; got {value!r}")
 
 
-def _whole(value: object) -> object:
+def _int_if_integral(value: object) -> object:
     return int(value) if isinstance(value, float) and value.is_integer() else value

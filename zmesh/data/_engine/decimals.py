@@ -1,7 +1,8 @@
 """Exact arithmetic on decimals whose result type is too wide for Arrow, or for which it has no kernel.
 
 The operands are treated as their unscaled integers. Arrow computes in 256 bits whatever precision a type declares, so
-viewing them in a narrow type lifts its limit on the result. Estimates in floats rule out that 256 bits overflow.
+viewing them as a narrow type bypasses its limit on the precision of a result. A floating-point estimate ensures
+beforehand that 256 bits do not overflow.
 """
 
 from collections.abc import Iterable
@@ -25,37 +26,46 @@ def scale_of(kind: pa.DataType) -> int:
     return int(getattr(kind, "scale", 0))
 
 
-def _shifts(sign: str, one: pa.Array, two: pa.Array, scale: int) -> tuple[int, int]:
+def _shifts(sign: str, left: pa.Array, right: pa.Array, scale: int) -> tuple[int, int]:
     """Return the powers of ten by which to multiply the unscaled operands."""
-    left, right = scale_of(one.type), scale_of(two.type)
+    left_scale, right_scale = scale_of(left.type), scale_of(right.type)
     if sign == "*":
         return 0, 0
-    difference = right - left + (scale if sign == "/" else 0)
+    difference = right_scale - left_scale + (scale if sign == "/" else 0)
     return max(0, difference), max(0, -difference)
 
 
-def calculate_small(sign: str, one: Column, two: Column, kind: pa.DataType) -> pa.ChunkedArray | None:
-    """Return `calculate` if the operands are too small to overflow, which is several times faster; otherwise None."""
-    are_native = all(pa.types.is_decimal128(own.type) or pa.types.is_integer(own.type) for own in (one, two))
-    if sign not in _KERNELS or not (are_native and pa.types.is_decimal128(kind) and len(one) and len(two)):
+def calculate_small(sign: str, left: Column, right: Column, kind: pa.DataType) -> pa.ChunkedArray | None:
+    """A fast path for `calculate` that uses 128 bits. Return None unless the operands are too small to overflow."""
+    are_native = all(
+        pa.types.is_decimal128(column.type) or pa.types.is_integer(column.type) for column in (left, right)
+    )
+    if sign not in _KERNELS or not (are_native and pa.types.is_decimal128(kind) and len(left) and len(right)):
         return None
-    operands = [_integers(one), _integers(two)]
-    factors = [10**shift for shift in _shifts(sign, one, two, kind.scale)]
+    operands = [_integers(left), _integers(right)]
+    factors = [10**shift for shift in _shifts(sign, left, right, kind.scale)]
 
     def fits(bounds: Iterable[int]) -> bool:
-        left, right = (max(1, bound) * factor for bound, factor in zip(bounds, factors, strict=True))
-        return bool((left * right if sign == "*" else left + right) < 10**kind.precision)
+        left_bound, right_bound = (max(1, bound) * factor for bound, factor in zip(bounds, factors, strict=True))
+        return bool((left_bound * right_bound if sign == "*" else left_bound + right_bound) < 10**kind.precision)
 
     declared = (
-        10**own.type.precision if pa.types.is_decimal(own.type) else 2**own.type.bit_width for own in (one, two)
+        10**column.type.precision if pa.types.is_decimal(column.type) else 2**column.type.bit_width
+        for column in (left, right)
     )
     if not (fits(declared) or fits(map(magnitude, operands))):
         return None
-    left, right = (
+    left_digits, right_digits = (
         values * pl.Series([factor], dtype=pl.Int128) if factor > 1 else values
         for values, factor in zip(operands, factors, strict=True)
     )
-    result = left * right if sign == "*" else left + right if sign == "+" else left - right
+    result = (
+        left_digits * right_digits
+        if sign == "*"
+        else left_digits + right_digits
+        if sign == "+"
+        else left_digits - right_digits
+    )
     return _view(result.cast(pl.Decimal(38, 0)).to_frame().to_arrow()[0], kind)
 
 
@@ -74,8 +84,8 @@ def _view(values: Column, kind: pa.DataType) -> pa.ChunkedArray:
     return pa.chunked_array([chunk.view(kind) for chunk in getattr(values, "chunks", [values])], kind)
 
 
-def calculate(sign: str, one: pa.Array, two: pa.Array, kind: pa.DataType) -> pa.Array | None:
-    """Apply one of `+ - * / // %` to integers or decimals. An operand with one value stands for all rows.
+def calculate(sign: str, left: pa.Array, right: pa.Array, kind: pa.DataType) -> pa.Array | None:
+    """Apply one of `+ - * / // %` to integers or decimals. An operand of length 1 is broadcast.
 
     Returns:
         Decimals of the given type, or None if an intermediate value has more than about 74 digits.
@@ -84,28 +94,34 @@ def calculate(sign: str, one: pa.Array, two: pa.Array, kind: pa.DataType) -> pa.
         OverflowError: A result does not fit the type.
         pyarrow.ArrowInvalid: A divisor is zero.
     """
-    rows = len(two) if len(one) == 1 else len(one)
-    one, two = (values if len(values) == rows else pa.repeat(values[0], rows) for values in (one, two))
-    shifts = _shifts(sign, one, two, kind.scale)
-    left, right = _unscaled(one), _unscaled(two)
-    sizes = [_magnitudes(values) * 10.0**shift for values, shift in zip((left, right), shifts, strict=True)]
+    rows = len(right) if len(left) == 1 else len(left)
+    left, right = (values if len(values) == rows else pa.repeat(values[0], rows) for values in (left, right))
+    shifts = _shifts(sign, left, right, kind.scale)
+    left_digits, right_digits = _unscaled(left), _unscaled(right)
+    sizes = [
+        _magnitudes(values) * 10.0**shift for values, shift in zip((left_digits, right_digits), shifts, strict=True)
+    ]
     largest = sizes[0] * sizes[1] if sign == "*" else (sizes[0] + sizes[1]) * (1 if sign in "+-" else 100)
     if max(shifts) > 75 or (largest > _INT256_SAFE).any():
         return None
-    left, right = (
+    left_digits, right_digits = (
         _call("multiply", values, _constant(10**shift, rows)) if shift else values
-        for values, shift in zip((left, right), shifts, strict=True)
+        for values, shift in zip((left_digits, right_digits), shifts, strict=True)
     )
-    result = _call(_KERNELS[sign], left, right) if sign in _KERNELS else _divide(sign, left, right)
-    whole = result.view(pa.decimal256(76, 0))
-    is_large = pc.greater(pc.abs(whole), pa.scalar(Decimal(10**kind.precision - 1), whole.type))
+    result = (
+        _call(_KERNELS[sign], left_digits, right_digits)
+        if sign in _KERNELS
+        else _divide(sign, left_digits, right_digits)
+    )
+    unscaled = result.view(pa.decimal256(76, 0))
+    is_large = pc.greater(pc.abs(unscaled), pa.scalar(Decimal(10**kind.precision - 1), unscaled.type))
     for row in pc.indices_nonzero(is_large)[:1].to_pylist():
-        raise OverflowError(f'overflow: {one[row]} {sign} {two[row]} does not fit {kind}; cast to "float64" first')
+        raise OverflowError(f'overflow: {left[row]} {sign} {right[row]} does not fit {kind}; cast to "float64" first')
     return result.view(pa.decimal256(kind.precision, kind.scale)).cast(kind)
 
 
 def _divide(sign: str, left: pa.Array, right: pa.Array) -> pa.Array:
-    # With these types, Arrow computes as few further digits as it can. They are then cut off.
+    # These types minimize the fractional digits that Arrow computes. The cast below truncates them.
     fraction = pc.divide_checked(left.view(pa.decimal256(74, 4)), right)
     fraction = fraction.view(pa.decimal256(76, fraction.type.scale - 4))
     quotient = fraction.cast(pa.decimal256(76, 0), safe=False).view(_DIGITS)

@@ -1,4 +1,4 @@
-"""The functions that a driver of release 0.2.0 names in its tasks, which may run here during a rolling upgrade.
+"""Functions to which the tasks of a 0.2.0 driver refer by name. Such tasks may run here during a rolling upgrade.
 
 They must agree with the workers of that release, which sort all categories by their values.
 """
@@ -16,7 +16,7 @@ from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.sorting import KeyRows, Order
 
-_BLOCK_STRIDE = 1 << 40  # turns the numbers of a block and a row into one index
+_BLOCK_STRIDE = 1 << 40  # combines a block number and a row number into one index
 
 
 def _decoded(table: Table | Frame) -> Table:
@@ -35,7 +35,7 @@ def merge_sorted(keys: Sequence[str], descending: Sequence[bool], *tables: Table
 
 
 def sample_keys(keys: Sequence[str], number: int, count: int, start: int, rows: int, table: Table) -> list[Any]:
-    """Return tuples of the keys, the number of the block and that of the row."""
+    """Return a tuple (*keys, block number, row number) for each sampled row."""
     sample = Order(keys, ()).sample(table.slice(start, rows), 0, count)
     columns = (sample.keys[name].to_pylist() for name in keys)
     return list(zip(*columns, itertools.repeat(number), sample.indexes.tolist(), strict=False))
@@ -44,14 +44,14 @@ def sample_keys(keys: Sequence[str], number: int, count: int, start: int, rows: 
 def partition_by_range(
     keys: Sequence[str], descending: Sequence[bool], boundaries: Sequence[Any], table: Table, number: int
 ) -> list[Table]:
-    """Split a block at boundaries from `sample_keys`, and at the shorter ones of the user."""
+    """Split a block at boundaries from `sample_keys`, and at user-defined ones, which are shorter tuples."""
     rows = [row for row in boundaries if len(row) > len(keys)]
     columns = {name: build_column([row[index] for row in rows], name, "sort") for index, name in enumerate(keys)}
     sampled = (
         KeyRows(pa.table(columns), np.array([row[-2] * _BLOCK_STRIDE + row[-1] for row in rows])) if rows else None
     )
-    given = [row for row in boundaries if len(row) <= len(keys)]
-    return Order(keys, descending).partition(sampled, given, _decoded(table), number * _BLOCK_STRIDE)
+    user_boundaries = [row for row in boundaries if len(row) <= len(keys)]
+    return Order(keys, descending).partition(sampled, user_boundaries, _decoded(table), number * _BLOCK_STRIDE)
 
 
 def split_groups(keys: Sequence[str], *tables: Table) -> list[Table]:

@@ -3,6 +3,9 @@
 Each function takes the blocks of its inputs and yields pieces. A large input is first partitioned, in one task for each
 block; a piece then consists of all parts with the same partition number. A small input is not partitioned.
 
+Plans and tasks pickle the functions of this module by name, including the private ones that are passed to `partial`
+or `remote`. Drivers of earlier releases do the same, so those names must not change.
+
 Source: shuffles as a library over futures, Luan et al., Exoshuffle, SIGCOMM 2023.
 """
 
@@ -34,28 +37,27 @@ from zmesh.data._types import (
 from zmesh.data.context import RandomSeedConfig
 from zmesh.remote_function import remote
 
-SAMPLES = 400  # keys of a block of the usual size that are looked at before a sort
-PART_BYTES_MIN = (
-    128 << 10
-)  # of a part, on average: smaller ones would lie in the memory of the program, not in the store
-MERGED_ROWS_MIN = 100_000  # partial aggregates that are worth a further task
+SAMPLES = 400  # the number of keys that a sort samples from a block of average size
+# The minimum average size of a part. Smaller objects would be kept inline in the driver instead of in the store.
+PART_BYTES_MIN = 128 << 10
+MERGED_ROWS_MIN = 100_000  # the minimum number of partial aggregates for each task that merges them
 
 Blocks = Iterable[Block]
 
 _log = logging.getLogger("zmesh.data")
 
 
-def _partition_count(total_bytes: int, settings: RunSettings, wanted: int | None = None) -> int:
-    """Return the number of partitions for this many bytes: `wanted`, if the object store can hold them."""
+def _partition_count(total_bytes: int, settings: RunSettings, requested: int | None = None) -> int:
+    """Return the number of partitions for this many bytes: `requested`, if the object store can hold them."""
     needed = 1 if total_bytes <= settings.part_bytes else max(settings.cpus, -(-total_bytes // settings.part_bytes))
-    if wanted is None:
+    if requested is None:
         return needed
-    largest = min(total_bytes, SLACK * total_bytes // wanted)  # they are not equal
-    return wanted if _fits_store(largest, settings) else max(wanted, needed)
+    largest = min(total_bytes, SLACK * total_bytes // requested)  # partitions vary in size
+    return requested if _fits_store(largest, settings) else max(requested, needed)
 
 
 def _fits_store(size: int, settings: RunSettings) -> bool:
-    """Return whether there may be a block of a size that the program has asked for. If not, say so once in a run."""
+    """Return whether the store can hold a block of the size that the user requested. If not, warn once per run."""
     if size <= settings.max_bytes(size):
         return True
     if not settings.warned_of_size:
@@ -69,48 +71,49 @@ def _fits_store(size: int, settings: RunSettings) -> bool:
 
 
 def _collect(source: Blocks) -> list[Block]:
-    """Run an input, and return the blocks that have rows, or that show a column that these lack; at least one."""
-    found = list(source)
-    names = {name for block in found if block.rows for name in block.schema.names}
+    """Run an input. Return at least one block, omitting empty ones unless they contribute a column."""
+    all_blocks = list(source)
+    names = {name for block in all_blocks if block.rows for name in block.schema.names}
     kept = []
-    for block in found:
+    for block in all_blocks:
         if block.rows or not names.issuperset(block.schema.names):
             kept.append(block)
             names.update(() if block.rows else block.schema.names)
-    return kept or found[:1]
+    return kept or all_blocks[:1]
 
 
 def collect_checked(source: Blocks, settings: RunSettings, needed: Sequence[str] = ()) -> list[Block]:
-    """Run an input, and return its blocks with rows, or one. Each has the schema of all, to which tasks `widen` it.
+    """Run an input, and return its non-empty blocks, or one empty block. Tasks `widen` each to the common schema.
 
     Raises:
         KeyError: No block has one of the `needed` columns.
-        SchemaError: A column has types that do not fit together.
+        SchemaError: A column has incompatible types.
     """
-    found = _collect(source)
-    filled = [block for block in found if block.rows] or found[:1]
-    schema = unify_blocks([block.schema for block in filled], [block.origin for block in filled])
-    others = {field.name: field.type for block in found if not block.rows for field in block.schema}
-    if len(schema) or any(block.rows for block in filled):
-        missing_columns.require([*dict.fromkeys([*schema.names, *others])], needed, settings.has_unknown_columns)
-        others |= {name: pa.null() for name in needed if name not in others}
-    for name, kind in others.items():
+    all_blocks = _collect(source)
+    non_empty = [block for block in all_blocks if block.rows] or all_blocks[:1]
+    schema = unify_blocks([block.schema for block in non_empty], [block.origin for block in non_empty])
+    extra_types = {field.name: field.type for block in all_blocks if not block.rows for field in block.schema}
+    if len(schema) or any(block.rows for block in non_empty):
+        missing_columns.require([*dict.fromkeys([*schema.names, *extra_types])], needed, settings.has_unknown_columns)
+        extra_types |= {name: pa.null() for name in needed if name not in extra_types}
+    for name, kind in extra_types.items():
         schema = schema if name in schema.names else schema.append(pa.field(name, kind))
     return [
-        replace(block, schema=schema, is_narrow=block.is_narrow or not block.schema.equals(schema)) for block in filled
+        replace(block, schema=schema, is_narrow=block.is_narrow or not block.schema.equals(schema))
+        for block in non_empty
     ]
 
 
-def _piece(make: Callable[..., Iterable[Any]], found: Sequence[Block]) -> Piece:
-    return Piece(make, tuple(found), None, sum(block.bytes for block in found))
+def _piece(load: Callable[..., Iterable[Any]], inputs: Sequence[Block]) -> Piece:
+    return Piece(load, tuple(inputs), None, sum(block.bytes for block in inputs))
 
 
-def _size(found: Iterable[Block]) -> int:
-    return sum(block.bytes for block in found)
+def _total_bytes(inputs: Iterable[Block]) -> int:
+    return sum(block.bytes for block in inputs)
 
 
 def _partition(
-    found: list[Block], cut: Callable[[Any, int], list[Any]], parts: int, settings: RunSettings, name: str
+    inputs: list[Block], cut: Callable[[Any, int], list[Any]], parts: int, settings: RunSettings, name: str
 ) -> Any:
     """Partition all blocks in tasks, and return an iterator over the parts of each partition.
 
@@ -121,48 +124,54 @@ def _partition(
     """
 
     def work(numbers: list[int], spans: list[Span], *tables: Table) -> list[Any]:
-        cuts = [cut(span.read(table), number) for number, span, table in zip(numbers, spans, tables, strict=True)]
-        made = [blocks.compact(concat_tables(column)) for column in zip(*cuts, strict=True)]
-        return [*made, [(len(one), allocators.size_of(one)) for one in made]]
+        split_tables = [
+            cut(span.read(table), number) for number, span, table in zip(numbers, spans, tables, strict=True)
+        ]
+        outputs = [blocks.compact(concat_tables(pieces)) for pieces in zip(*split_tables, strict=True)]
+        return [*outputs, [(len(part), allocators.size_of(part)) for part in outputs]]
 
     task = remote(num_returns=parts + 1, name=name, **settings.options_for({}))(work)
-    columns: list[list[Block]] = [[] for _ in range(parts)]
-    (count,) = settings.report.add([name])
-    each, left = parts * PART_BYTES_MIN, _size(found)
-    waiting = deque(enumerate(found))
-    found.clear()
-    running: dict[Any, tuple[Any, Any, Any]] = {}  # {ref of the sizes: (refs of the parts, schema, needs)}, in order
+    partitions: list[list[Block]] = [[] for _ in range(parts)]
+    (stats,) = settings.report.add([name])
+    task_bytes_min, remaining_bytes = parts * PART_BYTES_MIN, _total_bytes(inputs)
+    waiting = deque(enumerate(inputs))
+    inputs.clear()
+    # {ref of the part sizes: (refs of the parts, schema, lineage refs)}, in order of submission
+    running: dict[Any, tuple[Any, Any, Any]] = {}
     while waiting or running:
         while waiting and len(running) < 2 * settings.cpus:
-            some = [waiting.popleft()]
-            while waiting and min(taken := _size(block for _, block in some), left - taken) < each:
-                some.append(waiting.popleft())
-            given = [block for _, block in some]
-            left -= _size(given)
-            spans = [block.span for block in given]
-            *made, sizes = settings.placed(task).remote(
-                [number for number, _ in some], spans, *[block.ref for block in given]
+            batch = [waiting.popleft()]
+            while (
+                waiting
+                and min(taken := _total_bytes(block for _, block in batch), remaining_bytes - taken) < task_bytes_min
+            ):
+                batch.append(waiting.popleft())
+            batch_blocks = [block for _, block in batch]
+            remaining_bytes -= _total_bytes(batch_blocks)
+            spans = [block.span for block in batch_blocks]
+            *part_refs, sizes = settings.placed(task).remote(
+                [number for number, _ in batch], spans, *[block.ref for block in batch_blocks]
             )
-            running[sizes] = made, given[0].schema, lineage_refs_of(given)
-            del some, given
+            running[sizes] = part_refs, batch_blocks[0].schema, lineage_refs_of(batch_blocks)
+            del batch, batch_blocks
         ref = next(iter(running))
-        count.running, count.waiting = len(running), len(waiting)
+        stats.running, stats.waiting = len(running), len(waiting)
         while not settings.wait([ref]):
             settings.report.show()
         sizes = api.get(ref)
-        count.tasks += 1
-        made, schema, needs = running.pop(ref)
-        for column, part, (rows, size) in zip(columns, made, sizes, strict=True):
+        stats.tasks += 1
+        part_refs, schema, lineage_refs = running.pop(ref)
+        for partition, part, (rows, size) in zip(partitions, part_refs, sizes, strict=True):
             if rows:
-                column.append(Block(part, rows, size, schema, lineage_refs=needs))
-    count.running = 0
-    count.parts = [sum(block.rows for block in column) for column in columns]
-    count.rows, count.bytes = sum(count.parts), sum(map(_size, columns))
-    return drain(columns)
+                partition.append(Block(part, rows, size, schema, lineage_refs=lineage_refs))
+    stats.running = 0
+    stats.parts = [sum(block.rows for block in partition) for partition in partitions]
+    stats.rows, stats.bytes = sum(stats.parts), sum(map(_total_bytes, partitions))
+    return drain(partitions)
 
 
 def drain(items: list[Any]) -> Iterator[Any]:
-    """Yield the items, and keep none."""
+    """Empty the list and yield its items, without retaining a reference to those already yielded."""
     waiting = deque(items)
     items.clear()
     while waiting:
@@ -174,32 +183,32 @@ def drain(items: list[Any]) -> Iterator[Any]:
 
 def sort(order: Order, boundaries: Sequence[Any] | None, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
     """Partition by ranges of the keys, and sort each partition."""
-    found = collect_checked(source, settings, order.keys)
-    make, total = partial(_sorted, order), _size(found)
-    given = [one if isinstance(one, tuple) else (one,) for one in boundaries or ()]
-    is_sampled = boundaries is None or not _fits_store(total // (len(given) + 1), settings)
+    inputs = collect_checked(source, settings, order.keys)
+    load, total = partial(_sorted, order), _total_bytes(inputs)
+    user_boundaries = [boundary if isinstance(boundary, tuple) else (boundary,) for boundary in boundaries or ()]
+    is_sampled = boundaries is None or not _fits_store(total // (len(user_boundaries) + 1), settings)
     parts = _partition_count(total, settings) if is_sampled else 1
-    firsts = [0, *itertools.accumulate(block.rows for block in found)]
-    if parts + len(given) == 1 or not firsts[-1]:
-        yield _piece(make, found)
+    first_rows = [0, *itertools.accumulate(block.rows for block in inputs)]
+    if parts + len(user_boundaries) == 1 or not first_rows[-1]:
+        yield _piece(load, inputs)
         return
     sampled = None
     if parts > 1:
-        task = remote(name="sort: sample", **settings.options_for({}))
-        look = task(_sample_block)
+        decorator = remote(name="sort: sample", **settings.options_for({}))
+        sample_task = decorator(_sample_block)
         refs = [
-            settings.placed(look).remote(
-                order, first, -(-SAMPLES * len(found) * block.bytes // total) or 1, block.span, block.ref
+            settings.placed(sample_task).remote(
+                order, first, -(-SAMPLES * len(inputs) * block.bytes // total) or 1, block.span, block.ref
             )
-            for first, block in zip(firsts, found, strict=False)
+            for first, block in zip(first_rows, inputs, strict=False)
         ]
-        sampled = api.get(settings.placed(task(_find_boundaries)).remote(order, api.get(refs), parts))
+        sampled = api.get(settings.placed(decorator(_find_boundaries)).remote(order, api.get(refs), parts))
 
     def cut(table: Table, number: int) -> list[Table]:
-        return order.partition(sampled, given, table, firsts[number])
+        return order.partition(sampled, user_boundaries, table, first_rows[number])
 
-    for column in _partition(found, cut, parts + len(given), settings, "sort: cut"):
-        yield _piece(make, column)
+    for partition in _partition(inputs, cut, parts + len(user_boundaries), settings, "sort: cut"):
+        yield _piece(load, partition)
 
 
 def _sample_block(order: Order, first: int, count: int, span: Span, table: Table) -> KeyRows:
@@ -214,24 +223,24 @@ def _sorted(order: Order, *tables: Table) -> Iterator[Table]:
     yield order.sort(concat_tables(tables))
 
 
-def shuffle(seed: Seed, wanted: int | None, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
+def shuffle(seed: Seed, requested_parts: int | None, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
     """Shuffle all rows. The same seed and blocks give the same order."""
-    found = collect_checked(source, settings)
+    inputs = collect_checked(source, settings)
     seed = _resolve_seed(seed)
-    parts = _partition_count(_size(found), settings, wanted)
+    parts = _partition_count(_total_bytes(inputs), settings, requested_parts)
     if parts == 1:
-        yield _piece(partial(_permuted, (seed,)), found)
+        yield _piece(partial(_permuted, (seed,)), inputs)
         return
-    for number, column in enumerate(
-        _partition(found, partial(_partition_randomly, seed, parts), parts, settings, "shuffle: cut")
+    for number, partition in enumerate(
+        _partition(inputs, partial(_partition_randomly, seed, parts), parts, settings, "shuffle: cut")
     ):
-        yield _piece(partial(_permuted, (seed, number)), column)
+        yield _piece(partial(_permuted, (seed, number)), partition)
 
 
 def _resolve_seed(seed: Seed) -> int:
     """Return the seed of this run."""
-    found = seed.next() if isinstance(seed, RandomSeedConfig) else seed
-    return random.randrange(1 << 32) if found is None else found
+    value = seed.next() if isinstance(seed, RandomSeedConfig) else seed
+    return random.randrange(1 << 32) if value is None else value
 
 
 def _partition_randomly(seed: int, parts: int, table: Table, number: int) -> list[Table]:
@@ -245,14 +254,14 @@ def _permuted(seed: tuple[int, ...], *tables: Table) -> Iterator[Table]:
 
 
 def shuffle_blocks(seed: Seed, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
-    """Put the blocks into another order."""
-    found = list(source)
-    random.Random(_resolve_seed(seed)).shuffle(found)
-    yield from map(Piece.of, found)
+    """Shuffle the order of the blocks, but not their rows."""
+    inputs = list(source)
+    random.Random(_resolve_seed(seed)).shuffle(inputs)
+    yield from map(Piece.of, inputs)
 
 
 def sample(fraction: float, seed: Seed, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
-    """Draw a share of the rows, block by block. Only the seed and the number of a row decide, not where blocks end."""
+    """Sample a fraction of the rows. The choice depends on the seed and the row index, not on block boundaries."""
     seed, first = _resolve_seed(seed), 0
     for block in source:
         yield _piece(partial(_sample_rows, fraction, seed, first), [block])
@@ -270,79 +279,82 @@ def _sample_rows(fraction: float, seed: int, first: int, table: Table) -> Iterat
 
 def repartition(count: int | None, rows_each: int | None, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
     """Return `count` blocks of about the same number of rows, or blocks of `rows_each` rows. Rows keep their order."""
-    found = collect_checked(source, settings)
-    rows = sum(block.rows for block in found)
+    inputs = collect_checked(source, settings)
+    rows = sum(block.rows for block in inputs)
     if count is not None:
-        sizes = _evenly(rows, count)
+        sizes = _even_sizes(rows, count)
     else:
         assert rows_each is not None
         sizes = [min(rows_each, rows - start) for start in range(0, rows, rows_each)] or [0]
-    for part in split_blocks(found, sizes):
-        yield from _merged_pieces(_concatenate, part or [one.view(0, 0) for one in found[:1]], settings)
+    for part in split_blocks(inputs, sizes):
+        yield from _merged_pieces(_concatenate, part or [block.view(0, 0) for block in inputs[:1]], settings)
 
 
 def repartition_by(
     keys: Sequence[str], count: int | None, sorts: bool, source: Blocks, settings: RunSettings
 ) -> Iterator[Piece]:
     """Return blocks in which rows with equal keys are together."""
-    make = partial(_sorted, Order(keys, [False] * len(keys))) if sorts else _concatenate
+    load = partial(_sorted, Order(keys, [False] * len(keys))) if sorts else _concatenate
     missing = count or 0
-    for piece in hash_partition(keys, count, make, source, settings):
-        yield from _merged_pieces(make, list(piece.blocks), settings)
+    for piece in hash_partition(keys, count, load, source, settings):
+        yield from _merged_pieces(load, list(piece.blocks), settings)
         missing -= 1
-    yield from [Piece(pass_through)] * missing  # partitions without rows
+    yield from [Piece(pass_through)] * missing  # empty partitions
 
 
 def coalesce(rows: int, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
     """Merge consecutive blocks until each has at least `rows` rows. The remainder joins the last block."""
-    full: list[Block] = []
-    some: list[Block] = []
+    completed: list[Block] = []
+    current: list[Block] = []
     for block in source:
-        some.append(block)
-        if sum(one.rows for one in some) >= rows:
-            yield from _merged_pieces(_concatenate, collect_checked(full, settings), settings) if full else ()
-            full, some = some, []
-    yield from _merged_pieces(_concatenate, collect_checked([*full, *some], settings), settings)
+        current.append(block)
+        if sum(member.rows for member in current) >= rows:
+            yield from _merged_pieces(_concatenate, collect_checked(completed, settings), settings) if completed else ()
+            completed, current = current, []
+    yield from _merged_pieces(_concatenate, collect_checked([*completed, *current], settings), settings)
 
 
-def _merged_pieces(make: Callable[..., Iterable[Any]], found: list[Block], settings: RunSettings) -> list[Piece]:
-    """Return the piece of blocks that shall become one; several if the store has no room for that."""
-    make = (
-        pass_through if make is _concatenate and len(found) == 1 and not found[0].is_narrow else make
-    )  # which needs no task
+def _merged_pieces(load: Callable[..., Iterable[Any]], inputs: list[Block], settings: RunSettings) -> list[Piece]:
+    """Return a piece that merges the blocks into one, or several pieces if the result would not fit the store."""
+    # A single block that is passed through needs no task.
+    load = pass_through if load is _concatenate and len(inputs) == 1 and not inputs[0].is_narrow else load
     return [
-        _piece(make, some)
-        for some in ([found] if _fits_store(_size(found), settings) else _group_blocks(found, settings))
+        _piece(load, group)
+        for group in ([inputs] if _fits_store(_total_bytes(inputs), settings) else _group_blocks(inputs, settings))
     ]
 
 
 def _concatenate(*tables: Table) -> Iterator[Table]:
-    """Yield one table: between two a task might stop."""
+    """Yield the rows as a single table, because a task may end its block between two tables."""
     yield concat_tables(tables)
 
 
-def _evenly(rows: int, count: int) -> list[int]:
-    """Return the rows of each of `count` parts."""
+def _even_sizes(rows: int, count: int) -> list[int]:
+    """Return the row counts of `count` parts of nearly equal size."""
     return [rows * (part + 1) // count - rows * part // count for part in range(count)]
 
 
 def hash_partition(
     keys: Sequence[str],
-    wanted: int | None,
-    make: Callable[..., Iterable[Any]],
+    requested_parts: int | None,
+    load: Callable[..., Iterable[Any]],
     source: Blocks,
     settings: RunSettings,
     reads: Sequence[str] = (),
 ) -> Iterator[Piece]:
-    """Partition by the hash of the keys, and pass the tables of each partition to `make`, which also needs `reads`."""
-    found = collect_checked(source, settings, [*keys, *reads])
-    parts = _partition_count(_size(found), settings, wanted) if keys and any(block.rows for block in found) else 1
+    """Partition by the hash of the keys, and pass each partition to `load`, which also uses the columns `reads`."""
+    inputs = collect_checked(source, settings, [*keys, *reads])
+    parts = (
+        _partition_count(_total_bytes(inputs), settings, requested_parts)
+        if keys and any(block.rows for block in inputs)
+        else 1
+    )
     if parts == 1:
-        yield _piece(make, found)
+        yield _piece(load, inputs)
         return
-    for column in _partition(found, partial(_partition_by_hash, keys, parts), parts, settings, "group: cut"):
-        if column:
-            yield _piece(make, column)
+    for partition in _partition(inputs, partial(_partition_by_hash, keys, parts), parts, settings, "group: cut"):
+        if partition:
+            yield _piece(load, partition)
 
 
 def _partition_by_hash(keys: Sequence[str], parts: int, table: Table, number: int) -> list[Table]:
@@ -350,26 +362,26 @@ def _partition_by_hash(keys: Sequence[str], parts: int, table: Table, number: in
 
 
 def groups(
-    keys: Sequence[str], wanted: int | None, actors: int, source: Blocks, settings: RunSettings
+    keys: Sequence[str], requested_parts: int | None, actors: int, source: Blocks, settings: RunSettings
 ) -> Iterator[Piece]:
-    """Return pieces that yield runs of groups. Partitions are shared if there are fewer than `actors`."""
-    partitions = hash_partition(keys, wanted, pass_through, source, settings)
-    first = list(itertools.islice(partitions, actors))
-    shares = 1 if len(first) == actors else actors
-    for piece in itertools.chain(drain(first), partitions):
+    """Return pieces that yield runs of groups. If there are fewer partitions than `actors`, each is subdivided."""
+    partitions = hash_partition(keys, requested_parts, pass_through, source, settings)
+    first_partitions = list(itertools.islice(partitions, actors))
+    shares = 1 if len(first_partitions) == actors else actors
+    for piece in itertools.chain(drain(first_partitions), partitions):
         yield from (replace(piece, load=partial(_split_groups, keys, share, shares)) for share in range(shares))
 
 
 def _split_groups(keys: Sequence[str], share: int, shares: int, *tables: Table) -> Iterator[GroupRun]:
-    table, places = sort_by_key(concat_tables(tables), keys)
-    count = len(places) - 1
-    yield from group_runs(table, places[count * share // shares : count * (share + 1) // shares + 1])
+    table, offsets = sort_by_key(concat_tables(tables), keys)
+    count = len(offsets) - 1
+    yield from group_runs(table, offsets[count * share // shares : count * (share + 1) // shares + 1])
 
 
 def distinct(source: Blocks, settings: RunSettings) -> Iterator[Piece]:
     """Keep one of each set of equal rows."""
-    found = collect_checked(source, settings)
-    return hash_partition(found[0].schema.names if found else (), None, _distinct, drain(found), settings)
+    inputs = collect_checked(source, settings)
+    return hash_partition(inputs[0].schema.names if inputs else (), None, _distinct, drain(inputs), settings)
 
 
 def _distinct(*tables: Table) -> Iterator[Table]:
@@ -377,20 +389,24 @@ def _distinct(*tables: Table) -> Iterator[Table]:
 
 
 def aggregate(
-    keys: Sequence[str], aggregates: Sequence[Any], wanted: int | None, source: Blocks, settings: RunSettings
+    keys: Sequence[str], aggregates: Sequence[Any], requested_parts: int | None, source: Blocks, settings: RunSettings
 ) -> Iterator[Piece]:
     """Compute the results of all groups: from partial aggregates if all are mergeable, and otherwise from the rows."""
-    if all(one.is_mergeable for one in aggregates):
-        found = list(source)
-        check_orders([block.schema for block in found if block.rows], aggregates)
-        is_one_partition = keys and wanted is None and settings.keeps_order and _size(found) <= settings.part_bytes
-        shares = min(settings.cpus, sum(block.rows for block in found) // MERGED_ROWS_MIN) if is_one_partition else 1
+    if all(aggregation.is_mergeable for aggregation in aggregates):
+        inputs = list(source)
+        check_orders([block.schema for block in inputs if block.rows], aggregates)
+        is_one_partition = (
+            keys and requested_parts is None and settings.keeps_order and _total_bytes(inputs) <= settings.part_bytes
+        )
+        shares = min(settings.cpus, sum(block.rows for block in inputs) // MERGED_ROWS_MIN) if is_one_partition else 1
         # The groups of many partitions are not sorted as a whole, so sorting each would be wasted.
-        merge = partial(_merged, keys, aggregates, sorts=wanted is not None or _size(found) <= settings.part_bytes)
-        pieces = hash_partition(partial_keys(keys), wanted, merge, drain(found), settings)
+        merge = partial(
+            _merged, keys, aggregates, sorts=requested_parts is not None or _total_bytes(inputs) <= settings.part_bytes
+        )
+        pieces = hash_partition(partial_keys(keys), requested_parts, merge, drain(inputs), settings)
         return _by_key_range(next(pieces), partial_keys(keys)[0], shares) if shares > 1 else pieces
-    reads = [one.on for one in aggregates if one.on is not None]
-    return hash_partition(keys, wanted, partial(_aggregated, keys, aggregates), source, settings, reads)
+    reads = [aggregation.on for aggregation in aggregates if aggregation.on is not None]
+    return hash_partition(keys, requested_parts, partial(_aggregated, keys, aggregates), source, settings, reads)
 
 
 def _by_key_range(piece: Piece, key: str, shares: int) -> Iterator[Piece]:
@@ -403,8 +419,8 @@ def _by_key_range(piece: Piece, key: str, shares: int) -> Iterator[Piece]:
 
 def _key_range(load: Callable[..., Iterable[Any]], key: str, share: int, shares: int, *tables: Table) -> Iterable[Any]:
     columns = [kernels.key_frame(table, [key]).to_series() for table in tables]
-    least, most = min(keys.min() or 0 for keys in columns), max(keys.max() or 0 for keys in columns)
-    start, end = (least + (most - least) * number // shares for number in (share, share + 1))
+    lowest, highest = min(keys.min() or 0 for keys in columns), max(keys.max() or 0 for keys in columns)
+    start, end = (lowest + (highest - lowest) * number // shares for number in (share, share + 1))
     is_last = share == shares - 1
     masks = ((keys >= start).fill_null(True) if is_last else (keys >= start) & (keys < end) for keys in columns)
     return load(*(table.filter(mask.to_arrow()) for table, mask in zip(tables, masks, strict=True)))
@@ -412,7 +428,7 @@ def _key_range(load: Callable[..., Iterable[Any]], key: str, share: int, shares:
 
 def _merged(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table, sorts: bool = True) -> Iterator[Any]:
     table = concat_tables(tables)
-    check_orders([one.schema for one in (table, *tables) if len(one)], aggregates)
+    check_orders([part.schema for part in (table, *tables) if len(part)], aggregates)
     yield merge_groups(table, keys, aggregates, sorts=sorts)
 
 
@@ -432,44 +448,47 @@ JOIN_TYPES = (
     "left_anti",
     "right_anti",
 )
-BROADCAST_RIGHT_TYPES = (
-    "inner",
-    "left_outer",
-    "left_semi",
-    "left_anti",
-)  # each block of the left side needs all of the right
+# The joins that can run on each block of the left side separately, given the whole right side, and vice versa.
+BROADCAST_RIGHT_TYPES = ("inner", "left_outer", "left_semi", "left_anti")
 BROADCAST_LEFT_TYPES = ("inner", "right_outer", "right_semi", "right_anti")
 
 
 def join(
     joining: joins.Join,
-    wanted: int | None,
+    requested_parts: int | None,
     left: Blocks,
     right: Blocks,
     settings: RunSettings,
 ) -> Iterator[Piece]:
     """Join two inputs: by broadcasting one side if it is small, and otherwise by hash partitioning both."""
-    ones, others = collect_checked(left, settings, joining.on), collect_checked(right, settings, joining.right_on)
-    if not all(side and len(side[0].schema) for side in (ones, others)):
-        settings.has_unknown_columns = True
-    found = _broadcast_join(joining, ones, others, settings.part_bytes, settings)
-    if found:
-        yield from drain(found)
-        return
-    parts = max(_partition_count(_size(ones) + _size(others), settings), wanted or 1)
-    empty = ones[0].view(0, 0), others[0].view(0, 0)  # a part without rows of one side needs its columns
-    kinds = [
-        joins.key_type(here, ones[0].schema.field(here).type, others[0].schema.field(there).type)
-        for here, there in zip(*joining.keys, strict=True)
-    ]
-    of_left, of_right = (
-        _partition(side, partial(_partition_side, keys, kinds, parts), parts, settings, "join: cut")
-        for side, keys in zip((ones, others), joining.keys, strict=True)
+    left_blocks, right_blocks = (
+        collect_checked(left, settings, joining.on),
+        collect_checked(right, settings, joining.right_on),
     )
-    for here, there in zip(of_left, of_right, strict=True):
-        here, there = here or [empty[0]], there or [empty[1]]
-        found = _broadcast_join(joining, here, there, SLACK * settings.part_bytes, settings)
-        yield from found or _skewed_join(joining, here, there, settings)
+    if not all(side and len(side[0].schema) for side in (left_blocks, right_blocks)):
+        settings.has_unknown_columns = True
+    pieces = _broadcast_join(joining, left_blocks, right_blocks, settings.part_bytes, settings)
+    if pieces:
+        yield from drain(pieces)
+        return
+    parts = max(
+        _partition_count(_total_bytes(left_blocks) + _total_bytes(right_blocks), settings), requested_parts or 1
+    )
+    empty = left_blocks[0].view(0, 0), right_blocks[0].view(0, 0)  # stand-ins that provide the columns
+    key_types = [
+        joins.key_type(
+            left_key, left_blocks[0].schema.field(left_key).type, right_blocks[0].schema.field(right_key).type
+        )
+        for left_key, right_key in zip(*joining.keys, strict=True)
+    ]
+    left_partitions, right_partitions = (
+        _partition(side, partial(_partition_side, keys, key_types, parts), parts, settings, "join: cut")
+        for side, keys in zip((left_blocks, right_blocks), joining.keys, strict=True)
+    )
+    for left_part, right_part in zip(left_partitions, right_partitions, strict=True):
+        left_part, right_part = left_part or [empty[0]], right_part or [empty[1]]
+        pieces = _broadcast_join(joining, left_part, right_part, SLACK * settings.part_bytes, settings)
+        yield from pieces or _skewed_join(joining, left_part, right_part, settings)
 
 
 def _partition_side(
@@ -480,74 +499,90 @@ def _partition_side(
 
 
 def _broadcast_join(
-    joining: joins.Join, ones: list[Block], others: list[Block], most: int, settings: RunSettings
+    joining: joins.Join, left: list[Block], right: list[Block], max_bytes: int, settings: RunSettings
 ) -> list[Piece]:
-    """Return the pieces of a join of which one side has `most` bytes at most; none if it is not that simple."""
-    if _size(ones) + _size(others) <= most:
-        return [_pair(joining.run, ones, others)]
-    if _size(others) <= most and (joining.how in BROADCAST_RIGHT_TYPES or not any(one.rows for one in others)):
-        return [_pair(joining.run, some, others) for some in _group_blocks(ones, settings)]
-    if _size(ones) <= most and (joining.how in BROADCAST_LEFT_TYPES or not any(one.rows for one in ones)):
-        return [_pair(joining.run, ones, some) for some in _group_blocks(others, settings)]
+    """Return the pieces of a join that broadcasts a side of at most `max_bytes`, or [] if neither side qualifies."""
+    if _total_bytes(left) + _total_bytes(right) <= max_bytes:
+        return [_join_piece(joining.run, left, right)]
+    if _total_bytes(right) <= max_bytes and (
+        joining.how in BROADCAST_RIGHT_TYPES or not any(block.rows for block in right)
+    ):
+        return [_join_piece(joining.run, group, right) for group in _group_blocks(left, settings)]
+    if _total_bytes(left) <= max_bytes and (
+        joining.how in BROADCAST_LEFT_TYPES or not any(block.rows for block in left)
+    ):
+        return [_join_piece(joining.run, left, group) for group in _group_blocks(right, settings)]
     return []
 
 
-def _skewed_join(joining: joins.Join, ones: list[Block], others: list[Block], settings: RunSettings) -> Iterator[Piece]:
+def _skewed_join(joining: joins.Join, left: list[Block], right: list[Block], settings: RunSettings) -> Iterator[Piece]:
     """Join a partition that one frequent key has made too large, by joining every pair of parts.
 
     Unmatched rows are found from the distinct keys of the other side, which are few.
     """
 
-    def keys_of(found: list[Block], keys: Sequence[str]) -> list[Block]:
+    def keys_of(inputs: list[Block], keys: Sequence[str]) -> list[Block]:
         def cut(table: Table, number: int) -> list[Table]:
             return [joins.distinct(table, keys)]
 
-        return [*next(_partition([*found], cut, 1, settings, "join: keys"))]
+        return [*next(_partition([*inputs], cut, 1, settings, "join: keys"))]
 
-    lefts, rights = list(_group_blocks(ones, settings)), list(_group_blocks(others, settings))
+    left_groups, right_groups = list(_group_blocks(left, settings)), list(_group_blocks(right, settings))
     side, _, kind = joining.how.partition("_")
     if kind in ("", "outer"):
         pairs = partial(joining.run, only_pairs=True)
-        yield from (_pair(pairs, some, more) for some in lefts for more in rights)
+        yield from (
+            _join_piece(pairs, left_group, right_group) for left_group in left_groups for right_group in right_groups
+        )
     if side in ("left", "full"):
-        keys = keys_of(others, joining.right_on)
-        yield from (_pair(partial(_unmatched_rows, joining, "left", others[0].schema), some, keys) for some in lefts)
+        keys = keys_of(right, joining.right_on)
+        yield from (
+            _join_piece(partial(_unmatched_rows, joining, "left", right[0].schema), group, keys)
+            for group in left_groups
+        )
     if side in ("right", "full"):
-        keys = keys_of(ones, joining.on)
-        yield from (_pair(partial(_unmatched_rows, joining, "right", ones[0].schema), keys, some) for some in rights)
+        keys = keys_of(left, joining.on)
+        yield from (
+            _join_piece(partial(_unmatched_rows, joining, "right", left[0].schema), keys, group)
+            for group in right_groups
+        )
 
 
 def _unmatched_rows(joining: joins.Join, side: str, columns: Any, left: Any, right: Any) -> Iterator[Any]:
-    """Yield what a join makes of the rows of one side, but for pairs. The other has only keys, of all its `columns`."""
+    """Yield the output for the rows of one side, except matched pairs. The other side holds only its keys.
+
+    Args:
+        columns: The full schema of the other side, from which an outer join takes its null columns.
+    """
     if not joining.how.endswith("outer"):
         yield from joining.run(left, right)
         return
-    (rest,) = map(kernels.as_table, replace(joining, how=f"{side}_anti", outputs=()).run(left, right))
-    nothing = conform(pa.table({}), columns)
-    yield from joining.run(rest, nothing) if side == "left" else joining.run(nothing, rest)
+    (unmatched,) = map(kernels.as_table, replace(joining, how=f"{side}_anti", outputs=()).run(left, right))
+    empty = conform(pa.table({}), columns)
+    yield from joining.run(unmatched, empty) if side == "left" else joining.run(empty, unmatched)
 
 
-def _group_blocks(found: list[Block], settings: RunSettings) -> Iterator[list[Block]]:
-    """Yield the blocks in few lists, as many for each CPU: for each, the small side of a join is read once."""
-    total = max(1, _size(found))
+def _group_blocks(inputs: list[Block], settings: RunSettings) -> Iterator[list[Block]]:
+    """Group the blocks into few lists, equally many per CPU. A join reads its small side once for each list."""
+    total = max(1, _total_bytes(inputs))
     count = settings.cpus * -(-total // (settings.cpus * settings.block_bytes))
-    lists: dict[int, list[Block]] = {}  # {number of the share in which the middle of a block lies: blocks}
-    before = 0
-    for block in found:
-        lists.setdefault((before + block.bytes // 2) * count // total, []).append(block)
-        before += block.bytes
-    yield from lists.values()
+    by_range: dict[int, list[Block]] = {}  # {index of the byte range that contains a block's midpoint: blocks}
+    offset = 0
+    for block in inputs:
+        by_range.setdefault((offset + block.bytes // 2) * count // total, []).append(block)
+        offset += block.bytes
+    yield from by_range.values()
 
 
-def _pair(make: Callable[[Any, Any], Iterator[Any]], ones: list[Block], others: list[Block]) -> Piece:
-    """Return the piece that `make` makes of the tables of two sides."""
-    return _piece(partial(_joined, make, len(ones)), [*ones, *others])
+def _join_piece(join_tables: Callable[[Any, Any], Iterator[Any]], left: list[Block], right: list[Block]) -> Piece:
+    """Return a piece that applies `join_tables` to the tables of both sides."""
+    return _piece(partial(_joined, join_tables, len(left)), [*left, *right])
 
 
-def _joined(make: Callable[[Any, Any], Iterator[Any]], left: int, *tables: Table) -> Iterator[Any]:
-    one, other = concat_tables(tables[:left]), concat_tables(tables[left:])
-    if one.num_columns or other.num_columns:
-        yield from make(one, other)
+def _joined(join_tables: Callable[[Any, Any], Iterator[Any]], left_count: int, *tables: Table) -> Iterator[Any]:
+    left, right = concat_tables(tables[:left_count]), concat_tables(tables[left_count:])
+    if left.num_columns or right.num_columns:
+        yield from join_tables(left, right)
 
 
 def zip_columns(first: Blocks, *others_and_settings: Any) -> Iterator[Piece]:
@@ -557,26 +592,28 @@ def zip_columns(first: Blocks, *others_and_settings: Any) -> Iterator[Piece]:
         ValueError: The inputs have different numbers of rows.
     """
     *others, settings = others_and_settings
-    settings.keeps_order = True  # the inputs have not begun yet
-    found = [_collect(one) for one in (first, *others)]
-    counts = [sum(block.rows for block in one) for one in found]
+    settings.keeps_order = True  # this takes effect because the inputs have not started yet
+    inputs = [_collect(source) for source in (first, *others)]
+    counts = [sum(block.rows for block in side) for side in inputs]
     if len(set(counts)) > 1:
         raise ValueError(f"zip requires datasets with the same number of rows; got {' and '.join(map(str, counts))}")
-    for row in zip(*(split_blocks(one, [block.rows for block in found[0]]) for one in found), strict=True):
-        rows, size = sum(block.rows for block in row[0]), sum(map(_size, row))
-        count = 1 if size <= settings.max_bytes(_size(row[0])) else min(rows, -(-size // settings.block_bytes))
-        for part in zip(*(split_blocks(side, _evenly(rows, count)) for side in row), strict=True):
+    for aligned in zip(*(split_blocks(side, [block.rows for block in inputs[0]]) for side in inputs), strict=True):
+        rows, size = sum(block.rows for block in aligned[0]), sum(map(_total_bytes, aligned))
+        count = (
+            1 if size <= settings.max_bytes(_total_bytes(aligned[0])) else min(rows, -(-size // settings.block_bytes))
+        )
+        for part in zip(*(split_blocks(side, _even_sizes(rows, count)) for side in aligned), strict=True):
             yield _piece(partial(_zip_tables, tuple(map(len, part))), [block for side in part for block in side])
 
 
 def _zip_tables(lengths: tuple[int, ...], *tables: Table) -> Iterator[Table]:
-    rest = iter(tables)
-    sides = [concat_tables([next(rest) for _ in range(length)]) for length in lengths]
+    remaining = iter(tables)
+    sides = [concat_tables([next(remaining) for _ in range(length)]) for length in lengths]
     names = blocks.deduplicate_names([name for side in sides for name in side.column_names])
     yield pa.table([column for side in sides for column in side.columns], names=names)
 
 
-# The names in tasks of release 0.2.0.
+# Drivers of release 0.2.0 refer to these functions by the following names.
 _sample_keys, _partition_by_range = earlier_tasks.sample_keys, earlier_tasks.partition_by_range
 _merge_sorted, split_groups = earlier_tasks.merge_sorted, earlier_tasks.split_groups
 finish_aggregates = earlier_tasks.finish_aggregates

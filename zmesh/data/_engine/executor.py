@@ -51,9 +51,12 @@ from zmesh.exceptions import (
     TaskError,
 )
 
-PIECE_BYTES = 8 << 20  # in memory: a task needs several times as much, and a dozen blocks are under way
-REDUCED_PIECE_BYTES = 32 << 20  # if a task needs several times a batch only, and keeps next to nothing of it
-LARGE_PIECE_BYTES = 64 << 20  # for what becomes files, or is cut into parts: of both there should be few
+# The default in-memory size of a piece. A task needs several times as much, and about a dozen blocks are in flight.
+PIECE_BYTES = 8 << 20
+# The size for tasks that process one batch at a time and reduce it to a small result, so that they need little memory.
+REDUCED_PIECE_BYTES = 32 << 20
+# The size of pieces that become output files or are partitioned. Larger pieces mean fewer files and fewer parts.
+LARGE_PIECE_BYTES = 64 << 20
 
 
 def execute(
@@ -102,41 +105,41 @@ def _execute(
     elif isinstance(node, Limit):
         yield from _execute_limit(node, settings)
     else:
-        source, line = fuse(node, settings.cpus)
-        settings.modules = max(settings.modules, modules_to_preload(source, line), key=len)
-        sizes = _size_hints(line, settings, allow_few_blocks)
+        source, chains = fuse(node, settings.cpus)
+        settings.modules = max(settings.modules, modules_to_preload(source, chains), key=len)
+        sizes = _size_hints(chains, settings, allow_few_blocks)
         if isinstance(source, Read) and rows_max is None:
-            guessed = _run_speculatively(source, line, settings, sizes, retains_blocks or allow_few_blocks)
-            if guessed is not None:
-                while guessed:
-                    yield guessed.popleft()
+            speculated = _run_speculatively(source, chains, settings, sizes, retains_blocks or allow_few_blocks)
+            if speculated is not None:
+                while speculated:
+                    yield speculated.popleft()
                 return
-        line = _with_common_types(source, line, settings, sizes)
+        chains = _with_common_types(source, chains, settings, sizes)
         pieces = _source_pieces(source, settings, sizes)
-        if isinstance(source, Read) and line[0].resources.pool is not None:
-            actors = line[0].resources.parallelism(settings.cpus)
-            first = list(itertools.islice(pieces, actors))
-            pieces = itertools.chain(first, pieces)
-            if len(first) < actors and not line[0].steps[0].gathers:  # unlike pieces, blocks can be split between them
-                line = [Chain((), Resources()), *line]
-        if not any(one.steps for one in line):
-            for piece in pieces:  # what is a block already needs no task
+        if isinstance(source, Read) and chains[0].resources.pool is not None:
+            actors = chains[0].resources.parallelism(settings.cpus)
+            first_pieces = list(itertools.islice(pieces, actors))
+            pieces = itertools.chain(first_pieces, pieces)
+            if len(first_pieces) < actors and not chains[0].steps[0].gathers:  # too few pieces for the actors
+                chains = [Chain((), Resources()), *chains]  # read in tasks first, because blocks can be split
+        if not any(chain.steps for chain in chains):
+            for piece in pieces:  # a piece that is already a block needs no task
                 if piece.load is not pass_through or len(piece.blocks) != 1:
                     pieces = itertools.chain([piece], pieces)
                     break
                 yield piece.blocks[0]
-        yield from Pipeline(pieces, line, settings, rows_max, source if isinstance(source, Read) else None).blocks()
+        yield from Pipeline(pieces, chains, settings, rows_max, source if isinstance(source, Read) else None).blocks()
 
 
 def _run_speculatively(
-    source: Read, line: list[Chain], settings: RunSettings, sizes: SizeHints, retains_blocks: bool
+    source: Read, chains: list[Chain], settings: RunSettings, sizes: SizeHints, retains_blocks: bool
 ) -> deque[Block] | None:
     """Run chains with the schema of the first rows, to avoid the inference pass. Return None if that fails.
 
     An abandoned run must have no visible effect, so the chains may neither write nor call a user function, and their
     blocks are held back. Unless the caller retains them anyway, they must fit into the memory budget.
     """
-    steps = [step for chain in line for step in chain.steps]
+    steps = [step for chain in chains for step in chain.steps]
     retains_blocks = retains_blocks or any(step.reduces for step in steps)
     may_write = not retains_blocks and any(step.whole for step in steps)
     if source.guess is None or may_write or any(step.is_udf for step in steps):
@@ -145,30 +148,30 @@ def _run_speculatively(
     if pieces is None:
         return None
     if not retains_blocks and (
-        any(one.is_single_task for one in pieces) or sum(one.bytes for one in pieces) > settings.budget_bytes
+        any(piece.is_single_task for piece in pieces) or sum(piece.bytes for piece in pieces) > settings.budget_bytes
     ):
         return None
     report = settings.report
-    before = [*report.operators], {**report.skipped}
+    snapshot = [*report.operators], {**report.skipped}
     try:
-        return deque(Pipeline(iter(pieces), line, settings, None, source, may_skip=False).blocks())
-    except (TaskError, ValueError, TypeError, KeyError):  # if the error is a real one, the next run has it too
-        report.operators, report.skipped = before
+        return deque(Pipeline(iter(pieces), chains, settings, None, source, may_skip=False).blocks())
+    except (TaskError, ValueError, TypeError, KeyError):  # a genuine error recurs in the run after inference
+        report.operators, report.skipped = snapshot
         return None
 
 
-def _with_common_types(source: Node, line: list[Chain], settings: RunSettings, sizes: SizeHints) -> list[Chain]:
-    """Return a line that first makes floats of the integers that it divides, if other blocks are known to have floats.
+def _with_common_types(source: Node, chains: list[Chain], settings: RunSettings, sizes: SizeHints) -> list[Chain]:
+    """Prepend a step that casts integer columns to floats if they are divided, and other blocks have floats there.
 
-    What is not known in advance is left to `Pipeline._check_divisions`.
+    Conflicts that cannot be known in advance are detected by `Pipeline._check_divisions`.
     """
-    first = line[0]
+    first = chains[0]
     divided = {name for step in first.steps for name in step.divides}
     if not divided or first.steps[0].is_udf or isinstance(source, Read):
-        return line
+        return chains
     names = [name for name in promoted_columns(_known_schemas(source, settings, sizes)) if name in divided]
     step = Step("common types", functools.partial(_as_floats, names), keeps_rows=True)
-    return [replace(first, steps=(step, *first.steps)), *line[1:]] if names else line
+    return [replace(first, steps=(step, *first.steps)), *chains[1:]] if names else chains
 
 
 def _as_floats(names: list[str], table: Table, task: TaskContext) -> Any:
@@ -176,11 +179,11 @@ def _as_floats(names: list[str], table: Table, task: TaskContext) -> Any:
 
 
 def _known_schemas(node: Node, settings: RunSettings, sizes: SizeHints) -> list[Any]:
-    """Return those schemas of the blocks of a plan that can be found without running a step."""
+    """Return the block schemas of a plan that are known without running a step."""
     if isinstance(node, Materialized):
         return [block.schema for block in node.blocks if block.rows]
     if isinstance(node, Union):
-        return [schema for one in node.inputs for schema in _known_schemas(one, settings, sizes)]
+        return [schema for child in node.inputs for schema in _known_schemas(child, settings, sizes)]
     if isinstance(node, Apply) and isinstance(node.operation, Filter | Select):
         return _known_schemas(node.input, settings, sizes)
     if isinstance(node, Read) and node.inference is not None:
@@ -189,47 +192,51 @@ def _known_schemas(node: Node, settings: RunSettings, sizes: SizeHints) -> list[
     return [node.schema()] if isinstance(node, Read) and node.schema is not None else []
 
 
-def _size_hints(line: list[Chain], settings: RunSettings, allow_few_blocks: bool) -> SizeHints:
+def _size_hints(chains: list[Chain], settings: RunSettings, allow_few_blocks: bool) -> SizeHints:
     """Return how the source of these chains should be split into pieces."""
-    steps = [step for chain in line for step in chain.steps]
+    steps = [step for chain in chains for step in chain.steps]
     min_pieces = 1
     if any(step.is_udf for step in steps) or not allow_few_blocks:
         cpus = settings.task_cpus_max() if any(step.is_udf for step in steps) else settings.cpus
-        counts = [chain.resources.parallelism(settings.cpus if chain.resources.pool else cpus) for chain in line]
+        counts = [chain.resources.parallelism(settings.cpus if chain.resources.pool else cpus) for chain in chains]
         min_pieces = max(settings.readers, *counts)
-        # What follows, as a model or a loop, works on the first half of the rows while the second is made. And a
-        # reader that dies is noticed by the block that waits for it.
-        min_pieces *= 2 if len(line) > 1 or settings.is_followed else 1
-    most = min(LARGE_PIECE_BYTES, settings.block_bytes)
+        # With twice as many pieces, a downstream stage or consumer can process the first half of the rows while the
+        # second is computed. It also leaves a block queued for each reader, which reveals if that reader dies.
+        min_pieces *= 2 if len(chains) > 1 or settings.is_followed else 1
+    max_bytes = min(LARGE_PIECE_BYTES, settings.block_bytes)
     is_relational = allow_few_blocks and not any(step.is_udf for step in steps)
-    are_large = any(step.whole for step in steps) or (allow_few_blocks and not steps)
-    are_large |= is_relational and any(step.groups for step in steps)
-    batch = next((chain.min_rows for chain in line if chain.min_rows), 1)
-    are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
-    # A function that takes batches as they come must get the same ones, whether they are counted, taken or written.
-    takers = [step for step in steps if step.is_udf and step.gathers]
-    usual = most if are_large and not takers else min(REDUCED_PIECE_BYTES if is_relational else PIECE_BYTES, most)
-    batches = usual if takers and line[0].steps and takers[0] is steps[0] else 0
-    if batches and len(takers) == 1 and are_large:
-        batches = most
-    elif batches and steps[-1].reduces and not any(step.is_udf for step in steps[1:]):
-        batches = min(REDUCED_PIECE_BYTES, most)
-    actors = [chain.resources.pool[0] for chain in line if chain.resources.pool and chain.steps[0].gathers]
+    prefers_large = any(step.whole for step in steps) or (allow_few_blocks and not steps)
+    prefers_large |= is_relational and any(step.groups for step in steps)
+    batch_rows = next((chain.min_rows for chain in chains if chain.min_rows), 1)
+    sees_blocks = any(step.gathers for step in steps) or not (steps or settings.readers)
+    # A function without a batch size must get the same batches whether the dataset is counted, taken or written.
+    whole_block_udfs = [step for step in steps if step.is_udf and step.gathers]
+    target_bytes = (
+        max_bytes
+        if prefers_large and not whole_block_udfs
+        else min(REDUCED_PIECE_BYTES if is_relational else PIECE_BYTES, max_bytes)
+    )
+    batches_bytes = target_bytes if whole_block_udfs and chains[0].steps and whole_block_udfs[0] is steps[0] else 0
+    if batches_bytes and len(whole_block_udfs) == 1 and prefers_large:
+        batches_bytes = max_bytes
+    elif batches_bytes and steps[-1].reduces and not any(step.is_udf for step in steps[1:]):
+        batches_bytes = min(REDUCED_PIECE_BYTES, max_bytes)
+    pool_sizes = [chain.resources.pool[0] for chain in chains if chain.resources.pool and chain.steps[0].gathers]
     return SizeHints(
         settings.cpus,
-        usual,
-        most,
-        batch,
+        target_bytes,
+        max_bytes,
+        batch_rows,
         min_pieces,
-        are_seen,
-        batches,
-        max(actors, default=1),
-        min(PIECE_BYTES, most) if is_relational else 0,
+        sees_blocks,
+        batches_bytes,
+        max(pool_sizes, default=1),
+        min(PIECE_BYTES, max_bytes) if is_relational else 0,
     )
 
 
 def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Iterator[Piece]:
-    """Yield what the first tasks of a line of steps work on."""
+    """Yield the input pieces for the first chain above a source."""
     if isinstance(node, Read):
         if node.inference is not None:
             _infer_schema(node, node.inference, settings, sizes)
@@ -237,7 +244,7 @@ def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Itera
     elif isinstance(node, JoinNode):
         yield from _join_pieces(node, settings)
     elif isinstance(node, Exchange):
-        inputs = [_execute(one, settings, allow_few_blocks=node.needs_rows) for one in node.inputs]
+        inputs = [_execute(child, settings, allow_few_blocks=node.needs_rows) for child in node.inputs]
         yield from node.function(*inputs, settings)
     else:
         yield from map(Piece.of, _execute(node, settings))
@@ -245,17 +252,17 @@ def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Itera
 
 def _join_pieces(node: JoinNode, settings: RunSettings) -> Iterator[Piece]:
     """Yield the pieces of a join. If one side is small, the tasks that read the other join it without storing it."""
-    inputs: list[Iterable[Block]] = [_execute(one, settings, allow_few_blocks=True) for one in node.inputs]
+    inputs: list[Iterable[Block]] = [_execute(child, settings, allow_few_blocks=True) for child in node.inputs]
     joining = replace(node.join, block_bytes=settings.block_bytes)
     side = streamed_joins.choose_side(node)
     if side is not None:
         small = exchange.collect_checked(inputs[1 - side], settings, joining.keys[1 - side])
         fits = small and len(small[0].schema) and sum(block.bytes for block in small) <= settings.part_bytes
         if fits and streamed_joins.is_worth_streaming(node.inputs[side], sum(block.rows for block in small)):
-            source, line = fuse(node.inputs[side], settings.cpus)
-            settings.modules = max(settings.modules, modules_to_preload(source, line), key=len)
-            for piece in _source_pieces(source, settings, _size_hints(line, settings, True)):
-                yield streamed_joins.joined_piece(piece, line[0].steps, joining, side, small)
+            source, chains = fuse(node.inputs[side], settings.cpus)
+            settings.modules = max(settings.modules, modules_to_preload(source, chains), key=len)
+            for piece in _source_pieces(source, settings, _size_hints(chains, settings, True)):
+                yield streamed_joins.joined_piece(piece, chains[0].steps, joining, side, small)
             return
         inputs[1 - side] = exchange.drain(small)
     yield from exchange.join(joining, node.partitions, inputs[0], inputs[1], settings)
@@ -263,29 +270,29 @@ def _join_pieces(node: JoinNode, settings: RunSettings) -> Iterator[Piece]:
 
 def _infer_schema(node: Read, inference: SchemaInference, settings: RunSettings, sizes: SizeHints) -> None:
     """Complete the schema inference of a source, unless an earlier execution has."""
-    line = [Chain((Step(f"{node.name}: columns", identity),), Resources())]
+    chains = [Chain((Step(f"{node.name}: columns", identity),), Resources())]
     inference.refresh()
     while scans := inference.pending_scans(sizes):
         if inference.is_small:
             with node.warnings.collecting():
                 tables = [table for piece in scans for table in piece.load()]
         else:
-            run = Pipeline(iter(scans), line, settings, None, node, may_skip=False, keeps_order=True)
-            tables = [block.table() for block in run.blocks()]
+            pipeline = Pipeline(iter(scans), chains, settings, None, node, may_skip=False, keeps_order=True)
+            tables = [block.table() for block in pipeline.blocks()]
         inference.add_results(scan_results(tables))
 
 
 def _execute_union(node: Union, settings: RunSettings, rows_max: int | None, retains_blocks: bool) -> Iterator[Block]:
     """Yield the blocks of each input, with nulls for the columns that the others are known to have."""
     types: dict[str, pa.DataType] = {}
-    for one in node.inputs:
-        types |= _expected_types(one, types, settings)
-    for one in node.inputs:
-        line = [Chain((Step("union", functools.partial(with_nulls, {**types}), keeps_rows=True),), Resources())]
+    for child in node.inputs:
+        types |= _expected_types(child, types, settings)
+    for child in node.inputs:
+        chains = [Chain((Step("union", functools.partial(with_nulls, {**types}), keeps_rows=True),), Resources())]
         lacks_columns = functools.partial(_lacks_columns, {*types})
-        with closing(_execute(one, settings, rows_max, retains_blocks=retains_blocks)) as source:
+        with closing(_execute(child, settings, rows_max, retains_blocks=retains_blocks)) as source:
             for is_lacking, run in itertools.groupby(source, lacks_columns):
-                for block in Pipeline(map(Piece.of, run), line, settings, None, None).blocks() if is_lacking else run:
+                for block in Pipeline(map(Piece.of, run), chains, settings, None, None).blocks() if is_lacking else run:
                     types |= {field.name: field.type for field in block.schema if block.rows}
                     yield block
 
@@ -295,17 +302,19 @@ def _lacks_columns(names: set[str], block: Block) -> bool:
 
 
 def _expected_types(node: Node, known: Container[str], settings: RunSettings) -> dict[str, pa.DataType]:
-    """Return the further columns of a plan that can be found without running a step. An unknown type is null."""
+    """Return the columns beyond `known` that a plan has, if no step must run to find them. Unknown types are null."""
     sizes = _size_hints([Chain((), Resources())], settings, False)
 
-    def with_names(one: Node) -> Node:
-        if isinstance(one, Read) and one.inference is not None and not output_columns(one):
-            from_paths = (name for file in one.inference.found for name in file.extra)
-            return replace(one, names=[*dict.fromkeys([*_known_schemas(one, settings, sizes)[0].names, *from_paths])])
-        return with_inputs(one, [*map(with_names, inputs_of(one))])
+    def with_names(operator: Node) -> Node:
+        if isinstance(operator, Read) and operator.inference is not None and not output_columns(operator):
+            from_paths = (name for file in operator.inference.found for name in file.extra)
+            return replace(
+                operator, names=[*dict.fromkeys([*_known_schemas(operator, settings, sizes)[0].names, *from_paths])]
+            )
+        return with_inputs(operator, [*map(with_names, inputs_of(operator))])
 
     types = {}
-    with suppress(RecursionError, SchemaError):  # the run reports types that conflict, if it needs a common one
+    with suppress(RecursionError, SchemaError):  # the run itself reports conflicting types, if they matter
         types = {name: pa.null() for name in output_columns(with_names(node)) or () if name not in known}
         schema = unify_schemas(_known_schemas(node, settings, sizes) if types else [])
         types |= {field.name: field.type for field in schema if field.name in types}
@@ -313,13 +322,13 @@ def _expected_types(node: Node, known: Container[str], settings: RunSettings) ->
 
 
 def _execute_limit(node: Limit, settings: RunSettings) -> Iterator[Block]:
-    missing = node.rows
-    source = _execute(node.input, settings, max(1, missing))  # of no rows the columns are still wanted
+    remaining = node.rows
+    source = _execute(node.input, settings, max(1, remaining))  # limit(0) still needs the schema
     try:
         for block in source:
-            yield block.view(0, min(missing, block.rows))
-            missing -= block.rows
-            if missing <= 0:
+            yield block.view(0, min(remaining, block.rows))
+            remaining -= block.rows
+            if remaining <= 0:
                 return
     finally:
         source.close()

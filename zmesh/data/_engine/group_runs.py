@@ -15,14 +15,15 @@ import pyarrow as pa
 from zmesh.data._engine import arrow_numpy, kernels, optional_keys
 from zmesh.data._engine.aliases import Table
 
-GROWTH = 8  # the ratio of one run's groups to the previous one's, so that a limit needs few calls
-GROUPS_MAX, ROWS_MAX = 4096, 1 << 16  # of a run, unless it is a single group; also the most rows that are collected
+GROWTH = 8  # each run has this many times the groups of the previous one, so a limit needs few calls
+GROUPS_MAX = 4096  # the maximum number of groups in a run
+ROWS_MAX = 1 << 16  # the maximum number of rows in a run of several groups, and in the buffered results
 _PLAIN_CELLS = frozenset((str, bytes, int, float, bool, np.float32, np.float64, np.int32, np.int64))
 
 
 @dataclass(frozen=True)
 class GroupRun:
-    """Consecutive groups. `places` has the first row of each, and the end of the last."""
+    """Consecutive groups. `places` holds the row offset of each group, followed by the total row count."""
 
     table: Table
     places: Sequence[int]
@@ -31,7 +32,7 @@ class GroupRun:
         return len(self.table)
 
     def tables(self, first: int = 0) -> list[Table]:
-        """Return a table for each group from the one with this index on."""
+        """Return a table for each group, starting at the group with index `first`."""
         return kernels.slices(self.table, self.places[first:])
 
     @property
@@ -46,20 +47,20 @@ def _converts_at_once(column: pa.ChunkedArray) -> bool:
     return kind in (pa.string(), pa.binary()) or (is_fixed and not column.null_count)
 
 
-def group_runs(table: Table, places: Sequence[int]) -> Iterator[GroupRun]:
-    """Divide the groups between these places of a table into runs of growing length."""
-    first, count, rows = 0, 1, np.asarray(places)
-    while first < len(places) - 1:
-        fitting = int(np.searchsorted(rows, places[first] + ROWS_MAX, "right")) - 1
+def group_runs(table: Table, offsets: Sequence[int]) -> Iterator[GroupRun]:
+    """Divide the groups that the row offsets delimit into runs of growing length."""
+    first, count, rows = 0, 1, np.asarray(offsets)
+    while first < len(offsets) - 1:
+        fitting = int(np.searchsorted(rows, offsets[first] + ROWS_MAX, "right")) - 1
         end = max(first + 1, min(first + count, fitting))
         yield GroupRun(
-            table.slice(places[first], places[end] - places[first]), (rows[first : end + 1] - rows[first]).tolist()
+            table.slice(offsets[first], offsets[end] - offsets[first]), (rows[first : end + 1] - rows[first]).tolist()
         )
         first, count = end, min(GROWTH * count, GROUPS_MAX)
 
 
-def layout_of(result: Any, given: dict[str, Any]) -> tuple[Any, ...] | None:
-    """Return what results must share to be concatenated before their conversion, or None if this one cannot be."""
+def layout_of(result: Any, batch: dict[str, Any]) -> tuple[Any, ...] | None:
+    """Return a value that is equal for results that can be concatenated, or None if this result cannot be."""
     if type(result) is not dict:
         return None
     layout, lengths = [], set()
@@ -70,8 +71,8 @@ def layout_of(result: Any, given: dict[str, Any]) -> tuple[Any, ...] | None:
                 return None
         elif type(values) is not np.ndarray or values.ndim != 1:
             return None
-        elif (kinds := values.dtype).kind in "OM":  # the Arrow type may come from the array's identity
-            if values is not given.get(name) and any(values is array for array in given.values()):
+        elif (kinds := values.dtype).kind in "OM":  # `BatchInput` may restore these by identity
+            if values is not batch.get(name) and any(values is array for array in batch.values()):
                 return None
             if kinds.kind == "O" and not {str, type(None)}.issuperset(map(type, values)):
                 return None

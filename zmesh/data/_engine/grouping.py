@@ -20,13 +20,13 @@ from zmesh.data._engine.lazy_modules import pc, pl
 from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.exceptions import SchemaError
 
-Reorder = Callable[[Frame, int], Frame]  # takes groups and the number of their keys
+Reorder = Callable[[Frame, int], Frame]  # takes the groups and the number of key columns, and orders the groups
 
-CODED_ROWS_MIN = 20_000  # fewer rows are grouped in less time than it takes to combine their keys
-SAMPLE_ROWS = 8192  # that show whether the keys of a scan are nearly unique
-SAMPLED_ROWS_MIN = 200_000  # for a shorter scan, a sample costs too much of what it may save
+CODED_ROWS_MIN = 20_000  # for fewer rows, combining the keys into one integer costs more than it saves
+SAMPLE_ROWS = 8192  # the size of the sample that shows whether the keys of a scan are nearly unique
+SAMPLED_ROWS_MIN = 200_000  # for a shorter scan, sampling costs more than it is likely to save
 MERGEABLE = ("count", "sum", "min", "max", "abs_max", "mean", "std")
-HOLISTIC: dict[str, Callable[[Any, Any], Any]] = {  # {kind: the result, from all values of a group}
+HOLISTIC: dict[str, Callable[[Any, Any], Any]] = {  # {kind: builds the expression over all values of a group}
     "quantile": lambda value, aggregate: value.quantile(aggregate.q, interpolation="linear"),
     "unique": lambda value, aggregate: value.unique(maintain_order=True),
     "count_distinct": lambda value, aggregate: value.n_unique().cast(pl.Int64),
@@ -53,28 +53,30 @@ def _most_frequent(value: Any, k: int) -> Any:
 
 
 def _input_frame(table: Table | Frame, keys: Sequence[str], aggregates: Sequence[Any]) -> Frame:
-    """Return the keys as `key0` and so on, and the input of each aggregate under its number."""
-    blocks.check_columns(table, [*keys, *(one.on for one in aggregates if one.on is not None)])
-    reject_objects(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
+    """Return a frame with the keys as `key0`, `key1` and so on, and each aggregate's input named by its index."""
+    blocks.check_columns(table, [*keys, *(aggregate.on for aggregate in aggregates if aggregate.on is not None)])
+    reject_objects(table, [*keys, *(aggregate.on for aggregate in aggregates if aggregate.kind != "count")])
     series = kernels.key_frame(table, keys).get_columns() if keys else []
-    for number, one in enumerate(aggregates):
-        if one.on is None:
+    for number, aggregate in enumerate(aggregates):
+        if aggregate.on is None:
             continue
         if not isinstance(table, pa.Table):
-            series.append(table[one.on].alias(str(number)))
+            series.append(table[aggregate.on].alias(str(number)))
             continue
-        column = table[one.on] if one.kind == "count" else kernels.column(table, one.on)
-        column = categories.decode(column) if one.kind in (*NUMERIC, "count") else column
-        if one.kind in ("count", "missing_pct") and not pa.types.is_floating(column.type):
-            column = pc.or_kleene(column.is_valid(), pa.nulls(1, pa.bool_())[0])  # polars may lack its type
-        elif one.kind in NUMERIC and isinstance(column.type, pa.BaseExtensionType):
-            raise TypeError(f"{one.kind} requires numbers, but the column {one.on!r} has the type {column.type}")
+        column = table[aggregate.on] if aggregate.kind == "count" else kernels.column(table, aggregate.on)
+        column = categories.decode(column) if aggregate.kind in (*NUMERIC, "count") else column
+        if aggregate.kind in ("count", "missing_pct") and not pa.types.is_floating(column.type):
+            column = pc.or_kleene(column.is_valid(), pa.nulls(1, pa.bool_())[0])  # only validity matters
+        elif aggregate.kind in NUMERIC and isinstance(column.type, pa.BaseExtensionType):
+            raise TypeError(
+                f"{aggregate.kind} requires numbers, but the column {aggregate.on!r} has the type {column.type}"
+            )
         series.append(as_frame(pa.table({str(number): column})).to_series())
     return pl.DataFrame(series) if series else as_frame(pa.table({"rows": pa.nulls(len(table), pa.int8())}))
 
 
 def _values(aggregate: Any, series: Any, with_nan: set[str]) -> Any:
-    """Return the column of an aggregate. NaN becomes null."""
+    """Return the expression for the input of an aggregate, in which NaN becomes null."""
     value, kind = pl.col(series.name), series.dtype
     is_time = kind.is_temporal() and aggregate.kind == "std"
     if is_time or (aggregate.kind in NUMERIC and (kind.is_nested() or kind in (pl.String, pl.Binary))):
@@ -88,7 +90,7 @@ def _values(aggregate: Any, series: Any, with_nan: set[str]) -> Any:
 
 
 def partial_keys(keys: Sequence[str]) -> list[str]:
-    """Return the names of the keys among partial aggregates, where they must differ from those of the totals."""
+    """Return the key names for a table of partial aggregates, escaped so that none collides with a total."""
     return [f" {name}" if re.fullmatch(r" *\d+\.[a-z]+", name) else name for name in keys]
 
 
@@ -97,109 +99,113 @@ def aggregate_block(table: Table | Frame, keys: Sequence[str], aggregates: Seque
     frame = _input_frame(table, keys, aggregates)
     if not (len(table) or keys):
         return pa.table({})
-    wanted = _totals(aggregates, frame, has_rows=True)
-    groups = as_table(_grouped(frame, len(keys), wanted) if keys else frame.select(wanted))
+    expressions = _totals(aggregates, frame, has_rows=True)
+    groups = as_table(_grouped(frame, len(keys), expressions) if keys else frame.select(expressions))
     columns = dict(zip(partial_keys(keys), _key_columns(groups, table, keys), strict=True))
     columns |= {name: groups[name] for name in groups.column_names[len(keys) :]}
-    for name, one in _extremes(aggregates).items():
-        columns[name] = kernels.restore(groups[name], table, one.on)
+    for name, aggregate in _extremes(aggregates).items():
+        columns[name] = kernels.restore(groups[name], table, aggregate.on)
     return pa.table(columns)
 
 
 def aggregate_query(keys: Sequence[str], aggregates: Sequence[Any], query: Query) -> Table:
-    """Return `aggregate_block` for the rows of a query, which are then never in memory together."""
+    """Like `aggregate_block`, but for a lazy query, whose rows are then never all in memory at once."""
     frame = _input_frame(query.empty, keys, aggregates)
-    if any(one.kind == "std" for one in aggregates) or any(
+    if any(aggregate.kind == "std" for aggregate in aggregates) or any(
         kind.is_nested() or kind == pl.Null for kind in frame.dtypes
     ):
         raise UnsupportedError  # a deviation takes two passes over the rows
-    names = [*keys, *(one.on for one in aggregates if one.on is not None)]
-    inputs = [pl.col(name).alias(own) for name, own in zip(names, frame.columns, strict=False)]
-    rows, wanted = query.lazy.select(inputs or pl.first()), _totals(aggregates, frame, has_rows=False)
+    names = [*keys, *(aggregate.on for aggregate in aggregates if aggregate.on is not None)]
+    inputs = [pl.col(name).alias(alias) for name, alias in zip(names, frame.columns, strict=False)]
+    rows, expressions = query.lazy.select(inputs or pl.first()), _totals(aggregates, frame, has_rows=False)
     if not keys:
-        totals = rows.select(*wanted, rows=pl.len()).collect()
+        totals = rows.select(*expressions, rows=pl.len()).collect()
         return as_table(totals.drop("rows")) if totals["rows"][0] else pa.table({})
-    groups = _partial_groups(query, rows, frame.columns[: len(keys)], wanted)
+    groups = _partial_groups(query, rows, frame.columns[: len(keys)], expressions)
     return groups.rename_columns([*partial_keys(keys), *groups.column_names[len(keys) :]])
 
 
-def _partial_groups(query: Query, rows: Any, keys: Sequence[str], wanted: list[Any]) -> Table:
+def _partial_groups(query: Query, rows: Any, keys: Sequence[str], expressions: list[Any]) -> Table:
     """Return totals for the lazy rows of a query. If few rows share their keys, grouping them is left to the merge."""
     if (
         query.is_scan
         and query.rows >= SAMPLED_ROWS_MIN
         and _is_nearly_unique(rows.select(keys).head(SAMPLE_ROWS).collect(), query.rows)
     ):
-        frame = rows.collect()  # the first rows are also unique if the keys repeat in a long cycle
+        frame = rows.collect()  # keys that repeat in a long cycle also look unique, so sample at random
         sample = np.random.default_rng(0).choice(len(frame), min(len(frame), SAMPLE_ROWS), replace=False)
         if _is_nearly_unique(frame.select(keys)[sample], len(frame)):
-            return as_table(key_runs.aggregate_rows(frame, keys, wanted))
+            return as_table(key_runs.aggregate_rows(frame, keys, expressions))
         rows = frame.lazy()
-    found = rows.group_by(keys).agg(wanted).collect()
-    if len(keys) == 1 and found.dtypes[0].is_integer():  # that is quick, and speeds up the merge
-        return as_table(_in_order(found, 1))
-    groups = as_table(found)
-    # A recomputed part must have the same groups.
-    return groups if groups.nbytes <= query.whole_bytes else as_table(_in_hash_order(found, len(keys)))
+    grouped = rows.group_by(keys).agg(expressions).collect()
+    if len(keys) == 1 and grouped.dtypes[0].is_integer():  # sorting these is cheap, and speeds up the merge
+        return as_table(_in_order(grouped, 1))
+    groups = as_table(grouped)
+    # A result that may be split needs a reproducible order, so that a recomputed block has the same groups.
+    return groups if groups.nbytes <= query.whole_bytes else as_table(_in_hash_order(grouped, len(keys)))
 
 
 def _is_nearly_unique(sample: Frame, rows: int) -> bool:
-    """Return whether a sample of keys suggests that a row shares them with less than one other row on average."""
+    """Estimate from a sample whether, on average, a row shares its key with less than one other row."""
     repeats = len(sample) - key_runs.hashes(sample).n_unique()
-    return bool(2 * repeats * rows < len(sample) ** 2)  # the pairs of equal keys grow with the square of the rows
+    return bool(2 * repeats * rows < len(sample) ** 2)  # the number of equal pairs grows quadratically
 
 
 def _totals(aggregates: Sequence[Any], frame: Frame, *, has_rows: bool) -> list[Any]:
-    """Return the expressions for the totals of an `_input_frame`. Without its rows, they allow for any values."""
-    wanted, with_nan = [], columns_with_nan(frame) if has_rows else {*frame.columns}
-    for number, one in enumerate(aggregates):
+    """Return the expressions for the totals of an `_input_frame`. Unless `has_rows`, they handle any values."""
+    expressions, with_nan = [], columns_with_nan(frame) if has_rows else {*frame.columns}
+    for number, aggregate in enumerate(aggregates):
         totals = {"count": pl.len()}
-        if one.on is not None and (one.kind != "count" or one.ignore_nulls):
+        if aggregate.on is not None and (aggregate.kind != "count" or aggregate.ignore_nulls):
             column = frame[str(number)]
-            value = _values(one, column, with_nan)
+            value = _values(aggregate, column, with_nan)
             if column.null_count() or column.name in with_nan:
                 totals["count"] = value.count()
-            if not one.ignore_nulls:
+            if not aggregate.ignore_nulls:
                 totals["nulls"] = value.null_count()
-            totals |= aggregation.partial_expressions(one.kind, value, column, has_rows=has_rows)
-        wanted += [total.alias(f"{number}.{what}") for what, total in totals.items()]
-    return wanted
+            totals |= aggregation.partial_expressions(aggregate.kind, value, column, has_rows=has_rows)
+        expressions += [total.alias(f"{number}.{suffix}") for suffix, total in totals.items()]
+    return expressions
 
 
 def _extremes(aggregates: Sequence[Any]) -> dict[str, Any]:
     """Return {name of the total: aggregate} for those whose result is one of the input values."""
-    return {f"{number}.{one.kind}": one for number, one in enumerate(aggregates) if one.kind in ("min", "max")}
+    return {
+        f"{number}.{aggregate.kind}": aggregate
+        for number, aggregate in enumerate(aggregates)
+        if aggregate.kind in ("min", "max")
+    }
 
 
 def _key_columns(groups: Table, table: Table | Frame, keys: Sequence[str]) -> list[Any]:
     return [kernels.restore(groups[number], table, name) for number, name in enumerate(keys)]
 
 
-def _grouped(frame: Frame, key_count: int, wanted: list[Any], *, order: Reorder | None = None) -> Frame:
+def _grouped(frame: Frame, key_count: int, expressions: list[Any], *, order: Reorder | None = None) -> Frame:
     """Group by the first columns. Without keys, all rows are one group.
 
     Args:
         order: Orders the groups, unless integer keys sort them. By default they are in the order of their first rows.
     """
     if not key_count:
-        return frame.group_by(pl.lit(0).alias("all"), maintain_order=True).agg(wanted).drop("all")
+        return frame.group_by(pl.lit(0).alias("all"), maintain_order=True).agg(expressions).drop("all")
     keys = frame.columns[:key_count]
     columns, is_large = frame.select(keys), len(frame) >= CODED_ROWS_MIN
     code = key_runs.integer_codes(columns) if is_large else None
     if order is None:
         if code is None:
-            return frame.group_by(keys, maintain_order=True).agg(wanted)
+            return frame.group_by(keys, maintain_order=True).agg(expressions)
         # polars needs no hash table for a key that it knows to be sorted.
         frame = frame.with_columns(code=code.set_sorted() if code.is_sorted() else code)
-        return frame.group_by("code", maintain_order=True).agg(pl.first(*keys), *wanted).drop("code")
+        return frame.group_by("code", maintain_order=True).agg(pl.first(*keys), *expressions).drop("code")
     if code is not None:
-        return key_runs.aggregate_runs(frame, keys, code, wanted, verifies=False)
+        return key_runs.aggregate_runs(frame, keys, code, expressions, verifies=False)
     if is_large and not any(kind.is_nested() or kind.is_float() or kind == pl.Null for kind in columns.dtypes):
-        groups = key_runs.aggregate_runs(frame, keys, key_runs.hashes(columns), wanted, verifies=True)
+        groups = key_runs.aggregate_runs(frame, keys, key_runs.hashes(columns), expressions, verifies=True)
         if groups is not None:
             return groups if order is _in_hash_order else order(groups, key_count)
-    # This engine adds the floats of a group in the order of their rows, so a result is reproducible.
-    return order(frame.lazy().group_by(keys).agg(wanted).collect(engine="in-memory"), key_count)
+    # The in-memory engine sums the floats of a group in row order, so the result is reproducible.
+    return order(frame.lazy().group_by(keys).agg(expressions).collect(engine="in-memory"), key_count)
 
 
 def _in_order(groups: Frame, key_count: int) -> Frame:
@@ -208,7 +214,7 @@ def _in_order(groups: Frame, key_count: int) -> Frame:
 
 
 def _in_hash_order(groups: Frame, key_count: int) -> Frame:
-    """Return groups in an order that depends only on their keys. For strings, that takes a tenth of a sort."""
+    """Return groups in an order that depends only on their keys. For strings, this is 10 times as fast as a sort."""
     keys = groups.select(groups.columns[:key_count])
     if any(kind.is_nested() or kind == pl.Null for kind in keys.dtypes):
         return _in_order(groups, key_count)
@@ -216,11 +222,13 @@ def _in_hash_order(groups: Frame, key_count: int) -> Frame:
 
 
 def check_orders(schemas: Sequence[pa.Schema], aggregates: Sequence[Any]) -> None:
-    """Raise SchemaError if blocks have found their minimum or maximum by an order that others do not share."""
-    for name, one in _extremes(aggregates).items():
+    """Raise SchemaError if some blocks computed a minimum or maximum by category order, and others by value."""
+    for name, aggregate in _extremes(aggregates).items():
         kinds = [schema.field(name).type for schema in schemas]
         if len({categories.is_ordered(kind) for kind in kinds if kind != pa.null()}) > 1:
-            raise SchemaError(f"{one.name} is ambiguous, because the blocks have different categories; cast the column")
+            raise SchemaError(
+                f"{aggregate.name} is ambiguous, because the blocks have different categories; cast the column"
+            )
 
 
 def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:
@@ -242,23 +250,25 @@ def merge_groups(table: Table, keys: Sequence[str], aggregates: Sequence[Any], *
     names = partial_keys(keys)
     frame = as_frame(table.drop_columns(names))
     frame = kernels.key_frame(table, names).hstack(frame) if keys else frame
-    merges = [aggregation.AggregateMerger(one, f"{number}.", frame) for number, one in enumerate(aggregates)]
-    found = _grouped(
+    mergers = [
+        aggregation.AggregateMerger(aggregate, f"{number}.", frame) for number, aggregate in enumerate(aggregates)
+    ]
+    merged = _grouped(
         frame,
         len(keys),
-        [one for merge in merges for one in merge.expressions()],
+        [expression for merger in mergers for expression in merger.expressions()],
         order=_in_order if sorts else _in_hash_order,
     )
-    found = pl.DataFrame([*found.get_columns()[: len(keys)], *(merge.result(found) for merge in merges)])
-    outputs = [*keys, *(one.name for one in aggregates)]
-    if len(found) >= CODED_ROWS_MIN and kernels.fits_frame(table) and all(map(polars_types.is_plain_name, outputs)):
+    merged = pl.DataFrame([*merged.get_columns()[: len(keys)], *(merger.result(merged) for merger in mergers)])
+    outputs = [*keys, *(aggregate.name for aggregate in aggregates)]
+    if len(merged) >= CODED_ROWS_MIN and kernels.fits_frame(table) and all(map(polars_types.is_plain_name, outputs)):
         # The next step may drop most groups before their strings are copied.
-        return pl.DataFrame([one.alias(name) for one, name in zip(found.get_columns(), outputs, strict=True)])
-    groups = as_table(found)
+        return pl.DataFrame([series.alias(name) for series, name in zip(merged.get_columns(), outputs, strict=True)])
+    groups = as_table(merged)
     columns = dict(zip(keys, _key_columns(groups, table, names), strict=True))
-    columns |= zip((one.name for one in aggregates), groups.columns[len(keys) :], strict=True)
-    for name, one in _extremes(aggregates).items():
-        columns[one.name] = kernels.restore(columns[one.name], table, name)
+    columns |= zip((aggregate.name for aggregate in aggregates), groups.columns[len(keys) :], strict=True)
+    for name, aggregate in _extremes(aggregates).items():
+        columns[aggregate.name] = kernels.restore(columns[aggregate.name], table, name)
     return pa.table(columns)
 
 
@@ -266,31 +276,36 @@ def aggregate_groups(table: Table, keys: Sequence[str], aggregates: Sequence[Any
     """Return the results of all groups from all of their rows, sorted by key."""
     if not (len(table) or (keys and table.num_columns)):
         return pa.table({})
-    holistic = [one for one in aggregates if one.kind in HOLISTIC]
-    if keys and len(holistic) < len(aggregates):  # the rows are grouped several times, which is quick once sorted
+    holistic = [aggregate for aggregate in aggregates if aggregate.kind in HOLISTIC]
+    if keys and len(holistic) < len(aggregates):  # sorted rows are faster to group repeatedly
         table, _ = _sort_by_integers(table, keys) or (table, None)
     frame = _input_frame(table, keys, holistic)
     with_nan = columns_with_nan(frame)
-    wanted = [_holistic_expression(one, frame[str(n)], with_nan).alias(str(n)) for n, one in enumerate(holistic)]
-    groups = as_table(_in_order(_grouped(frame, len(keys), wanted), len(keys)))
+    expressions = [
+        _holistic_expression(aggregate, frame[str(index)], with_nan).alias(str(index))
+        for index, aggregate in enumerate(holistic)
+    ]
+    groups = as_table(_in_order(_grouped(frame, len(keys), expressions), len(keys)))
     columns = dict(zip(keys, _key_columns(groups, table, keys), strict=True))
-    for one, values in zip(holistic, groups.columns[len(keys) :], strict=True):
-        columns[one.name] = (
-            _restore_collected(blocks.single_chunk(values), table, one) if one.kind in COLLECTING else values
+    for aggregate, values in zip(holistic, groups.columns[len(keys) :], strict=True):
+        columns[aggregate.name] = (
+            _restore_collected(blocks.single_chunk(values), table, aggregate)
+            if aggregate.kind in COLLECTING
+            else values
         )
-    if mergeable := [one for one in aggregates if one.kind in MERGEABLE]:
+    if mergeable := [aggregate for aggregate in aggregates if aggregate.kind in MERGEABLE]:
         merged = merge_aggregates(aggregate_block(table, keys, mergeable), keys, mergeable)
-        columns |= {one.name: merged[one.name] for one in mergeable}
-    for one in aggregates:
-        if one.kind == "python":
-            results = _fold_groups(table, keys, one)
+        columns |= {aggregate.name: merged[aggregate.name] for aggregate in mergeable}
+    for aggregate in aggregates:
+        if aggregate.kind == "python":
+            results = _fold_groups(table, keys, aggregate)
             has_dicts = any(isinstance(result, dict) for result in results)
-            columns[one.name] = (
-                build_column(results, one.name, "AggregateFn")
+            columns[aggregate.name] = (
+                build_column(results, aggregate.name, "AggregateFn")
                 if has_dicts
                 else as_table(pl.DataFrame({"result": results}, strict=False))[0]
             )
-    return pa.table({name: columns[name] for name in (*keys, *(one.name for one in aggregates))})
+    return pa.table({name: columns[name] for name in (*keys, *(aggregate.name for aggregate in aggregates))})
 
 
 def _restore_collected(results: pa.Array, table: Table, aggregate: Any) -> pa.Array:
@@ -330,9 +345,9 @@ def _fold_groups(table: Table, keys: Sequence[str], aggregate: Any) -> list[Any]
         for row in to_rows(group):
             state = aggregate.accumulate_row(state, row)
         results.append(aggregate.finalize(state))
-    integers = [one for one in results if isinstance(one, int)] or [0]
-    least, most = min(integers), max(integers)
-    if least < -(2**63) or most >= 2 ** (63 if least < 0 else 64):  # polars would make nulls of some
+    integers = [result for result in results if isinstance(result, int)] or [0]
+    lowest, highest = min(integers), max(integers)
+    if lowest < -(2**63) or highest >= 2 ** (63 if lowest < 0 else 64):  # polars would turn some into nulls
         raise OverflowError(f"overflow: {aggregate.name} does not fit 64 bits; return a float, a Decimal or a string")
     return results
 
@@ -343,17 +358,17 @@ def split_by_key(table: Table, keys: Sequence[str]) -> list[Table]:
 
 
 def sort_by_key(table: Table, keys: Sequence[str]) -> tuple[Table, list[int]]:
-    """Return the rows by group, with the first row of each group and the end of the last."""
+    """Return the rows ordered by group, and the row offset of each group followed by the total row count."""
     if not keys or not len(table):
         return table, [0, len(table)] if len(table) else [0]
     if (result := _sort_by_integers(table, keys)) is not None:
         return result
     frame = kernels.key_frame(table, keys).with_columns(row=pl.int_range(pl.len(), dtype=pl.UInt32))
-    found = _in_order(_grouped(frame, len(keys), [pl.col("row")]), len(keys))
-    # Moved once: a take for each group would put the chunks of texts together each time.
-    moved = table.take(found["row"].explode().to_arrow())
-    ends = found["row"].list.len().cum_sum().to_list()
-    return moved, [0, *ends]
+    groups = _in_order(_grouped(frame, len(keys), [pl.col("row")]), len(keys))
+    # A single `take`, because one per group would concatenate the chunks of string columns every time.
+    ordered = table.take(groups["row"].explode().to_arrow())
+    ends = groups["row"].list.len().cum_sum().to_list()
+    return ordered, [0, *ends]
 
 
 def _sort_by_integers(table: Table, keys: Sequence[str]) -> tuple[Table, list[int]] | None:

@@ -28,9 +28,9 @@ POLARS_JOIN_TYPES = {
     "right_semi": "semi",
     "right_anti": "anti",
 }
-STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
+STREAMED_ROWS = 1 << 18  # rows per batch of a join's result; smaller batches are slower to aggregate
 PREFILTER_RATIO = 8  # a side that is this much smaller than the other is not worth filtering by its keys
-BITMAP_SPREAD_MAX = 64  # integers between the least and the greatest key, for each row; each takes one byte
+BITMAP_SPREAD_MAX = 64  # the maximum key range per row for which to use a bitmap, at one byte per value
 
 
 def key_type(name: str, left: pa.DataType, right: pa.DataType) -> pa.DataType:
@@ -41,7 +41,7 @@ def key_type(name: str, left: pa.DataType, right: pa.DataType) -> pa.DataType:
 
 
 def key_column(table: Table | Frame, name: str, kind: pa.DataType) -> Column:
-    """Return a key in its `key_type`."""
+    """Return a key column, cast to its `key_type`."""
     column = kernels.column(table, name)
     try:
         return column if column.type == kind else cast_column(column, kind)
@@ -53,7 +53,7 @@ def key_column(table: Table | Frame, name: str, kind: pa.DataType) -> Column:
 
 
 def distinct(table: Table, keys: Sequence[str]) -> Table:
-    """Return the columns of the keys, with a row for each key."""
+    """Return the distinct rows of the key columns."""
     return kernels.distinct(table.select(list(dict.fromkeys(keys))), keys)
 
 
@@ -66,9 +66,9 @@ class Output(NamedTuple):
 
 
 class _Operands:
-    """Both sides as frames whose columns are named by position, and the way back from their join to the result.
+    """Converts both sides to frames with positional column names, and converts the joined frame back.
 
-    In place of a column whose type polars lacks, a frame has the numbers of its rows.
+    A column whose type polars does not support is replaced by row indexes, which `result` resolves afterwards.
 
     Attributes:
         keys: The names of the keys in both frames.
@@ -81,15 +81,15 @@ class _Operands:
         self._sources: dict[str, str] = {}  # {name in the result: name in the frames}
         series: tuple[list[Any], list[Any]] = [], []
         for key, *names in zip(self.keys, *join.keys, strict=True):
-            for own, values in zip(series, self._key_series(key, sides, names), strict=True):
-                own.append(values)
+            for side_series, values in zip(series, self._key_series(key, sides, names), strict=True):
+                side_series.append(values)
         for number, (name, side, source) in enumerate(join.outputs or join.layout(*map(blocks.column_names, sides))):
             if source in join.keys[side]:
                 self._sources[name] = self.keys[join.keys[side].index(source)]
             else:
                 self._sources[name] = f"value{number}"
                 series[side].append(self._value_series(f"value{number}", sides[side], source))
-        self.frames = [pl.DataFrame(own) for own in series]
+        self.frames = [pl.DataFrame(side_series) for side_series in series]
 
     def _key_series(self, key: str, sides: Sequence[Table | Frame], names: Sequence[str]) -> Iterator[Any]:
         pairs = list(zip(sides, names, strict=True))
@@ -109,7 +109,7 @@ class _Operands:
             yield from (rows[: len(tables[0])], rows[len(tables[0]) :])
             return
         if not polars_types.is_native(kind):
-            both = concat_tables(tables)  # categories get one dictionary
+            both = concat_tables(tables)  # this unifies the dictionaries of categories
             self._decoders[key] = functools.partial(polars_types.decode, original=both[0])
             tables = [both.slice(0, len(tables[0])), both.slice(len(tables[0]))]
         for frame in map(as_frame, tables):
@@ -123,7 +123,7 @@ class _Operands:
                 return table[source].alias(name)
             table = as_table(table[source].to_frame())
         values = kernels.without_unordered_categories(pa.table({name: table[source]}))
-        if kernels.fits_frame(values) and not pa.types.is_struct(values[0].type):  # polars 1.34 damages null structs
+        if kernels.fits_frame(values) and not pa.types.is_struct(values[0].type):  # polars 1.34 corrupts null structs
             return as_frame(values).to_series()
         self._decoders[name] = blocks.single_chunk(values[0]).take
         self.hidden_bytes += allocators.size_of(values) // max(1, len(values))
@@ -131,7 +131,7 @@ class _Operands:
 
     @property
     def is_native(self) -> bool:
-        """Whether polars has all names and types of the result."""
+        """Whether polars supports all column names and types of the result."""
         return not self._decoders and all(map(polars_types.is_plain_name, self._sources))
 
     def renamed(self, joined: Any) -> Any:
@@ -139,7 +139,7 @@ class _Operands:
         return joined.select([pl.col(source).alias(name) for name, source in self._sources.items()])
 
     def result(self, frame: Frame) -> Table | Frame:
-        """Return joined rows with their own names and types."""
+        """Restore the original column names and types of joined rows."""
         if self.is_native:
             return pl.DataFrame([frame[source].alias(name) for name, source in self._sources.items()])
         table = as_table(frame)
@@ -179,11 +179,11 @@ class Join:
         Raises:
             ValueError: Both sides have a non-key column of the same name, and there is no suffix.
         """
-        main = int(self.how.startswith("right_"))
+        main_side = int(self.how.startswith("right_"))
         if self.how.endswith(("semi", "anti")):
-            return [Output(name, main, name) for name in (left, right)[main]]
-        merged = {*self.right_on} & {*self.on} if main else self.right_on
-        shared = [name for name in left if name in right and name not in merged]
+            return [Output(name, main_side, name) for name in (left, right)[main_side]]
+        merged_keys = {*self.right_on} & {*self.on} if main_side else self.right_on
+        shared = [name for name in left if name in right and name not in merged_keys]
         if shared and self.suffixes == (None, None):
             raise ValueError(
                 f"both sides of the join have the columns {', '.join(shared)}; pass left_suffix= or right_suffix="
@@ -192,7 +192,7 @@ class Join:
         for side, names in enumerate((left, right)):
             for source in names:
                 is_key = source in self.keys[side]
-                if is_key and side != main:
+                if is_key and side != main_side:
                     continue
                 name = source + (self.suffixes[side] or "") if source in shared and not is_key else source
                 name += "_right" if name in outputs and outputs[name].side != side else ""
@@ -214,31 +214,32 @@ class Join:
             SchemaError: The keys have incompatible types.
         """
         operands = _Operands(self, (blocks.with_keys(left, self.on), blocks.with_keys(right, self.right_on)))
-        (one, other), keys, how = operands.frames, operands.keys, POLARS_JOIN_TYPES[self.how]
+        (probe, build), keys, how = operands.frames, operands.keys, POLARS_JOIN_TYPES[self.how]
+        # `probe` is the left input of the polars join, so it determines the order of the rows.
         if self.streamed_side and how in ("inner", "right"):
-            one, other, how = other, one, how.replace("right", "left")
+            probe, build, how = build, probe, how.replace("right", "left")
         if how in ("semi", "anti"):
-            one, other = (other, one) if self.how.startswith("right_") else (one, other)
-            found = _is_among(one[keys[0]], other[keys[0]]) if len(keys) == 1 else None
+            probe, build = (build, probe) if self.how.startswith("right_") else (probe, build)
+            has_match = _is_among(probe[keys[0]], build[keys[0]]) if len(keys) == 1 else None
             yield operands.result(
-                _joined(one, other, keys, how)
-                if found is None
-                else _rows_where(one, found if how == "semi" else ~found)
+                _joined(probe, build, keys, how)
+                if has_match is None
+                else _rows_where(probe, has_match if how == "semi" else ~has_match)
             )
             return
         if only_pairs:
-            one = _joined(one, other, keys, "semi")
-            other = _joined(other, one, keys, "semi")
+            probe = _joined(probe, build, keys, "semi")
+            build = _joined(build, probe, keys, "semi")
         if how == "inner":
-            one = _prefiltered(one, other, keys)
-        if how in ("inner", "left") and len(other) * PREFILTER_RATIO > len(one):
-            other = _prefiltered(other, one, keys)
-        width = _widest(one) + _widest(other) + operands.hidden_bytes
-        rows = self._rows_bound(one, other, keys, SLACK * self.block_bytes / width)
+            probe = _prefiltered(probe, build, keys)
+        if how in ("inner", "left") and len(build) * PREFILTER_RATIO > len(probe):
+            build = _prefiltered(build, probe, keys)
+        width = _max_row_size(probe) + _max_row_size(build) + operands.hidden_bytes
+        rows = self._rows_bound(probe, build, keys, SLACK * self.block_bytes / width)
         if rows is None:
-            yield from self._in_parts(one, other, how, operands)
+            yield from self._in_parts(probe, build, how, operands)
             return
-        joined = _lazy_join(one, other, keys, how)
+        joined = _lazy_join(probe, build, keys, how)
 
         def batches() -> Iterator[Table | Frame]:
             return map(operands.result, _streamed(joined))
@@ -249,12 +250,12 @@ class Join:
             yield from batches()
 
     def added_bytes(self, query: Query, small: Table | Frame) -> int | None:
-        """Return the most that joining adds to the streamed side, or None unless the result is certain to be small."""
+        """Return an upper bound on the bytes that the join adds to a query, or None if the result may be large."""
         if isinstance(small, pa.Table):
             return None
         if self.how.endswith(("semi", "anti")):
             return 0
-        added, keys = query.rows * _widest(small), kernels.key_frame(small, self.keys[not self.streamed_side])
+        added, keys = query.rows * _max_row_size(small), kernels.key_frame(small, self.keys[not self.streamed_side])
         return added if query.bytes + added <= SLACK * self.block_bytes and keys.n_unique() == len(keys) else None
 
     def extend(self, small: Frame, query: Query) -> Any:
@@ -262,66 +263,70 @@ class Join:
         order = slice(None, None, -1 if self.streamed_side else 1)
         sides, keys = (query.empty, small)[order], [f"key{number}" for number in range(len(self.on))]
         outputs = self.outputs or self.layout(*(side.columns for side in sides))
-        left, right = ([*map(side.schema.get, names)] for side, names in zip(sides, self.keys, strict=True))
+        left_types, right_types = ([*map(side.schema.get, names)] for side, names in zip(sides, self.keys, strict=True))
         if (
-            left != right
-            or any(kind is None or kind == pl.Null or kind.is_float() or kind.is_nested() for kind in left)
+            left_types != right_types
+            or any(kind is None or kind == pl.Null or kind.is_float() or kind.is_nested() for kind in left_types)
             or any(pl.Struct in side.dtypes for side in sides)
-            or not all(polars_types.is_plain_name(one.name) and one.source in sides[one.side] for one in outputs)
+            or not all(
+                polars_types.is_plain_name(output.name) and output.source in sides[output.side] for output in outputs
+            )
         ):
             raise UnsupportedError  # `_Operands` converts these
         inputs = [dict(zip(keys, names, strict=True)) for names in self.keys]
         results = []
         for number, (name, side, source) in enumerate(outputs):
-            own = keys[self.keys[side].index(source)] if source in self.keys[side] else f"value{number}"
-            inputs[side][own] = source
-            results.append(pl.col(own).alias(name))
-        one, other = (rows.select(**own) for rows, own in zip((query.lazy, small.lazy()), inputs[order], strict=True))
+            alias = keys[self.keys[side].index(source)] if source in self.keys[side] else f"value{number}"
+            inputs[side][alias] = source
+            results.append(pl.col(alias).alias(name))
+        streamed, small_rows = (
+            rows.select(**columns) for rows, columns in zip((query.lazy, small.lazy()), inputs[order], strict=True)
+        )
         how = POLARS_JOIN_TYPES[self.how].replace("right", "left")
-        return one.join(other, on=keys, how=how, maintain_order="left").select(results)
+        return streamed.join(small_rows, on=keys, how=how, maintain_order="left").select(results)
 
-    def _rows_bound(self, one: Frame, other: Frame, keys: Sequence[str], most: float) -> int | None:
-        """Return a number up to `most` that the rows of the result cannot exceed, if one is quick to find."""
-        rows = (len(one) + 1) * (len(other) + 1)
-        if rows <= most:
+    def _rows_bound(self, left: Frame, right: Frame, keys: Sequence[str], rows_max: float) -> int | None:
+        """Return a cheap upper bound on the rows of the result, or None if there is none within `rows_max`."""
+        rows = (len(left) + 1) * (len(right) + 1)
+        if rows <= rows_max:
             return rows
-        sides = (side.select(keys) for side in sorted((other, one), key=len))
-        rows = len(one) + len(other) if POLARS_JOIN_TYPES[self.how] != "inner" else max(len(one), len(other))
-        return rows if rows <= most and any(side.n_unique() == len(side) for side in sides) else None
+        sides = (side.select(keys) for side in sorted((right, left), key=len))
+        rows = len(left) + len(right) if POLARS_JOIN_TYPES[self.how] != "inner" else max(len(left), len(right))
+        return rows if rows <= rows_max and any(side.n_unique() == len(side) for side in sides) else None
 
-    def _in_parts(self, one: Frame, other: Frame, how: str, operands: _Operands) -> Iterator[LazyTable]:
-        """Yield the result for some rows of the left side after the other, and then what only the right side has."""
+    def _in_parts(self, left: Frame, right: Frame, how: str, operands: _Operands) -> Iterator[LazyTable]:
+        """Yield the result for consecutive slices of the left side, followed by the unmatched rows of the right."""
         keys = operands.keys
 
-        def made(some: Any, others: Any, is_paired: bool) -> Any:
+        def join_part(left_rows: Any, right_rows: Any, is_paired: bool) -> Any:
             if is_paired and how in ("right", "full"):
-                others = _joined(others, some, keys, "semi")
-            return as_table(operands.result(_joined(some, others, keys, how)))
+                right_rows = _joined(right_rows, left_rows, keys, "semi")
+            return as_table(operands.result(_joined(left_rows, right_rows, keys, how)))
 
-        own, others = _widths(one) + operands.hidden_bytes, _widths(other)
-        totals = other.select(keys).with_columns(size=others).group_by(keys).agg(pl.len(), pl.sum("size"))
-        found = _joined(one.select(keys), totals, keys, "left")
-        rows = found["len"].fill_null(int(how in ("left", "full"))).cast(pl.Int64)
-        sizes = rows * own + found["size"].fill_null(rows * (others.min() or 0))
-        del totals, found
+        left_widths, right_widths = _row_sizes(left) + operands.hidden_bytes, _row_sizes(right)
+        totals = right.select(keys).with_columns(size=right_widths).group_by(keys).agg(pl.len(), pl.sum("size"))
+        matches = _joined(left.select(keys), totals, keys, "left")
+        rows = matches["len"].fill_null(int(how in ("left", "full"))).cast(pl.Int64)
+        sizes = rows * left_widths + matches["size"].fill_null(rows * (right_widths.min() or 0))
+        del totals, matches
         for start, count in self._spans(sizes):
             yield LazyTable(
-                rows.slice(start, count).sum(), functools.partial(made, one.slice(start, count), other, True)
+                rows.slice(start, count).sum(), functools.partial(join_part, left.slice(start, count), right, True)
             )
         if how in ("right", "full"):
-            alone = _joined(other, one, keys, "anti")
-            for start, count in self._spans(_widths(alone) + (own.min() or operands.hidden_bytes)):
-                yield LazyTable(count, functools.partial(made, one.clear(), alone.slice(start, count), False))
+            unmatched = _joined(right, left, keys, "anti")
+            for start, count in self._spans(_row_sizes(unmatched) + (left_widths.min() or operands.hidden_bytes)):
+                yield LazyTable(count, functools.partial(join_part, left.clear(), unmatched.slice(start, count), False))
 
     def _spans(self, sizes: Any) -> Iterator[tuple[int, int]]:
-        """Yield (first row, rows) of parts with half a block each, from the bytes of all rows; one at least."""
+        """Given the size of each row, yield (start, row count) for at least one part of about half a block each."""
         shares = sizes.cum_sum().to_numpy() // max(1, self.block_bytes // 2)
         for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(shares)) + 1).tolist(), len(sizes)]):
             yield start, end - start
 
 
 def _is_among(keys: Any, others: Any) -> Any:
-    """Return whether each key is among the others, by a bitmap. None unless they are integers in a narrow range."""
+    """Return a mask of the keys that occur in `others`, or None unless they are integers in a narrow range."""
     if (
         keys.dtype not in (pl.Int32, pl.Int64)
         or keys.null_count()
@@ -329,66 +334,70 @@ def _is_among(keys: Any, others: Any) -> Any:
         or not (len(keys) and len(others))
     ):
         return None
-    # The first and the last place stand for all values outside the range that both share.
-    least, most = max(keys.min(), others.min()) - 1, min(keys.max(), others.max()) + 1
-    if not 0 < most - least <= BITMAP_SPREAD_MAX * (len(keys) + len(others)) or max(-least, most) >= 2**62:
+    # The first and last entries of the bitmap stand for all values outside the range that both sides share.
+    lowest, highest = max(keys.min(), others.min()) - 1, min(keys.max(), others.max()) + 1
+    if not 0 < highest - lowest <= BITMAP_SPREAD_MAX * (len(keys) + len(others)) or max(-lowest, highest) >= 2**62:
         return None
 
-    def places(chunk: Any) -> Any:
-        return np.subtract(chunk.to_numpy(), least, dtype="int64")  # a difference that wraps around is outside too
+    def positions(chunk: Any) -> Any:
+        return np.subtract(chunk.to_numpy(), lowest, dtype="int64")  # an overflowed difference is also out of range
 
-    bitmap = np.zeros(most - least + 1, bool)
+    bitmap = np.zeros(highest - lowest + 1, bool)
     for chunk in others.get_chunks():
-        bitmap.put(places(chunk), True, mode="clip")
+        bitmap.put(positions(chunk), True, mode="clip")
     bitmap[[0, -1]] = False
-    return np.concatenate([bitmap.take(places(chunk), mode="clip") for chunk in keys.get_chunks()])
+    return np.concatenate([bitmap.take(positions(chunk), mode="clip") for chunk in keys.get_chunks()])
 
 
 def _prefiltered(frame: Frame, other: Frame, keys: Sequence[str]) -> Frame:
-    """Drop rows that cannot have a partner, if that is cheap and worth a copy. Fewer then need to be hashed."""
-    found = _is_among(frame[keys[0]], other[keys[0]])
-    return frame if found is None or 2 * np.count_nonzero(found) > len(frame) else _rows_where(frame, found)
+    """Drop rows that cannot match, if a bitmap can tell and at least half go. Fewer rows then need hashing."""
+    has_match = _is_among(frame[keys[0]], other[keys[0]])
+    return frame if has_match is None or 2 * np.count_nonzero(has_match) > len(frame) else _rows_where(frame, has_match)
 
 
 def _rows_where(frame: Frame, is_wanted: Any) -> Frame:
     return kernels.filter_rows(frame, arrow_numpy.array(is_wanted))
 
 
-def _joined(one: Frame, other: Frame, keys: Sequence[str], how: str) -> Frame:
-    return _lazy_join(one, other, keys, how).collect()  # lazy, it takes half the time of DataFrame.join
+def _joined(left: Frame, right: Frame, keys: Sequence[str], how: str) -> Frame:
+    return _lazy_join(left, right, keys, how).collect()  # twice as fast as DataFrame.join
 
 
-def _lazy_join(one: Frame, other: Frame, keys: Sequence[str], how: str) -> Any:
-    """Return the lazy join of two frames. Its rows have one order each time, as several tasks may share them out."""
+def _lazy_join(left: Frame, right: Frame, keys: Sequence[str], how: str) -> Any:
+    """Return the lazy join of two frames. Its order is deterministic, because another task may resume within it."""
     is_filter = how in ("semi", "anti")
-    facts = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
-    return one.lazy().join(other.lazy(), on=list(keys), how=how, **facts)
+    options = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
+    return left.lazy().join(right.lazy(), on=list(keys), how=how, **options)
 
 
 def _streamed(query: Any) -> Iterator[Any]:
-    """Yield the rows of a lazy frame in parts, one at least: steps that keep little of them never hold them all."""
-    some = None
-    for some in query.collect_batches(chunk_size=STREAMED_ROWS) if hasattr(query, "collect_batches") else ():
-        yield some
-    if some is None:  # no rows, or a version of polars as `read_parquet` describes
+    """Yield a lazy frame in one or more batches, so that a reducing step never holds all of its rows."""
+    batch = None
+    for batch in query.collect_batches(chunk_size=STREAMED_ROWS) if hasattr(query, "collect_batches") else ():
+        yield batch
+    if batch is None:  # there are no rows, or this version of polars lacks `collect_batches`
         yield query.collect()
 
 
-def _lengths(frame: Frame) -> tuple[int, list[Any]]:
-    """Return the bytes that each row has, with lists as they are on average, and those of its texts and bytes."""
-    texts = [one for one in frame.get_columns() if one.dtype in (pl.String, pl.Binary)]
-    fixed = sum(one.estimated_size() for one in frame.get_columns() if one.dtype not in (pl.String, pl.Binary))
-    usual = fixed // max(1, len(frame)) + 4 * len(texts) + 1
-    return usual, [one.str.len_bytes() if one.dtype == pl.String else one.bin.size() for one in texts]
+def _row_size_terms(frame: Frame) -> tuple[int, list[Any]]:
+    """Return the base size of a row, with lists at their average size, and the lengths of each string column."""
+    strings = [column for column in frame.get_columns() if column.dtype in (pl.String, pl.Binary)]
+    fixed = sum(column.estimated_size() for column in frame.get_columns() if column.dtype not in (pl.String, pl.Binary))
+    base_bytes = fixed // max(1, len(frame)) + 4 * len(strings) + 1
+    return base_bytes, [
+        column.str.len_bytes() if column.dtype == pl.String else column.bin.size() for column in strings
+    ]
 
 
-def _widths(frame: Frame) -> Any:
-    """Return the bytes of each row, about."""
-    usual, lengths = _lengths(frame)
-    return sum((one.fill_null(0) for one in lengths), pl.repeat(usual, len(frame), dtype=pl.Int64, eager=True))
+def _row_sizes(frame: Frame) -> Any:
+    """Return the approximate size of each row in bytes."""
+    base_bytes, lengths = _row_size_terms(frame)
+    return sum(
+        (length.fill_null(0) for length in lengths), pl.repeat(base_bytes, len(frame), dtype=pl.Int64, eager=True)
+    )
 
 
-def _widest(frame: Frame) -> int:
-    """Return the bytes that no row exceeds, about."""
-    usual, lengths = _lengths(frame)
-    return usual + sum(one.max() or 0 for one in lengths)
+def _max_row_size(frame: Frame) -> int:
+    """Return an approximate upper bound on the size of a row in bytes."""
+    base_bytes, lengths = _row_size_terms(frame)
+    return base_bytes + sum(length.max() or 0 for length in lengths)

@@ -1,7 +1,7 @@
 """Partitions one table, and converts between Arrow and polars.
 
-Converting copies strings. So what polars has read or computed stays a `Frame` until something needs a `Table`, and
-calls `as_table`. A frame that leaves a step has only names and types that polars keeps; see `fits_frame`.
+Conversion copies strings, so the output of polars stays a `Frame` until a consumer needs a `Table` and calls
+`as_table`. A frame that leaves a step has only column names and types that polars preserves; see `fits_frame`.
 """
 
 import base64
@@ -23,8 +23,8 @@ from zmesh.data._engine.schemas import concat_tables
 
 
 def fits_frame(table: Table) -> bool:
-    """Return whether polars keeps the names and types of all columns."""
-    return all(polars_types.is_plain_name(one.name) and polars_types.is_native(one.type) for one in table.schema)
+    """Return whether polars preserves the names and types of all columns."""
+    return all(polars_types.is_plain_name(field.name) and polars_types.is_native(field.type) for field in table.schema)
 
 
 def as_frame(table: Table | Frame) -> Frame:
@@ -46,7 +46,7 @@ def empty_frame(lazy: Any) -> Frame:
 
 @functools.lru_cache(maxsize=64)
 def _empty_frame(columns: tuple[tuple[str, Any], ...]) -> Frame:
-    return pl.DataFrame(schema=dict(columns))  # this is slow, and each file and step of a task needs it
+    return pl.DataFrame(schema=dict(columns))  # cached because it is slow, and needed for every file and step
 
 
 def key_frame(table: Table | Frame, names: Sequence[str], prefix: str = "key") -> Frame:
@@ -58,12 +58,12 @@ def key_frame(table: Table | Frame, names: Sequence[str], prefix: str = "key") -
 
 
 def restore(values: Column, table: Table | Frame, name: str) -> Column:
-    """Return values that polars has taken from a column of a table in the type of that column."""
+    """Convert values that polars has selected from a column back to the type of that column."""
     return polars_types.decode(values, column(table, name)) if isinstance(table, pa.Table) else values
 
 
 def without_unordered_categories(table: Table) -> Table:
-    """Replace categories without an order by their values. Each block has its own dictionary of them."""
+    """Decode unordered categories, because their dictionaries differ between blocks."""
     for index, field in enumerate(table.schema):
         if pa.types.is_dictionary(field.type) and not field.type.ordered:
             table = table.set_column(index, field.name, categories.decode(table[index]))
@@ -81,13 +81,13 @@ def reject_objects(table: Table | Frame, names: Sequence[str]) -> None:
 
 def concat(tables: Sequence[Table | Frame], origins: Sequence[str] | None = None) -> Table | Frame:
     """Return one table or frame with the rows of all; see `concat_tables`."""
-    if len(tables) > 1 and not any(isinstance(one, pa.Table) or one.schema != tables[0].schema for one in tables):
+    if len(tables) > 1 and not any(isinstance(table, pa.Table) or table.schema != tables[0].schema for table in tables):
         return pl.concat(tables)
     return tables[0] if len(tables) == 1 else concat_tables([*map(as_table, tables)], origins)
 
 
 def column(table: Table | Frame, name: str) -> Column:
-    """Return a column as Arrow has it."""
+    """Return a column as an Arrow array, with structs in place of pickled dicts."""
     blocks.check_columns(table, [name])
     return (with_structs(table.select([name])) if isinstance(table, pa.Table) else as_table(table[name].to_frame()))[0]
 
@@ -103,57 +103,59 @@ def distinct(table: Table | Frame, keys: Sequence[str]) -> Table | Frame:
     return take(table, frame.with_row_index("row").unique(frame.columns, keep="first", maintain_order=True)["row"])
 
 
-def filter_rows(table: Table | Frame, wanted: Any) -> Table | Frame:
-    """Return the rows for which an array of Arrow is true."""
+def filter_rows(table: Table | Frame, is_kept: Any) -> Table | Frame:
+    """Return the rows for which a boolean Arrow array is true."""
     if isinstance(table, pa.Table):
-        return table.filter(wanted)
-    mask = pl.Series(wanted)
-    return pl.DataFrame([one.filter(mask) for one in table.get_columns()])  # without the fixed cost of a query
+        return table.filter(is_kept)
+    mask = pl.Series(is_kept)
+    return pl.DataFrame([series.filter(mask) for series in table.get_columns()])  # without the fixed cost of a query
 
 
 def collect_scan(source: Any, rows: int) -> Frame | None:
     """Return the frame of a Parquet scan, or None if polars cannot read all of its rows."""
     try:
-        # Unlike `collect`, this keeps long texts that repeat once: to write them takes a quarter less. It is marked as
-        # unstable, so other versions may lack it; 1.34 returns fewer rows where others raise an error.
-        found = list(source.collect_batches())
+        # Unlike `collect`, this stores a repeated long string only once, which makes writing 25% faster. The method is
+        # unstable, so some versions may lack it. Version 1.34 returns too few rows where others raise an error.
+        batches = list(source.collect_batches())
     except (AttributeError, pl.exceptions.PolarsError):
         return None
-    return pl.concat(found, rechunk=False) if found and sum(map(len, found)) == rows else None
+    return pl.concat(batches, rechunk=False) if batches and sum(map(len, batches)) == rows else None
 
 
 def write_parquet(frame: Frame, stream: Any) -> None:
-    """Write a frame as a Parquet file. Others read from it the types that `as_table` gives, not those of polars."""
+    """Write a frame as a Parquet file whose metadata has the types of `as_table`, rather than those of polars."""
     schema = base64.b64encode(as_table(frame.clear()).schema.serialize()).decode()
-    # As a lazy frame it goes through the writer in small parts, which takes a tenth less than `write_parquet`.
+    # The lazy writer processes small batches, and is 10% faster than `write_parquet`.
     try:
         frame.lazy().sink_parquet(stream, compression="snappy", metadata={"ARROW:schema": schema})
     except pl.exceptions.PolarsError as error:
-        found = re.search(r"\[Errno (\d+)\] (.*)", str(error))  # of the stream's error polars keeps only the text
-        if found is None:
+        match = re.search(r"\[Errno (\d+)\] (.*)", str(error))  # polars keeps only the message of an OSError
+        if match is None:
             raise
-        raise OSError(int(found[1]), found[2]) from None
+        raise OSError(int(match[1]), match[2]) from None
 
 
 def sort_lists(cells: Column, order: str = "ascending", null_placement: str = "at_end") -> Column:
     """Return a column of lists, each of them sorted."""
     table = pa.table({"cells": cells})
     frame = as_frame(table)
-    how = {"descending": order == "descending", "nulls_last": null_placement == "at_end"}
-    return restore(as_table(frame.select(pl.col("cells").list.sort(**how)))["cells"], table, "cells")
+    options = {"descending": order == "descending", "nulls_last": null_placement == "at_end"}
+    return restore(as_table(frame.select(pl.col("cells").list.sort(**options)))["cells"], table, "cells")
 
 
-def slices(table: Table | Frame, places: Iterable[int]) -> list[Table]:
-    """Return the rows from each place to the next, without a copy."""
-    return [table.slice(start, end - start) for start, end in itertools.pairwise(places)]
+def slices(table: Table | Frame, offsets: Iterable[int]) -> list[Table]:
+    """Return the zero-copy slices between consecutive row offsets."""
+    return [table.slice(start, end - start) for start, end in itertools.pairwise(offsets)]
 
 
 def partition_by_index(table: Table, indices: Any, parts: int) -> list[Table]:
     """Split a table into `parts` tables. `indices` is an array with the partition of each row."""
-    indices = indices.astype(np.min_scalar_type(parts))  # up to 16 bits numpy sorts by radix
+    indices = indices.astype(np.min_scalar_type(parts))  # NumPy uses radix sort for up to 16 bits
     order = np.argsort(indices, kind="stable")
     ends = np.searchsorted(indices[order], np.arange(parts + 1))
-    table = table.combine_chunks()  # else each `take` would; slices of one result would be copied to be stored
+    # Each `take` would otherwise combine the chunks again. Slicing a single `take` is no faster, because a slice
+    # must be copied before it is stored.
+    table = table.combine_chunks()
     return [table.take(arrow_numpy.array(order[start:end])) for start, end in itertools.pairwise(ends)]
 
 
@@ -164,10 +166,10 @@ def partition_by_hash(table: Table, keys: Sequence[Column], parts: int) -> list[
     keys = [key.cast(pa.timestamp("ms")) if key.type == pa.date64() else key for key in keys]  # as release 0.2.0 does
     frame = as_frame(pa.table({str(number): categories.decode(key) for number, key in enumerate(keys)}))
     numeric = [pl.col(name).cast(pl.Float64) + 0.0 for name, kind in frame.schema.items() if kind.is_numeric()]
-    place = (frame.with_columns(numeric).hash_rows(seed=0) % parts).to_numpy()
-    return partition_by_index(table, place, parts)
+    indices = (frame.with_columns(numeric).hash_rows(seed=0) % parts).to_numpy()
+    return partition_by_index(table, indices, parts)
 
 
 def columns_with_nan(frame: Frame) -> set[str]:
-    """Return the columns that may have NaN: their sum is NaN. That is found in a quarter of the time of a query."""
-    return {one.name for one in frame.get_columns() if one.dtype.is_float() and math.isnan(one.sum())}
+    """Return the columns that may contain NaN. Testing their sums is four times as fast as a query."""
+    return {series.name for series in frame.get_columns() if series.dtype.is_float() and math.isnan(series.sum())}

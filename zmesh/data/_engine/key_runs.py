@@ -1,4 +1,4 @@
-"""Brings rows with equal keys together by sorting integers, which is faster than a hash table if there are many groups.
+"""Groups rows by sorting integers, which is faster than a hash table if there are many groups.
 
 Each row gets a code: a combination of its integer keys, or else their hash. NumPy sorts the codes, and a run of equal
 codes is then a group. Rows keep their order within a group, so sums of floats are reproducible.
@@ -17,13 +17,13 @@ RUN_ROWS_MIN = 8  # hashing this many rows takes as long as aggregating one run 
 
 
 def integer_codes(keys: Frame) -> Any:
-    """Return one integer for each row that is ordered like its keys, or None unless they are integers that fit one."""
+    """Encode the keys of each row as one integer with the same order. None unless they are integers that fit."""
     columns = keys.get_columns()
-    if any(one.null_count() or not one.dtype.is_signed_integer() for one in columns):
+    if any(column.null_count() or not column.dtype.is_signed_integer() for column in columns):
         return None
     if len(columns) == 1:
         return columns[0]
-    sizes = [one.max() - one.min() + 1 for one in columns]
+    sizes = [column.max() - column.min() + 1 for column in columns]
     if math.prod(sizes) >= 2**63:
         return None
     code = 0
@@ -33,7 +33,7 @@ def integer_codes(keys: Frame) -> Any:
 
 
 def hashes(keys: Frame) -> Any:
-    """Return the hash of each row. Its seed is not that of partitioning, after which some bits are equal."""
+    """Return the hash of each row. The seed differs from that of partitioning, which leaves some bits equal."""
     return keys.hash_rows(seed=1)
 
 
@@ -42,24 +42,26 @@ def stable_order(codes: Any) -> Any:
 
     The index of each row replaces the low bits of its code, because NumPy sorts values with vector instructions.
     """
-    index_bits, least = len(codes).bit_length(), codes.min()
-    dropped = max(0, (int(codes.max()) - int(least)).bit_length() + index_bits - 64)
+    index_bits, lowest = len(codes).bit_length(), codes.min()
+    dropped_bits = max(0, (int(codes.max()) - int(lowest)).bit_length() + index_bits - 64)
     packed = codes.astype("uint64")
-    packed -= least.astype("uint64")  # both wrap around if negative
-    packed >>= dropped
+    packed -= lowest.astype("uint64")  # both wrap around if negative
+    packed >>= dropped_bits
     packed <<= index_bits
     packed |= np.arange(len(codes), dtype="uint64")
     packed.sort()
     packed &= (1 << index_bits) - 1
     order = packed.view("int64")
-    return order[np.argsort(codes[order], kind="stable")] if dropped else order  # quick if nearly sorted
+    return order[np.argsort(codes[order], kind="stable")] if dropped_bits else order  # quick if nearly sorted
 
 
-def aggregate_runs(frame: Frame, keys: Sequence[str], codes: Any, wanted: list[Any], *, verifies: bool) -> Frame | None:
+def aggregate_runs(
+    frame: Frame, keys: Sequence[str], codes: Any, expressions: list[Any], *, verifies: bool
+) -> Frame | None:
     """Return the keys and aggregates of each group, in the order of their codes.
 
     Args:
-        verifies: Different keys may have the same code, in which case the result is None.
+        verifies: The codes are hashes. Check for collisions, and return None if there is one.
     """
     frame = frame.with_columns(code=codes)
     if not codes.is_sorted():
@@ -70,17 +72,17 @@ def aggregate_runs(frame: Frame, keys: Sequence[str], codes: Any, wanted: list[A
         repeats = np.flatnonzero(~is_first)
         if not columns[repeats].equals(columns[repeats - 1]):
             return None
-    # polars aggregates a known run faster than it hashes its rows, unless the run has just a few.
+    # Telling polars that the codes are sorted beats hashing, unless the runs are very short.
     uses_runs = int(np.count_nonzero(is_first[:-1] & ~is_first[1:])) * RUN_ROWS_MIN <= len(frame)
-    return columns.filter(pl.Series(is_first)).hstack(_by_code(frame, values, wanted, uses_runs=uses_runs))
+    return columns.filter(pl.Series(is_first)).hstack(_by_code(frame, values, expressions, uses_runs=uses_runs))
 
 
-def aggregate_rows(frame: Frame, keys: Sequence[str], wanted: list[Any]) -> Frame:
+def aggregate_rows(frame: Frame, keys: Sequence[str], expressions: list[Any]) -> Frame:
     """Return the keys and aggregates of each row, as if it were a group."""
-    return frame.select(keys).hstack(_by_code(frame, np.arange(len(frame)), wanted, uses_runs=True))
+    return frame.select(keys).hstack(_by_code(frame, np.arange(len(frame)), expressions, uses_runs=True))
 
 
-def _by_code(frame: Frame, codes: Any, wanted: list[Any], *, uses_runs: bool) -> Frame:
+def _by_code(frame: Frame, codes: Any, expressions: list[Any], *, uses_runs: bool) -> Frame:
     """Aggregate by an array of sorted codes."""
     rows = frame.with_columns(code=pl.Series(codes).set_sorted() if uses_runs else pl.Series(codes)).lazy()
-    return rows.group_by("code", maintain_order=True).agg(wanted).collect(engine="in-memory").drop("code")
+    return rows.group_by("code", maintain_order=True).agg(expressions).collect(engine="in-memory").drop("code")

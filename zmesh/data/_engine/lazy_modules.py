@@ -11,7 +11,7 @@ class _Module:
         self._module = module
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # as pickle and doctest ask for
+        if name.startswith("_"):  # probes by pickle and doctest must not trigger the import
             raise AttributeError(name)
         value = self.__dict__[name] = getattr(importlib.import_module(self._module), name)
         return value

@@ -23,7 +23,7 @@ def list_item(lists: Any, index: Any) -> Any:
 
 
 def list_slice(lists: Any, start: int = 0, stop: int | None = None, step: int = 1, **options: Any) -> Any:
-    """Slice each list as Python does. Arrow takes neither negative numbers nor empty ranges."""
+    """Slice each list as Python does. Arrow supports neither negative indexes nor empty ranges."""
     if start >= 0 and step > 0 and (stop is None or stop > start):
         return pc.list_slice(lists, start, stop, step, **options)
     if step < 1:

@@ -12,9 +12,9 @@ from zmesh.data._engine.blocks import compact
 from zmesh.data._engine.pieces import Block, Span, split_blocks
 from zmesh.remote_function import remote
 
-BLOCKS_AHEAD_MAX = 3  # a reader gets the blocks of its host until it is this many ahead of another reader
-ACTOR_WAIT_S = 2.0  # how long to wait for an actor that is named as a hint to start
-CUT_BYTES_MIN = 1 << 20  # sending a smaller block to every reader costs less than a task that cuts it
+BLOCKS_AHEAD_MAX = 3  # a reader is given its host's blocks until it is this many blocks ahead of another
+ACTOR_WAIT_S = 2.0  # how long to wait for the actors in `locality_hints` to start
+CUT_BYTES_MIN = 1 << 20  # sending a smaller block to every reader costs less than a task that splits it
 
 HostOf = Callable[[Block], str]
 
@@ -25,16 +25,16 @@ def host_of_block(block: Block) -> str:
 
 
 def hosts_of_hints(hints: Sequence[object] | None, count: int) -> list[str]:
-    """Return a node ID or "" for each reader, or nothing if the hints name no host.
+    """Return a node ID or "" for each reader, or an empty list if the hints do not distinguish any hosts.
 
-    Hints were once ignored, so none is an error. Only node IDs and actor handles count.
+    Only node IDs and actor handles are used. Other hints are not an error, because earlier releases accepted anything.
     """
     if not isinstance(hints, Sequence) or len(hints) != count:
         return []
-    if actors := [one for one in hints if isinstance(one, ActorHandle) and not internal.node_of_actor(one)]:
+    if actors := [hint for hint in hints if isinstance(hint, ActorHandle) and not internal.node_of_actor(hint)]:
         started = [actor.__zmesh_ready__.remote() for actor in actors]
         api.wait(started, num_returns=len(started), timeout=ACTOR_WAIT_S)
-    hosts = [internal.node_of_actor(one) if isinstance(one, ActorHandle) else one for one in hints]
+    hosts = [internal.node_of_actor(hint) if isinstance(hint, ActorHandle) else hint for hint in hints]
     known = [host if isinstance(host, str) else "" for host in hosts]
     return known if len(set(known)) > 1 else []
 
@@ -51,13 +51,13 @@ def split_by_host(
         local = by_host.get(host, []) if host else []
         part, local[:] = split_blocks(local, [size, sum(block.rows for block in local)])
         parts.append(part)
-    rest = [block for remaining in by_host.values() for block in remaining]
+    leftover = [block for remaining in by_host.values() for block in remaining]
     lacking = [size - sum(block.rows for block in part) for size, part in zip(sizes, parts, strict=True)]
-    return [part + more for part, more in zip(parts, split_blocks(rest, lacking), strict=True)]
+    return [part + extra for part, extra in zip(parts, split_blocks(leftover, lacking), strict=True)]
 
 
 def next_reader(block: Block, rows: Sequence[int], hosts: Sequence[str], host_of: HostOf = host_of_block) -> int:
-    """Return the reader for a whole block, given the rows that each has had."""
+    """Return the reader that gets a whole block, given the number of rows that each has received."""
     fewest, host = min(rows), host_of(block) if hosts else ""
     local = [reader for reader, its_host in enumerate(hosts) if host and its_host == host]
     reader = min(local, key=rows.__getitem__, default=None)
@@ -65,16 +65,16 @@ def next_reader(block: Block, rows: Sequence[int], hosts: Sequence[str], host_of
 
 
 def cut_at_source(block: Block, parts: list[list[Block]], placed: Callable[[Any], Any]) -> list[list[Block]]:
-    """Store each reader's view of a block by itself. Otherwise every reader's host would fetch the whole block."""
+    """Store each reader's view of a block as a separate object, so that no host has to fetch the whole block."""
     views = [view for part in parts for view in part if view.ref is block.ref]
     if len(views) < 2 or block.bytes < CUT_BYTES_MIN:
         return parts
     spans = [Span(view.start, view.rows) for view in views]
     refs = iter(placed(_cut.options(num_returns=len(views))).remote(block.ref, spans))
-    kept = (*block.lineage_refs, block.ref) if block.is_replicated else block.lineage_refs
+    lineage_refs = (*block.lineage_refs, block.ref) if block.is_replicated else block.lineage_refs
     return [
         [
-            replace(view, ref=next(refs), start=0, is_part=False, is_replicated=False, lineage_refs=kept)
+            replace(view, ref=next(refs), start=0, is_part=False, is_replicated=False, lineage_refs=lineage_refs)
             if view.ref is block.ref
             else view
             for view in part

@@ -14,7 +14,7 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import ColumnReports, column_reports
 
-WARN_AFTER_TASKS = 16
+WARN_AFTER_TASKS = 16  # warn about a column that this many tasks have not seen, because their output is being withheld
 
 _log = logging.getLogger("zmesh.data")
 

@@ -23,21 +23,21 @@ class Chain:
 
     steps: tuple[Step, ...]
     resources: Resources
-    source: str = ""  # the operator whose work the tasks do before the steps, such as a join
+    source: str = ""  # the name of the operator, such as a join, that the tasks run before the steps
 
     @property
     def name(self) -> str:
-        """What it is called in `stats` and in the lists of tasks."""
+        """The name in `stats` and in task listings."""
         return " -> ".join(filter(None, (self.source, *(step.name for step in self.steps)))) or "read"
 
     @property
     def takes_groups(self) -> bool:
-        """Whether the tables of a piece mean something to it: as a block they would be one."""
+        """Whether each table of a piece is a separate batch, such as a group, so that they must not be merged."""
         return bool(self.steps) and getattr(self.steps[0], "size", None) == PER_TABLE
 
     @property
     def min_rows(self) -> int:
-        """How many rows its first function wants at once."""
+        """The batch size of the first step, or 0 if it has none."""
         return getattr(self.steps[0], "size", None) or 0 if self.steps else 0
 
 
@@ -50,7 +50,7 @@ def fuse(node: Node, cpus: int) -> tuple[Node, list[Chain]]:
     """
     chains: list[Chain] = []
     while isinstance(node, Apply):
-        step = _filling(node)
+        step = _step_with_null_filling(node)
         following = chains[0] if chains and chains[0].resources.pool is None else None
         if following is not None and _can_fuse(node, following):
             resources = node.resources if following.resources == Resources() else following.resources
@@ -61,7 +61,7 @@ def fuse(node: Node, cpus: int) -> tuple[Node, list[Chain]]:
     if chains and chains[0].resources.pool is not None:
         reads_itself = isinstance(node, Read) and node.count is not None and chains[0].resources.takes_all(cpus)
         if not (reads_itself or isinstance(node, Materialized) or chains[0].takes_groups):
-            chains.insert(0, Chain((), Resources()))  # tasks read what the actors get
+            chains.insert(0, Chain((), Resources()))  # separate tasks read the input of the actors
     first, *others = chains or [Chain((), Resources())]
     is_named = isinstance(node, JoinNode) or (
         isinstance(node, Exchange) and (node.order is not None or not first.steps)
@@ -69,7 +69,7 @@ def fuse(node: Node, cpus: int) -> tuple[Node, list[Chain]]:
     return node, [replace(first, source=getattr(node, "name", "")) if is_named else first, *others]
 
 
-def _filling(node: Apply) -> Step:
+def _step_with_null_filling(node: Apply) -> Step:
     """Return the step of an operator, set up for blocks that may lack some of the columns that it reads."""
     if node.operation is None or not node.operation.reads or not is_uneven(node.input):
         return node.step
@@ -78,9 +78,9 @@ def _filling(node: Apply) -> Step:
 
 
 def _can_fuse(node: Apply, following: Chain) -> bool:
-    """Return whether a step runs in the tasks of what follows it. What is ours and has no options fits anywhere."""
+    """Return whether a step can join the chain that follows it. Built-in steps without options always can."""
     if node.resources.pool is not None:
         return False
-    is_free = node.resources == Resources() and not node.step.is_udf
-    are_free = following.resources == Resources() and not any(step.is_udf for step in following.steps)
-    return node.resources == following.resources or is_free or are_free
+    is_step_neutral = node.resources == Resources() and not node.step.is_udf
+    is_chain_neutral = following.resources == Resources() and not any(step.is_udf for step in following.steps)
+    return node.resources == following.resources or is_step_neutral or is_chain_neutral

@@ -7,14 +7,15 @@ import pyarrow as pa
 
 from zmesh._base.sparse_dicts import Padded, Unpadded
 from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.blocks import is_any_list
 
-_PADDING = {b"zmesh.padding": b""}  # the metadata of a field
+_PADDING = {b"zmesh.padding": b""}  # field metadata that marks a column that a union has added
 
 Converter = Callable[[Any], Any]
 
 
 def unpadder(kind: pa.DataType) -> Converter | None:
-    """Return a function that makes the absent keys of a new cell readable. None if the type has no dicts."""
+    """Return a function that makes the absent keys of a cell read as None, or None if the type has no dicts."""
     if pa.types.is_struct(kind):
         names = dict.fromkeys(field.name for field in kind)
         nested = {field.name: convert for field in kind if (convert := unpadder(field.type))}
@@ -27,7 +28,7 @@ def unpadder(kind: pa.DataType) -> Converter | None:
             return value if len(value) == len(names) else Unpadded.of(value, names)
 
         return convert_dict
-    convert_item = unpadder(kind.value_type) if _is_list(kind) else None
+    convert_item = unpadder(kind.value_type) if is_any_list(kind) else None
     if convert_item is None:
         return None
     return lambda value: type(value)(map(convert_item, value)) if type(value) in (list, tuple) else value
@@ -58,10 +59,6 @@ def _values_of(dicts: list[dict[Any, Any]], key: str) -> Iterable[Any]:
     return (value.get(key) for value in dicts)
 
 
-def _is_list(kind: pa.DataType) -> bool:
-    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType) and not pa.types.is_map(kind)
-
-
 def padding(table: Table) -> list[str]:
     """Return the columns that a union has added. A mark is obsolete once the column also has rows with values."""
     marked = (field.name for field in table.schema if field.metadata == _PADDING)
@@ -78,7 +75,7 @@ def mark_padding(table: Table, names: Sequence[str]) -> Table:
 
 
 def keep_padding(before: Sequence[str], table: Table, results: Sequence[Any] = ()) -> Table:
-    """Mark those of the columns `before` that a step has left null, and has not assigned in its rows or batches."""
+    """Restore the padding mark on the columns in `before` that a step has left null and has not assigned."""
     names = [name for name in before if name in table.column_names and table[name].null_count == len(table)]
-    names = [name for name in names if all(one.hides(name) for one in results if isinstance(one, Padded))]
+    names = [name for name in names if all(result.hides(name) for result in results if isinstance(result, Padded))]
     return mark_padding(table, names) if names else table

@@ -10,7 +10,7 @@ from zmesh.data._engine.counts import parse_count
 from zmesh.data._engine.steps import is_callable_class
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 
-UDF_OPTIONS = (  # of methods that take a function, beside those of tasks and actors
+UDF_OPTIONS = (  # the options of methods that take a function, in addition to those of tasks and actors
     "batch_size",
     "batch_format",
     "zero_copy_batch",
@@ -44,12 +44,12 @@ class Resources:
     def parallelism(self, cpus: int) -> int:
         """Return the number of tasks or actors that can run concurrently on this many CPUs."""
         if self.pool is not None:
-            least, most = self.pool
-            return most or max(least, cpus)
+            min_size, max_size = self.pool
+            return max_size or max(min_size, cpus)
         return self.limit or max(1, int(cpus / (dict(self.options).get("num_cpus") or 1)))
 
     def takes_all(self, cpus: int) -> bool:
-        """Return whether there may be a task or actor for each of `cpus` CPUs, and none needs more than a CPU."""
+        """Return whether there can be a task or actor per CPU, and they need no resources besides CPUs and memory."""
         return self.parallelism(cpus) >= cpus and all(name in ("num_cpus", "memory") for name, _ in self.options)
 
 
@@ -60,7 +60,9 @@ def parse_resources(function: Any, given: dict[str, Any]) -> Resources:
         ValueError: The options select tasks for a class, or actors for a function.
     """
     compute, concurrency = given.pop("compute", None), given.pop("concurrency", None)
-    threads = given.pop("enable_true_multi_threading", False) or getattr(compute, "enable_true_multi_threading", False)
+    is_multithreaded = given.pop("enable_true_multi_threading", False) or getattr(
+        compute, "enable_true_multi_threading", False
+    )
     is_pool = is_callable_class(function)
     name = getattr(function, "__name__", repr(function))
     pool = limit = None
@@ -88,19 +90,19 @@ def parse_resources(function: Any, given: dict[str, Any]) -> Resources:
         pool = (1, None)
     options = {key: value for key, value in given.items() if value is not None}
     if options:
-        (tasks.parse if pool is None else actors.parse)(options)  # a wrong one is said here, not when it runs
-    if not threads:  # as in Ray, the user's class need not be thread-safe
+        (tasks.parse if pool is None else actors.parse)(options)  # report an invalid option now, not at execution
+    if not is_multithreaded:  # as in Ray, the user's class need not be thread-safe
         options.pop("max_concurrency", None)
-    ahead = getattr(compute, "max_tasks_in_flight_per_actor", None)
-    return Resources(tuple(sorted(options.items())), pool, limit, ahead)
+    in_flight = getattr(compute, "max_tasks_in_flight_per_actor", None)
+    return Resources(tuple(sorted(options.items())), pool, limit, in_flight)
 
 
 def check_options(caller: str, given: Iterable[str], known: Iterable[str]) -> None:
-    """Raise a TypeError that names the nearest option, if `caller` does not know one of those that were given."""
+    """Raise a TypeError that suggests the closest match if `caller` does not accept one of the given options."""
     names = (*known, *tasks.VALID, *actors.VALID)
-    for one in given:
-        if one not in names:
-            near = difflib.get_close_matches(one, names, 1)
+    for option in given:
+        if option not in names:
+            suggestions = difflib.get_close_matches(option, names, 1)
             owner = caller if caller.startswith("read_") else f"Dataset.{caller}".replace("map_groups", "map_batches")
-            hint = f"did you mean {near[0]!r}?" if near else f"see help(zmesh.data.{owner})"
-            raise TypeError(f"{caller} has no option {one!r}: {hint}")
+            hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"see help(zmesh.data.{owner})"
+            raise TypeError(f"{caller} has no option {option!r}: {hint}")

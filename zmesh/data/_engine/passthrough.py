@@ -5,8 +5,8 @@ recognized by the identity of its array or cells, and then taken from the input.
 may have converted integers to floats on purpose.
 
 Integers in rows are the exception. They are Python integers there, and become int64 like the others that a function
-returns, because NumPy and pandas would silently overflow a narrower type in a later step. uint64 is kept, because they
-would compute in floats if it met int64.
+returns, because NumPy and pandas would silently overflow a narrower type in a later step. uint64 is preserved, because
+they would convert a mix of uint64 and int64 to floats.
 """
 
 import copyreg
@@ -56,8 +56,8 @@ class _Cells:
             self._pristine = self._convert() if self._pristine is None else self._pristine
             if not _are_equal(list(values), [None if row is None else self._pristine[row] for row in rows]):
                 return _as_map(values, self._column.type)
-        found = self._column.take(arrow_numpy.array(rows).cast(pa.int64()))
-        return _without_unused_types(blocks.single_chunk(found))
+        selected = self._column.take(arrow_numpy.array(rows).cast(pa.int64()))
+        return _without_unused_types(blocks.single_chunk(selected))
 
 
 class RowInput:
@@ -100,24 +100,24 @@ class BatchInput:
     ) -> None:
         self.table, self.batch = table, to_batch(table, batch_format, writable=writable, packs_tensors=packs_tensors)
         self._format, self._keeps_zones = batch_format, keeps_zones
-        given = {} if isinstance(self.batch, pa.Table) else {name: self.batch[name] for name in self.batch}
+        inputs = {} if isinstance(self.batch, pa.Table) else {name: self.batch[name] for name in self.batch}
         if isinstance(self.batch, dict):  # numbers without nulls survive the conversion
-            given = {
-                name: given[name]
-                for name, one in zip(table.column_names, table.columns, strict=True)
-                if one.null_count or one.type.id not in arrow_numpy.DTYPES
+            inputs = {
+                name: inputs[name]
+                for name, column in zip(table.column_names, table.columns, strict=True)
+                if column.null_count or column.type.id not in arrow_numpy.DTYPES
             }
-        self._dtypes = {name: values.dtype for name, values in given.items()}
-        self._arrays = given if isinstance(self.batch, dict) else {}
+        self._dtypes = {name: values.dtype for name, values in inputs.items()}
+        self._arrays = inputs if isinstance(self.batch, dict) else {}
         self._names = {id(values): name for name, values in self._arrays.items()}
         self._tensors = {  # the cells of a DataFrame's tensor columns, if the function cannot modify them
             name: values.tolist()
-            for name, values in given.items()
+            for name, values in inputs.items()
             if batch_format == "pandas" and _has_read_only_tensors(table[name], values)
         }
         self._cells = {
             name: _Cells(table[name], values.tolist(), partial(_batch_cells, table.select([name]), batch_format))
-            for name, values in given.items()
+            for name, values in inputs.items()
             if values.dtype == object and values.ndim == 1 and _needs_cells(table[name])
         }
 
@@ -135,7 +135,7 @@ class BatchInput:
         return optional_keys.keep_padding(optional_keys.padding(self.table), table, [batch])
 
     def _is_aggregate(self, batch: Any) -> bool:
-        """Return whether the index of a result holds the keys of groups, and not a column that was set aside."""
+        """Return whether the index of a result holds group keys, rather than a column that was moved into it."""
         names = index_columns(batch)
         if not names or len(batch) >= len(self.table) or not batch.index.is_unique:
             return False
@@ -217,19 +217,19 @@ def _restore_array(values: Any, column: pa.ChunkedArray, is_same_array: bool) ->
         or (kind.id in arrow_numpy.DTYPES and not column.null_count)
     ):
         return None
-    given = column_to_numpy(column)
-    if is_same_array and np.array_equal(values, given, equal_nan=True):
+    original = column_to_numpy(column)
+    if is_same_array and np.array_equal(values, original, equal_nan=True):
         return column
     is_plain = kind.id in arrow_numpy.DTYPES
-    if is_plain and np.count_nonzero(np.isnan(given)) != column.null_count:
+    if is_plain and np.count_nonzero(np.isnan(original)) != column.null_count:
         return None
     # A selection of the rows. Plain numbers stay floats, because `astype(float)` would give the same array.
-    distinct, rows = np.unique(given, return_index=True)
+    distinct, rows = np.unique(original, return_index=True)
     positions = np.searchsorted(distinct, values).clip(max=len(distinct) - 1)
     if not np.array_equal(distinct[positions], values, equal_nan=True):
         return None
-    found = column.take(arrow_numpy.array(rows[positions]))
-    return found.cast(arrow_numpy.TYPES[values.dtype], safe=False) if is_plain else found
+    selected = column.take(arrow_numpy.array(rows[positions]))
+    return selected.cast(arrow_numpy.TYPES[values.dtype], safe=False) if is_plain else selected
 
 
 def _restore_series(series: Any, column: pa.ChunkedArray) -> Column | None:
@@ -240,9 +240,11 @@ def _restore_series(series: Any, column: pa.ChunkedArray) -> Column | None:
         return None
     array = from_series(series)
     if array.type != column.type and getattr(array.type, "ordered", None) == getattr(column.type, "ordered", None):
-        own, given = (blocks.canonical_type(getattr(one, "value_type", one)) for one in (array.type, column.type))
+        actual_type, original_type = (
+            blocks.canonical_type(getattr(kind, "value_type", kind)) for kind in (array.type, column.type)
+        )
         with suppress(pa.ArrowException):
-            return array.cast(column.type) if own == given else array
+            return array.cast(column.type) if actual_type == original_type else array
     return array
 
 
@@ -256,8 +258,8 @@ def _are_equal(values: list[Any], others: list[Any]) -> bool:
     """Compare nested values strictly. Unlike `==`, their pickles tell 1 from 1.0, and match arrays and NaN."""
     streams = io.BytesIO(), io.BytesIO()
     for stream, cells in zip(streams, (values, others), strict=True):
-        pickler = pickle.Pickler(stream, protocol=4)  # later ones record whether an array is writable
-        pickler.fast = True  # without references between equal objects
+        pickler = pickle.Pickler(stream, protocol=4)  # protocol 5 records whether an array is writable
+        pickler.fast = True  # disable the memo, so that object identity does not affect the pickle
         pickler.dispatch_table = {**copyreg.dispatch_table, Unpadded: lambda cell: (dict, (dict(cell),))}
         try:
             pickler.dump(cells)
@@ -267,7 +269,7 @@ def _are_equal(values: list[Any], others: list[Any]) -> bool:
 
 
 def _as_map(values: Sequence[Any], kind: pa.DataType) -> Column | None:
-    """Return modified lists of pairs as a map again, if that holds them exactly. Inference never gives a map."""
+    """Convert modified lists of pairs back to a map, if that is lossless. Arrow never infers a map type."""
     if pa.types.is_map(kind):
         with suppress(pa.ArrowException, TypeError, ValueError, OverflowError):
             array = pa.array(values, kind)
@@ -276,7 +278,7 @@ def _as_map(values: Sequence[Any], kind: pa.DataType) -> Column | None:
 
 
 def _without_unused_types(array: pa.Array) -> pa.Array:
-    """Give the null type to the parts of a column that have no values: the function may convert them in other rows."""
+    """Give the null type to all-null parts of a column, because the function may change their type in other rows."""
     kind = array.type
     if array.null_count == len(array):
         return pa.nulls(len(array))

@@ -65,7 +65,7 @@ class Block:
     is_narrow: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        values = tuple([getattr(self, name) for name in self.__slots__])  # in a third of the usual time
+        values = tuple([getattr(self, name) for name in self.__slots__])  # three times as fast as the default
         return Block, values if self.is_narrow else values[:-1]  # a driver of release 0.2.0 lacks that field
 
     def view(self, start: int, rows: int) -> "Block":
@@ -76,7 +76,7 @@ class Block:
 
     @property
     def span(self) -> Span:
-        """What a task needs besides the stored table."""
+        """The description with which a task extracts this block from the stored table."""
         return Span(self.start, self.rows, self.schema if self.is_narrow else None)
 
     def split(self, parts: int, unit: int) -> list["Block"]:
@@ -143,7 +143,7 @@ class SizeHints:
         batches_bytes: Replaces `target_bytes` for a source whose tables are large enough to be a batch each, which
             avoids the copy that concatenates them. It is 0 unless the first step is a function without a batch size.
         actors: The size of the largest actor pool that takes whole blocks, so that even a small file must be split.
-        min_bytes: The least that is worth a task, for a source that is as fast to read as Parquet.
+        min_bytes: The smallest piece that justifies a task, for a source that is as fast to read as Parquet.
     """
 
     cpus: int
@@ -163,17 +163,17 @@ def check_block_types(blocks: Iterator[Block]) -> Iterator[Block]:
     Raises:
         SchemaError: The type of a column is incompatible with that in an earlier block.
     """
-    kinds: dict[str, tuple[Any, str]] = {}  # {column: (its type so far, where that is from)}
-    last = None
+    kinds: dict[str, tuple[Any, str]] = {}  # {column: (its common type so far, the origin of that type)}
+    last_schema = None
     with closing(blocks):  # type: ignore[type-var]  # it is a generator
         for block in blocks:
-            if block.rows and (last is None or not block.schema.equals(last)):
-                last = block.schema
-                for field in last:
+            if block.rows and (last_schema is None or not block.schema.equals(last_schema)):
+                last_schema = block.schema
+                for field in last_schema:
                     if is_flat(field.type):
-                        before, place = kinds.get(field.name, (field.type, block.origin))
-                        kind = common_type(field.name, before, field.type, (place, block.origin))
-                        kinds[field.name] = kind, place if kind == before else block.origin
+                        earlier_type, earlier_origin = kinds.get(field.name, (field.type, block.origin))
+                        kind = common_type(field.name, earlier_type, field.type, (earlier_origin, block.origin))
+                        kinds[field.name] = kind, earlier_origin if kind == earlier_type else block.origin
             yield block
 
 
@@ -192,15 +192,15 @@ def collect_rows(blocks: Iterable[Block]) -> list[dict[str, Any]]:
 
 
 def record_batches(blocks: Sequence[Block]) -> pa.RecordBatchReader:
-    """Return a reader that fetches one block at a time, and gives all the same schema."""
-    filled = [block for block in blocks if block.rows]
-    schema = arrow_schema(unify_schemas([block.schema for block in filled or blocks]))
+    """Return a reader that fetches one block at a time, and converts each to the common schema."""
+    non_empty = [block for block in blocks if block.rows]
+    schema = arrow_schema(unify_schemas([block.schema for block in non_empty or blocks]))
     for field in schema:
         if isinstance(field.type, Objects):
             raise SchemaError(
                 f"Arrow cannot export the Python objects in the column {field.name!r}; convert them first"
             )
-    tables = (conform(with_structs(block.table()), schema) for block in filled)
+    tables = (conform(with_structs(block.table()), schema) for block in non_empty)
     return pa.RecordBatchReader.from_batches(schema, (batch for table in tables for batch in table.to_batches()))
 
 
@@ -222,25 +222,25 @@ def pack_pieces(pieces: list[Piece]) -> tuple[list[PackedPiece], list[Any]]:
 
 def load_pieces(parts: list[PackedPiece], tables: Iterable[Table]) -> Iterator[Any]:
     """Yield the tables of pieces in a worker. `tables` are the values of the refs."""
-    rest = iter(tables)
-    for make, spans in parts:
-        yield from make(*[Span(*span).read(next(rest)) for span in spans])  # release 0.2.0 sends pairs
+    remaining = iter(tables)
+    for load, spans in parts:
+        yield from load(*[Span(*span).read(next(remaining)) for span in spans])  # release 0.2.0 sends pairs
 
 
 def split_blocks(blocks: Iterable[Block], sizes: Iterable[int]) -> Iterator[list[Block]]:
     """For each size, yield views of the next that many rows, or of fewer if the blocks run out."""
     source = iter(blocks)
-    rest = next(source, None)
+    current = next(source, None)
     for size in sizes:
-        found: list[Block] = []
-        while size > 0 and rest is not None:
-            if rest.rows <= size:
-                if rest.rows:
-                    found.append(rest)
-                size -= rest.rows
-                rest = next(source, None)
+        views: list[Block] = []
+        while size > 0 and current is not None:
+            if current.rows <= size:
+                if current.rows:
+                    views.append(current)
+                size -= current.rows
+                current = next(source, None)
             else:
-                found.append(rest.view(0, size))
-                rest = rest.view(size, rest.rows - size)
+                views.append(current.view(0, size))
+                current = current.view(size, current.rows - size)
                 size = 0
-        yield found
+        yield views

@@ -19,7 +19,7 @@ from zmesh.data._engine.steps import Step, UdfStep, is_callable_class
 from zmesh.data._engine.task_context import parse_on_error
 from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, where, with_columns
 
-Names = Sequence[str] | None  # of all columns; None or empty: only a run finds them
+Names = Sequence[str] | None  # all column names; None or empty if they are unknown until execution
 
 
 def udf_node(
@@ -41,7 +41,7 @@ def udf_node(
     if isinstance(fn, partial) and is_callable_class(fn.func):
         raise TypeError(f"{name} does not accept a partial of a class; pass the class and fn_constructor_args=")
     check_options(name, options, UDF_OPTIONS)
-    made = step(
+    udf_step = step(
         name=f"{name}({getattr(fn, '__name__', type(fn).__name__)})",
         function=fn,
         args=tuple(options.pop("fn_args", None) or ()),
@@ -51,7 +51,7 @@ def udf_node(
         skips=parse_on_error(options.pop("on_error", "raise")),
         **attributes,
     )
-    return Apply(node, made, parse_resources(fn, options))
+    return Apply(node, udf_step, parse_resources(fn, options))
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ class Materialized:
 
     @property
     def name(self) -> str:
-        """What `explain` shows of it."""
+        """The description in `explain`."""
         names = ", ".join(next((block.schema.names for block in self.blocks if len(block.schema)), ()))
         return f"{plural(sum(block.rows for block in self.blocks), 'row')}: {names}"
 
@@ -193,50 +193,50 @@ def parse_columns(given: str | Sequence[str], *, unique: bool = False) -> list[s
 
 
 def known_columns(node: Node) -> Names:
-    """Return the names of the columns if nothing has to run or be read for them."""
+    """Return the column names if they are known without running or reading anything."""
     if isinstance(node, Limit):
         return known_columns(node.input)
     if isinstance(node, Union):
-        each = [known_columns(one) for one in node.inputs]
-    elif isinstance(node, Materialized):  # without rows there may be columns that no function has made yet
-        each = [block.schema.names for block in node.blocks if block.rows]
+        name_lists = [known_columns(child) for child in node.inputs]
+    elif isinstance(node, Materialized):  # an empty block may lack columns that a function adds
+        name_lists = [block.schema.names for block in node.blocks if block.rows]
     else:
         return list(node.names) if node.names else None  # a source may fill in its own list later
-    return list(dict.fromkeys(name for names in each for name in names or ())) if all(each) else None
+    return list(dict.fromkeys(name for names in name_lists for name in names or ())) if all(name_lists) else None
 
 
 def is_uneven(node: Node) -> bool:
     """Return whether some blocks in a plan may have other columns or types than others."""
-    for one in walk(node):
-        if isinstance(one, Materialized):
-            if not all(block.schema.equals(one.blocks[0].schema) for block in one.blocks):
+    for operator in walk(node):
+        if isinstance(operator, Materialized):
+            if not all(block.schema.equals(operator.blocks[0].schema) for block in operator.blocks):
                 return True
-        elif isinstance(one, Apply):
-            if one.step.makes_columns:
+        elif isinstance(operator, Apply):
+            if operator.step.makes_columns:
                 return True
         elif (
-            isinstance(one, Union)
-            or (isinstance(one, Read) and one.is_uneven)
-            or (isinstance(one, Exchange) and len(one.inputs) > 1)
+            isinstance(operator, Union)
+            or (isinstance(operator, Read) and operator.is_uneven)
+            or (isinstance(operator, Exchange) and len(operator.inputs) > 1)
         ):
             return True
     return False
 
 
 def require_columns(node: Node, needed: Iterable[str]) -> Names:
-    """Return `known_columns`.
+    """Check that the needed columns exist, if that is known in advance, and return `known_columns`.
 
     Raises:
-        KeyError: they are known, and one that is needed is not among them.
+        KeyError: The columns are known, and a needed one is missing.
     """
-    there = known_columns(node)
-    if there:
-        check_names(there, needed)
-    return there
+    known = known_columns(node)
+    if known:
+        check_names(known, needed)
+    return known
 
 
 def checked_names(node: Node, given: str | Sequence[str]) -> list[str]:
-    """Return `parse_columns` what is given, `checked`."""
+    """Parse one or several column names, and check them with `require_columns`."""
     names = parse_columns(given)
     require_columns(node, names)
     return names
@@ -245,7 +245,7 @@ def checked_names(node: Node, given: str | Sequence[str]) -> list[str]:
 def filter_node(node: Node, condition: Expr) -> Apply:
     """Return the operator that keeps the rows for which an expression is true."""
     reads = referenced_columns(condition)
-    there = require_columns(node, reads)
+    known = require_columns(node, reads)
     divides = tuple(divided_columns(condition))
     function = partial(where, condition, step=_depth(node) if divides else None)
     step = Step(
@@ -257,13 +257,13 @@ def filter_node(node: Node, condition: Expr) -> Apply:
         extend=partial(polars_expressions.filter_rows, condition),
         computes=True,
     )
-    return Apply(node, step, names=there, operation=Filter(reads, condition))
+    return Apply(node, step, names=known, operation=Filter(reads, condition))
 
 
 def with_columns_node(node: Node, expressions: Mapping[str, Expr]) -> Apply:
     """Return the operator that adds or replaces columns: {name: expression}."""
     reads = referenced_columns(*expressions.values())
-    there = require_columns(node, reads)
+    known = require_columns(node, reads)
     divides = tuple(divided_columns(*expressions.values()))
     function = partial(with_columns, expressions, step=_depth(node) if divides else None)
     step = Step(
@@ -276,7 +276,7 @@ def with_columns_node(node: Node, expressions: Mapping[str, Expr]) -> Apply:
         extend=partial(polars_expressions.with_columns, expressions),
         computes=True,
     )
-    after = there and list(dict.fromkeys([*there, *expressions]))
+    after = known and list(dict.fromkeys([*known, *expressions]))
     return Apply(node, step, names=after, operation=Compute(reads, dict(expressions)))
 
 
@@ -311,7 +311,7 @@ def rename_node(node: Node, names: Mapping[str, str] | Sequence[str]) -> Apply:
 
 
 def top_rows_node(node: Node, order: Order, count: int) -> Apply:
-    """Return the operator that keeps those rows of each table that come first in an order."""
+    """Return the operator that keeps only the first `count` rows of each table in a sort order."""
     function, extend = partial(columns.top_rows, order, count), partial(order.first_rows_of_scan, count)
     step = Step(f"top({count})", function, takes_frames=True, extend=extend)
     return Apply(node, step, names=known_columns(node), operation=Operation(order.keys))
@@ -331,28 +331,31 @@ def union_node(*nodes: Node) -> Union:
     Known columns are put in the order of the first input, because some steps refer to columns by position.
     """
     inputs: list[Node] = list(nodes[0].inputs) if isinstance(nodes[0], Union) else [nodes[0]]
-    first = known_columns(inputs[0]) or ()
-    for one in (one for node in nodes[1:] for one in (node.inputs if isinstance(node, Union) else (node,))):
-        own = list(known_columns(one) or ())
-        names = [*(name for name in first if name in own), *(name for name in own if name not in first)]
-        inputs.append(one if names == own else select_node(one, names))
+    first_names = known_columns(inputs[0]) or ()
+    for child in (child for node in nodes[1:] for child in (node.inputs if isinstance(node, Union) else (node,))):
+        child_names = list(known_columns(child) or ())
+        names = [
+            *(name for name in first_names if name in child_names),
+            *(name for name in child_names if name not in first_names),
+        ]
+        inputs.append(child if names == child_names else select_node(child, names))
     return Union(tuple(inputs))
 
 
 def nodes_of(datasets: Iterable[Any]) -> list[Node]:
-    """Return the operators of datasets.
+    """Return the root operator of each dataset.
 
     Raises:
-        TypeError: one is no dataset.
+        TypeError: An item is not a dataset.
     """
-    for one in datasets:
-        if not isinstance(getattr(one, "_node", None), Node):
-            raise TypeError(f"expected datasets as separate arguments; got {one!r}")
-    return [one._node for one in datasets]
+    for dataset in datasets:
+        if not isinstance(getattr(dataset, "_node", None), Node):
+            raise TypeError(f"expected datasets as separate arguments; got {dataset!r}")
+    return [dataset._node for dataset in datasets]
 
 
 def known_row_count(node: Node) -> int | None:
-    """Return the number of rows if nothing has to run for it, else None."""
+    """Return the number of rows if it is known without execution, and otherwise None."""
     if isinstance(node, Read):
         return None if node.count is None else node.count()
     if isinstance(node, Materialized):
@@ -363,18 +366,18 @@ def known_row_count(node: Node) -> int | None:
         count = known_row_count(node.input)
         return None if count is None else min(count, node.rows)
     if isinstance(node, Union):
-        counts = [known_row_count(one) for one in node.inputs]
+        counts = [known_row_count(child) for child in node.inputs]
         return None if None in counts else sum(count for count in counts if count is not None)
     return None
 
 
 def without_unions(node: Node) -> Iterator[Node]:
-    """Yield plans that give the same rows together. Each takes them from one source, so its first block shows them."""
+    """Split a plan at its unions into plans with the same rows, so that each one's first block shows its schema."""
     if isinstance(node, Union):
-        for one in node.inputs:
-            yield from without_unions(one)
+        for child in node.inputs:
+            yield from without_unions(child)
     elif isinstance(node, Apply | Limit):
-        yield from (replace(node, input=one) for one in without_unions(node.input))
+        yield from (replace(node, input=branch) for branch in without_unions(node.input))
     else:
         yield node
 
@@ -390,17 +393,19 @@ def walk(node: Node) -> Iterator[Node]:
 
 def task_cpus(node: Node) -> float:
     """Return the largest number of CPUs that a task of the plan requests; at least 1."""
-    in_tasks = [one.resources for one in walk(node) if isinstance(one, Apply) and one.resources.pool is None]
-    return float(max([1, *(dict(one.options).get("num_cpus", 0) for one in in_tasks)]))
+    task_resources = [
+        operator.resources for operator in walk(node) if isinstance(operator, Apply) and operator.resources.pool is None
+    ]
+    return float(max([1, *(dict(resources.options).get("num_cpus", 0) for resources in task_resources)]))
 
 
 def inputs_of(node: Node) -> Sequence[Node]:
-    """Return the operators whose rows an operator takes."""
+    """Return the inputs of an operator."""
     return [node.input] if isinstance(node, Apply | Limit) else getattr(node, "inputs", ())
 
 
 def with_inputs(node: Node, inputs: Sequence[Node]) -> Node:
-    """Return an operator with other inputs."""
+    """Return a copy of an operator with its inputs replaced."""
     if isinstance(node, Apply | Limit):
         return replace(node, input=inputs[0])
     return node if isinstance(node, Read | Materialized) else replace(node, inputs=tuple(inputs))
@@ -410,7 +415,7 @@ def input_files(node: Node) -> list[str]:
     """Return the paths of all files that are read."""
     if isinstance(node, Read):
         return [] if node.files is None else node.files()
-    return [path for one in inputs_of(node) for path in input_files(one)]
+    return [path for child in inputs_of(node) for path in input_files(child)]
 
 
 def explain_lines(node: Node, depth: int = 0) -> list[str]:
@@ -419,8 +424,12 @@ def explain_lines(node: Node, depth: int = 0) -> list[str]:
     if isinstance(node, Apply):
         text = node.step.name
         if node.resources.pool:
-            least, most = node.resources.pool
-            text += f" in {least} actors" if least == most else f" in {least} to {most or 'all CPUs'} actors"
+            min_size, max_size = node.resources.pool
+            text += (
+                f" in {min_size} actors"
+                if min_size == max_size
+                else f" in {min_size} to {max_size or 'all CPUs'} actors"
+            )
         if node.resources.limit:
             text += f" in up to {plural(node.resources.limit, 'task')}"
         text += "".join(f", {name}={value}" for name, value in node.resources.options)
@@ -434,5 +443,5 @@ def explain_lines(node: Node, depth: int = 0) -> list[str]:
         text += "".join(f"\n{'  ' * (depth + 2)}{line}" for line in node.inference.describe())
     return [
         "  " * depth + ("+- " if depth else "") + text,
-        *(row for one in inputs for row in explain_lines(one, depth + 1)),
+        *(row for child in inputs for row in explain_lines(child, depth + 1)),
     ]

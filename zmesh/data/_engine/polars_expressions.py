@@ -1,6 +1,6 @@
 """Translates expressions into polars where it is certain to agree with Arrow, which defines their meaning.
 
-The type of a result is the one that Arrow gives it for no rows. A translation either computes the same values or
+The type of a result is found by applying Arrow to an empty input. A translation computes the same values or
 fails, as when a number is too large for it. It never wraps around or rounds, as the arithmetic of polars would.
 """
 
@@ -25,7 +25,7 @@ from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.data.expressions import Expr, _add, _choose, _column, _fold, _identity, _on_values
 from zmesh.exceptions import SchemaError
 
-TERMS_MAX = 200  # polars recurses
+TERMS_MAX = 200  # the maximum size of a translated expression, because polars processes it recursively
 _COMPARISONS = {
     "less": operator.lt,
     "less_equal": operator.le,
@@ -96,14 +96,16 @@ def filter_rows(condition: Expr, query: Query) -> Any:
     parts = predicates.conjuncts(condition)
     _require(len(parts) <= TERMS_MAX)
     translated = [translate(part, query.schema, pa.bool_()) for part in parts]
-    remaining = [one for one in translated if not any(map(one.meta.eq, query.conditions))]
+    remaining = [term for term in translated if not any(map(term.meta.eq, query.conditions))]
     return query.lazy.filter(*remaining) if remaining else query.lazy
 
 
 def with_columns(expressions: Mapping[str, Expr], query: Query) -> Any:
     """Add or replace columns of a query."""
     _require(all(map(is_plain_name, expressions)))
-    return query.lazy.with_columns([translate(one, query.schema).alias(name) for name, one in expressions.items()])
+    return query.lazy.with_columns(
+        [translate(expression, query.schema).alias(name) for name, expression in expressions.items()]
+    )
 
 
 def _require(condition: object, reason: str = "it has no exact translation") -> None:
@@ -140,7 +142,7 @@ def _translate(node: Expr, parts: list[Any], schema: pa.Schema) -> Any:
     if function is arithmetic.fill_null and not isinstance(others[0], _Term):
         return _Term(value.fill_null(_as(others[0], kind)), kind)
     if function is arithmetic.is_in and not (pa.types.is_decimal(kind) or pa.types.is_floating(kind) or _is_time(kind)):
-        values = pl.Series([_literal(one, kind) for one in others[0]], dtype=_dtype(kind))
+        values = pl.Series([_literal(item, kind) for item in others[0]], dtype=_dtype(kind))
         return _Term(value.is_in(values.implode(), nulls_equal=True), pa.bool_())
     if inner is _on_values and not function.keywords:
         return _call_method(function.args[0], first, others)
@@ -156,7 +158,7 @@ def _is_exact(kind: pa.DataType) -> bool:
 
 
 def _is_time(kind: pa.DataType) -> bool:
-    """Return whether a type is that of timestamps in which no rules of a time zone apply."""
+    """Return whether a type is a naive or UTC timestamp, to which no time zone rules apply."""
     return bool(pa.types.is_timestamp(kind) and kind.tz in (None, "UTC") and is_native(kind))
 
 
@@ -220,7 +222,7 @@ def _call_method(function: Callable[..., Any], term: _Term, arguments: Sequence[
         text = term.expression.str
         return _Term((text.len_chars() if function is pc.utf8_length else text.len_bytes()).cast(pl.Int32), pa.int32())
     if term.kind == pa.string() and function is pc.replace_substring_regex and len(arguments) == 2:
-        return _replace_prefix(term, *(_literal(one, pa.string()) for one in arguments))
+        return _replace_prefix(term, *(_literal(argument, pa.string()) for argument in arguments))
     _require(term.kind == pa.string() and len(arguments) == 1)
     text, pattern = term.expression.str, _literal(arguments[0], pa.string())
     if function in (pc.starts_with, pc.ends_with):
@@ -238,18 +240,18 @@ def _replace_prefix(term: _Term, pattern: str, replacement: str) -> _Term:
     return _Term(term.expression.str.replace(pattern, re.sub(r"\\(\d)", r"${\1}", replacement)), term.kind)
 
 
-def _compare(compare: Callable[[Any, Any], Any], one: _Term, two: Any) -> Any:
-    if isinstance(two, _Term) and two.kind != one.kind:
-        _require(_is_exact(one.kind) and _is_exact(two.kind))
-        scale = max(scale_of(one.kind), scale_of(two.kind))
-        return compare(_unscaled(one, scale)[0], _unscaled(two, scale)[0])
-    if one.kind == pa.float32() and type(two) is float:
-        two = arithmetic.nearest_float32(two)
-    left, right = one.expression, _as(two, one.kind)
+def _compare(compare: Callable[[Any, Any], Any], term: _Term, other: Any) -> Any:
+    if isinstance(other, _Term) and other.kind != term.kind:
+        _require(_is_exact(term.kind) and _is_exact(other.kind))
+        scale = max(scale_of(term.kind), scale_of(other.kind))
+        return compare(_unscaled(term, scale)[0], _unscaled(other, scale)[0])
+    if term.kind == pa.float32() and type(other) is float:
+        other = arithmetic.nearest_float32(other)
+    left, right = term.expression, _as(other, term.kind)
     result = compare(left, right)
-    if not pa.types.is_floating(one.kind):
+    if not pa.types.is_floating(term.kind):
         return result
-    if not isinstance(two, _Term) and two == two:  # polars orders NaN after all numbers
+    if not isinstance(other, _Term) and other == other:  # polars orders NaN after all numbers
         return result & left.is_not_nan() if compare in (operator.gt, operator.ge) else result
     has_nan = (left.is_nan() | right.is_nan()) & result.is_not_null()
     return pl.when(has_nan).then(compare is operator.ne).otherwise(result)

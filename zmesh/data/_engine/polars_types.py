@@ -30,7 +30,7 @@ def is_native(kind: pa.DataType) -> bool:
 
 
 def _nearest_type(kind: pa.DataType) -> pa.DataType:
-    """Return the type of polars that holds the values of another."""
+    """Return the closest type that polars supports and that can represent all values of `kind`."""
     if isinstance(kind, pa.BaseExtensionType):
         return _nearest_type(kind.storage_type)
     if pa.types.is_dictionary(kind):
@@ -50,11 +50,11 @@ def _nearest_type(kind: pa.DataType) -> pa.DataType:
     if pa.types.is_list(kind) or pa.types.is_large_list(kind):
         return pa.large_list(_nearest_type(kind.value_type))
     pairs = ((pa.float16(), pa.float32()), (pa.date64(), pa.date32()), (pa.duration("s"), pa.duration("ms")))
-    return next((nearest for own, nearest in pairs if own == kind), kind)
+    return next((nearest for original, nearest in pairs if original == kind), kind)
 
 
 def encode(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Return a column in a type of polars. Ordered categories become their ranks, and other ones their values."""
+    """Convert a column to a type that polars supports. Ordered categories become ranks; others are decoded."""
     if is_native(column.type):
         return column
     column = categories.unify(column)

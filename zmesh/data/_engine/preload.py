@@ -7,10 +7,10 @@ polars are disabled here.
 import os
 
 os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
-# Else Arrow's allocator keeps what was freed for a second: two more blocks in each worker.
+# By default, Arrow's allocator retains freed memory for a second, which costs two more blocks in each worker.
 os.environ.setdefault("MIMALLOC_PURGE_DELAY", "0")
-# Large pages: half of the time of a sort went into mapping small ones. An arena for each CPU that a task has booked,
-# not for each thread of polars: what one has freed serves the others, and a join takes a tenth less memory and time.
+# Use huge pages, because mapping small ones takes half the time of a sort. Use one arena per reserved CPU rather than
+# per polars thread, so that threads reuse each other's freed memory. That saves a join 10% of its memory and time.
 os.environ.setdefault(
     "_RJEM_MALLOC_CONF",
     f"background_thread:false,thp:always,muzzy_decay_ms:0,narenas:{os.environ.get('OMP_NUM_THREADS') or 1}",

@@ -35,8 +35,8 @@ def output_columns(node: Node) -> Names:
     if isinstance(node, JoinNode):
         return [output.name for output in _join_outputs(node)] or None
     if isinstance(node, Union):
-        each = [output_columns(one) for one in node.inputs]
-        return _unique(*(names or () for names in each)) if all(each) else None
+        name_lists = [output_columns(child) for child in node.inputs]
+        return _unique(*(names or () for names in name_lists)) if all(name_lists) else None
     if isinstance(node, Limit) or (isinstance(node, Exchange) and node.order is not None):
         return output_columns(plan.inputs_of(node)[0])
     if not isinstance(node, Apply) or node.operation is None or isinstance(node.operation, Select | Reduce):
@@ -69,7 +69,7 @@ def _unique(*lists: Sequence[str]) -> list[str]:
 
 
 def _push_filters(node: Node, conditions: list[Expr]) -> Node:
-    """Return a plan for the rows of `node` that satisfy all conditions. None of these can fail on any value."""
+    """Return a plan for the rows of `node` that satisfy all conditions. The conditions must be infallible."""
     if isinstance(node, Read):
         return _filtered(_pruned(node, conditions), conditions)
     if isinstance(node, JoinNode):
@@ -83,12 +83,14 @@ def _push_filters(node: Node, conditions: list[Expr]) -> Node:
         movable = [part for part in parts if predicates.is_total(part)]
         others = [part for part in parts if not predicates.is_total(part)]
         return _filtered(_push_filters(node.input, [*movable, *conditions]), others)
-    moved, kept = _divide(conditions, _passed_columns(node, referenced_columns(*conditions)) if conditions else {})
-    return _filtered(plan.with_inputs(node, [_push_filters(one, moved) for one in plan.inputs_of(node)]), kept)
+    moved, kept = _split_conditions(
+        conditions, _passed_columns(node, referenced_columns(*conditions)) if conditions else {}
+    )
+    return _filtered(plan.with_inputs(node, [_push_filters(child, moved) for child in plan.inputs_of(node)]), kept)
 
 
 def _passed_columns(node: Node, names: Sequence[str]) -> dict[str, str]:
-    """Return {name: its name in the input} for those of some columns by which the input may be filtered instead."""
+    """Return {name: its name in the input} for the columns whose filters can be pushed below an operator."""
     operation = node.operation if isinstance(node, Apply) else None
     if isinstance(operation, Rename):
         sources = {new: old for old, new in operation.names.items()}
@@ -98,8 +100,8 @@ def _passed_columns(node: Node, names: Sequence[str]) -> dict[str, str]:
     elif isinstance(operation, Select | Drop):
         names = [name for name in names if (name in operation.reads) == isinstance(operation, Select)]
     elif isinstance(node, Union):
-        each = [output_columns(one) or () for one in node.inputs]
-        names = [name for name in names if all(name in own for own in each)]
+        name_lists = [output_columns(child) or () for child in node.inputs]
+        names = [name for name in names if all(name in child_names for child_names in name_lists)]
     elif not (
         isinstance(operation, Inspect)
         or (isinstance(node, Exchange) and node.order is not None and not plan.is_uneven(node))
@@ -108,7 +110,7 @@ def _passed_columns(node: Node, names: Sequence[str]) -> dict[str, str]:
     return {name: name for name in names}
 
 
-def _divide(conditions: Sequence[Expr], sources: Mapping[str, str]) -> tuple[list[Expr], list[Expr]]:
+def _split_conditions(conditions: Sequence[Expr], sources: Mapping[str, str]) -> tuple[list[Expr], list[Expr]]:
     """Return the conditions that read only these columns, in terms of their sources, and the other conditions."""
     moved, kept = [], []
     for condition in conditions:
@@ -126,12 +128,14 @@ def _filter_join(node: JoinNode, conditions: list[Expr]) -> Node:
     for side, source in enumerate(node.inputs):
         moved: list[Expr] = []
         if side in _FILTERABLE_SIDES[node.join.how.partition("_")[0]] and not plan.is_uneven(source):
-            own = {
-                one.name: one.source for one in outputs if one.side == side and one.source not in node.join.keys[side]
+            side_columns = {
+                output.name: output.source
+                for output in outputs
+                if output.side == side and output.source not in node.join.keys[side]
             }
-            moved, conditions = _divide(conditions, own)
-            implied = [predicates.implied_condition(condition, own) for condition in conditions]
-            moved += _divide([condition for condition in implied if condition is not None], own)[0]
+            moved, conditions = _split_conditions(conditions, side_columns)
+            implied = [predicates.implied_condition(condition, side_columns) for condition in conditions]
+            moved += _split_conditions([condition for condition in implied if condition is not None], side_columns)[0]
         inputs.append(_push_filters(source, moved))
     return _filtered(plan.with_inputs(node, inputs), conditions)
 
@@ -168,14 +172,14 @@ def _prune_columns(node: Node, needed: Sequence[str] | None) -> Node:
         return replace(node, input=_prune_columns(node.input, needed))
     is_sort = isinstance(node, Exchange) and node.order is not None
     known = output_columns(node) if needed is not None and (is_sort or isinstance(node, JoinNode | Union)) else None
-    if needed is None or not known or not {*needed} <= {*known}:  # an error must list all columns
-        return plan.with_inputs(node, [_prune_columns(one, None) for one in plan.inputs_of(node)])
+    if needed is None or not known or not {*needed} <= {*known}:  # the error will list all columns
+        return plan.with_inputs(node, [_prune_columns(child, None) for child in plan.inputs_of(node)])
     if isinstance(node, JoinNode):
         layout, keys = _join_outputs(node), node.join.keys
-        outputs = [one for one in layout if one.name in needed]
-        outputs = outputs or [max(layout, key=lambda one: one.source in keys[one.side])]  # rows need a column
+        outputs = [output for output in layout if output.name in needed]
+        outputs = outputs or [max(layout, key=lambda output: output.source in keys[output.side])]  # keep the row count
         inputs = [
-            _only(source, [*keys[side], *(one.source for one in outputs if one.side == side)])
+            _select_needed(source, [*keys[side], *(output.source for output in outputs if output.side == side)])
             for side, source in enumerate(node.inputs)
         ]
         return replace(node, inputs=tuple(inputs), join=replace(node.join, outputs=outputs))
@@ -183,11 +187,11 @@ def _prune_columns(node: Node, needed: Sequence[str] | None) -> Node:
         needed = [*needed, *node.order.keys]
         if not {*needed} <= {*known}:
             return node
-    return plan.with_inputs(node, [_only(one, needed) for one in plan.inputs_of(node)])
+    return plan.with_inputs(node, [_select_needed(child, needed) for child in plan.inputs_of(node)])
 
 
-def _only(node: Node, needed: Sequence[str]) -> Node:
-    """Return a plan with those of its columns that are needed, or one, so that no others are stored."""
+def _select_needed(node: Node, needed: Sequence[str]) -> Node:
+    """Return a plan with only the needed columns, so that no others are stored. At least one is kept."""
     known = output_columns(node) or ()
     names = [name for name in known if name in needed] or known[:1]
     pruned = _prune_columns(node, names)
@@ -203,7 +207,7 @@ def _prune_step(node: Apply, needed: Sequence[str] | None) -> Node:
             names = [name for name in after if needed is None or name in needed] or after[:1]
             if isinstance(operation, Rename) and needed is not None:
                 sources = {old: new for old, new in zip(before, after, strict=True) if new in names}
-                return plan.rename_node(_only(node.input, list(sources)), sources)
+                return plan.rename_node(_select_needed(node.input, list(sources)), sources)
             if isinstance(operation, Select) or (isinstance(operation, Drop) and not plan.is_uneven(node)):
                 return plan.select_node(_prune_columns(node.input, names), names)
     if isinstance(operation, Select | Reduce):
@@ -237,4 +241,4 @@ def _decode_categories(node: Node, may_decode: bool) -> Node:
         may_decode = (
             may_decode and operation is not None and not node.step.is_udf and not predicates.has_udf(*expressions)
         )
-    return plan.with_inputs(node, [_decode_categories(one, may_decode) for one in plan.inputs_of(node)])
+    return plan.with_inputs(node, [_decode_categories(child, may_decode) for child in plan.inputs_of(node)])

@@ -17,11 +17,11 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.task_context import record_fallback
 
-STEPS_MAX = 32  # of one query, because polars recurses
+STEPS_MAX = 32  # the maximum number of steps in a query, because polars processes it recursively
 
 
 class UnsupportedError(Exception):
-    """polars might give another result than the documented one. It has a reason if the step then needs Arrow."""
+    """polars might not give the documented result. The message, if any, is shown in `Dataset.stats`."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -31,7 +31,7 @@ class Query:
     Attributes:
         lazy: The `polars.LazyFrame`. Its rows have the same order in every run.
         fallback: Computes the rows step by step.
-        rows: A number that the rows do not exceed. It counts as its length when a task resumes after it.
+        rows: An upper bound on the number of rows. It serves as the length when a task skips the query to resume.
         bytes: The approximate size of the result if no row is dropped.
         steps: The number of steps that were added to it.
         conditions: Expressions that the scan has applied already.
@@ -57,12 +57,12 @@ class Query:
     def concat(cls, queries: Sequence["Query"]) -> "Query":
         """Return one query for several with the same schema."""
         return cls(
-            pl.concat([one.lazy for one in queries]),
-            lambda: (table for one in queries for table in one.fallback()),
-            sum(one.rows for one in queries),
-            sum(one.bytes for one in queries),
-            max(one.steps for one in queries) + 1,
-            is_scan=all(one.is_scan for one in queries),
+            pl.concat([query.lazy for query in queries]),
+            lambda: (table for query in queries for table in query.fallback()),
+            sum(query.rows for query in queries),
+            sum(query.bytes for query in queries),
+            max(query.steps for query in queries) + 1,
+            is_scan=all(query.is_scan for query in queries),
         )
 
     def __len__(self) -> int:
@@ -103,7 +103,7 @@ class Query:
         """Return the output of a further step: a longer query if possible, and otherwise tables.
 
         Args:
-            name: That of the step.
+            name: The name of the step.
             extend: Returns the longer lazy frame, or the result of a reduction. It may raise UnsupportedError.
             apply: Applies the step to tables.
         """
@@ -134,6 +134,6 @@ def _failure(error: BaseException) -> str:
 
 
 def computed(tables: Iterable[Any]) -> Iterator[Any]:
-    """Yield the tables, with the rows of each query in its place."""
+    """Yield the tables, running each query among them."""
     for table in tables:
         yield from table.run() if isinstance(table, Query) else (table,)

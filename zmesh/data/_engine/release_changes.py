@@ -17,7 +17,7 @@ _logged: set[str] = set()
 
 
 def warn(message: str) -> None:
-    """Have the program log a message, unless it already has. It may be called in a task of a dataset."""
+    """Have the driver log a message once. This may also be called in a dataset's task."""
     if task_context.is_collecting():
         task_context.warn(TOPIC, message)
     else:
@@ -25,7 +25,7 @@ def warn(message: str) -> None:
 
 
 def log(message: str) -> None:
-    """Log a message in this process, unless it already has."""
+    """Log a message in this process, unless it has been logged before."""
     if message not in _logged:
         _logged.add(message)
         _log.warning("%s", message)

@@ -16,13 +16,13 @@ from zmesh.data._types import (
 )
 from zmesh.util.metrics import Gauge
 
-REFRESH_INTERVAL_S = 1.0  # of the status line and the dashboard; a shorter run is not shown
-OPERATOR_TAG_MAX = 100  # characters; the name of a filter includes its expression
-OPERATORS_MAX = 100  # operators of a program on the dashboard, as a process has room for 1,000 numbers
+REFRESH_INTERVAL_S = 1.0  # seconds between updates of the status line and dashboard; shorter runs are not shown
+OPERATOR_TAG_MAX = 100  # the maximum length of the tag, because a filter's name includes its expression
+OPERATORS_MAX = 100  # the most operators that a driver publishes, because a process is limited to 1,000 series
 
 _log = logging.getLogger("zmesh.data")
 _tasks = Gauge("zmesh_data_tasks", "Tasks of an operator of datasets.", tag_keys=("operator", "state"))
-_published_operators: dict[str, None] = {}  # {operator: None}
+_published_operators: dict[str, None] = {}  # an ordered set
 
 
 class SourceWarnings:
@@ -32,7 +32,7 @@ class SourceWarnings:
         self._logged: dict[str, set[str]] = {}  # {topic: messages}
 
     def log(self, topic: str, message: str) -> None:
-        """Log a warning, unless it was logged before or its topic has had enough."""
+        """Log a warning, unless it was logged before or its topic has reached WARNINGS_MAX."""
         logged = self._logged.setdefault(topic, set())
         if message not in logged and len(logged) < WARNINGS_MAX:
             logged.add(message)
@@ -40,10 +40,10 @@ class SourceWarnings:
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Log what readers warn of in this thread."""
-        with collect_diagnostics() as notes:
+        """Collect the warnings of file readers in this thread, and log them on exit."""
+        with collect_diagnostics() as diagnostics:
             yield
-        for topic, message in notes.warnings:
+        for topic, message in diagnostics.warnings:
             self.log(topic, message)
 
 
@@ -89,14 +89,14 @@ class OperatorStats:
         return f"\n* largest partition: {which}, with {rows:,} of {sum(self.parts):,} rows"
 
     def __str__(self) -> str:
-        now = (
+        state = (
             f"{self.running} running"
             if self.running
             else f"waiting for {self.blocked_on}"
             if self.blocked_on
             else "done"
         )
-        return f"{self.name}: {self.tasks} blocks, {now}"
+        return f"{self.name}: {self.tasks} blocks, {state}"
 
 
 @dataclass(slots=True)
@@ -116,7 +116,7 @@ class RunStats:
     ended: float | None = None
     show_progress: bool = False
     skipped: dict[Any, SkippedRecord] = field(default_factory=dict)
-    _last: float = field(default_factory=time.monotonic)  # when it was shown, or began
+    _last: float = field(default_factory=time.monotonic)  # when the display was last refreshed
     _status: StatusLine | None = None
 
     def add(self, names: list[str]) -> list[OperatorStats]:
@@ -133,13 +133,13 @@ class RunStats:
         self._last = now
         self._publish_metrics()
         if self.show_progress:
-            parts = [str(one) for one in self.operators if one.running or one.blocked_on]
+            parts = [str(stats) for stats in self.operators if stats.running or stats.blocked_on]
             line = " | ".join([*filter(None, [self.name]), f"{now - self.began:.0f} s", *parts])
             self._status = self._status or StatusLine(in_place=True)
             self._status.show(line)
 
     def hide(self) -> None:
-        """Remove the line, as the caller may print."""
+        """Clear the status line, because the caller may print."""
         if self._status is not None:
             self._status.hide()
 
@@ -147,8 +147,8 @@ class RunStats:
         """Record the end of the execution, and warn if anything was skipped."""
         self.ended = time.monotonic()
         self.hide()
-        for one in self.operators:
-            one.running = one.waiting = 0
+        for stats in self.operators:
+            stats.running = stats.waiting = 0
         if self.ended - self.began > REFRESH_INTERVAL_S:
             self._publish_metrics()
         if self.skipped:
@@ -162,24 +162,24 @@ class RunStats:
             )
 
     def _publish_metrics(self) -> None:
-        for one in self.operators:
-            operator = f"{self.name}: {one.name}" if self.name else one.name
+        for stats in self.operators:
+            operator = f"{self.name}: {stats.name}" if self.name else stats.name
             operator = operator[:OPERATOR_TAG_MAX]
             if operator in _published_operators or len(_published_operators) < OPERATORS_MAX:
                 _published_operators[operator] = None
-                for state, count in (("done", one.tasks), ("running", one.running), ("waiting", one.waiting)):
+                for state, count in (("done", stats.tasks), ("running", stats.running), ("waiting", stats.waiting)):
                     _tasks.set(count, {"operator": operator, "state": state})
 
     def text(self) -> str:
         """Return a paragraph for each chain."""
         paragraphs = [
-            f"Operator {number} {one.name}: {plural(one.tasks, 'task')}, {plural(one.rows, 'row')}, "
-            f"{one.bytes / 1e6:,.1f} MB\n"
-            f"* task time: {one.seconds:.3f} s total, {one.seconds / max(one.tasks, 1):.3f} s mean, "
-            f"{one.longest:.3f} s max{one.largest()}"
-            + "".join(f"\n* not in polars: {step}, because {reason}" for step, reason in one.fallbacks.items())
-            for number, one in enumerate(self.operators)
-            if one.tasks
+            f"Operator {number} {stats.name}: {plural(stats.tasks, 'task')}, {plural(stats.rows, 'row')}, "
+            f"{stats.bytes / 1e6:,.1f} MB\n"
+            f"* task time: {stats.seconds:.3f} s total, {stats.seconds / max(stats.tasks, 1):.3f} s mean, "
+            f"{stats.longest:.3f} s max{stats.largest()}"
+            + "".join(f"\n* not in polars: {step}, because {reason}" for step, reason in stats.fallbacks.items())
+            for number, stats in enumerate(self.operators)
+            if stats.tasks
         ]
         seconds = (self.ended or time.monotonic()) - self.began
         return "\n\n".join([*paragraphs, f"Dataset{self.name and f' {self.name}'}: {seconds:.3f} s"])

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-INITIAL_ESTIMATE_BYTES = 64 << 20  # what a task is taken to make before one of its stage has ended
+INITIAL_ESTIMATE_BYTES = 64 << 20  # the assumed output size of a task until one in its stage has finished
 
 
 class Sized(Protocol):
@@ -17,11 +17,11 @@ class Sized(Protocol):
 
     @property
     def rows(self) -> int | None:
-        """Its rows, None if that is not known yet."""
+        """The number of rows, or None if it is not known yet."""
 
     @property
     def bytes(self) -> int:
-        """The room it takes in the store."""
+        """The size in the object store."""
 
 
 @dataclass(slots=True, eq=False)
@@ -56,18 +56,26 @@ class Stage:
     Attributes:
         slots: The maximum number of concurrent tasks. It rises as an actor pool grows.
         min_rows: Smaller inputs are combined until they have this many rows.
+        waiting: The queued inputs.
+        continuations: Assignments that resume a piece whose previous task stopped at a full block.
+        running: The number of running tasks.
+        outputs: A slot for each started input whose output has not been fully forwarded, in input order.
+        largest: The size in bytes of the largest output of one task so far.
+        count: The number of inputs that have been started.
+        rows: The total rows of those inputs, or None if it is unknown.
+        input_ended: No further input will arrive.
     """
 
     slots: int
     min_rows: int = 0
     waiting: deque[Any] = field(default_factory=deque)
-    continuations: list[Assignment] = field(default_factory=list)  # pieces that were too much for one task
+    continuations: list[Assignment] = field(default_factory=list)
     running: int = 0
     outputs: deque[OutputSlot] = field(default_factory=deque)
-    largest: int = 0  # bytes that one of its tasks has made at most
-    count: int = 0  # inputs that were started
-    rows: int | None = 0  # of those; None if that is not known
-    input_ended: bool = False  # no further input comes
+    largest: int = 0
+    count: int = 0
+    rows: int | None = 0
+    input_ended: bool = False
 
 
 class Scheduler:
@@ -85,17 +93,17 @@ class Scheduler:
     ) -> None:
         self.stages = stages
         self.budget_bytes, self._keeps_order, self._window = budget_bytes, keeps_order, window
-        self._buffered_bytes = 0  # bytes of blocks that were made and not taken yet, also of those that a task works on
+        self._buffered_bytes = 0  # blocks that are produced but not consumed, including the inputs of running tasks
         self._out: deque[Any] = deque()
 
     @property
     def running(self) -> int:
-        """Tasks that were started and are not done."""
+        """The number of running tasks in all stages."""
         return sum(stage.running for stage in self.stages)
 
     @property
     def is_finished(self) -> bool:
-        """Whether all was made and taken."""
+        """Whether all blocks have been produced and taken."""
         return not self._out and all(
             stage.input_ended and not (stage.waiting or stage.outputs) for stage in self.stages
         )
@@ -126,37 +134,37 @@ class Scheduler:
             if not (stage.continuations or self._is_ready(stage)):
                 continue
             if stage.running >= self._slots(index):
-                is_stuck = False  # it goes on when its first actor has started
+                is_stuck = False  # the stage resumes once its first actor has started
                 continue
             has_room = self._buffered_bytes + expected + (stage.largest or INITIAL_ESTIMATE_BYTES) <= self.budget_bytes
             if is_stuck or (has_room and not self._is_ahead(index)):
                 stage.running += 1
-                return self._next(index)
+                return self._next_assignment(index)
         return None
 
-    def done(self, start: Assignment, blocks: Sequence[Sized], rest: int | None) -> None:
+    def done(self, assignment: Assignment, blocks: Sequence[Sized], rest: int | None) -> None:
         """Record the output of a task.
 
         Args:
             rest: The row from which another task must resume, or None if the items are finished.
         """
-        stage = self.stages[start.stage]
+        stage = self.stages[assignment.stage]
         stage.running -= 1
         size = sum(block.bytes for block in blocks)
         stage.largest = max(stage.largest, size)
-        start.slot.blocks.extend(blocks)
+        assignment.slot.blocks.extend(blocks)
         self._buffered_bytes += size
         if rest is None:
-            start.slot.is_done = True
-            self._buffered_bytes -= sum(item.bytes for item in start.items) if start.stage else 0
+            assignment.slot.is_done = True
+            self._buffered_bytes -= sum(item.bytes for item in assignment.items) if assignment.stage else 0
             if self._window is not None:
                 self._window *= 2
         else:
-            stage.continuations.append(replace(start, part=start.part + 1, row=rest))
+            stage.continuations.append(replace(assignment, part=assignment.part + 1, row=rest))
         self._forward_blocks()
 
     def take(self) -> Any:
-        """Return the next block of the run, None if it is not there yet."""
+        """Return the next output block, or None if it is not ready."""
         if not self._out:
             return None
         block = self._out.popleft()
@@ -164,7 +172,7 @@ class Scheduler:
         return block
 
     def blocked_on(self, index: int) -> str:
-        """Return what a stage of which no task runs waits for; "" if it is done."""
+        """Return what a stage without running tasks is waiting for, or "" if it has finished."""
         stage = self.stages[index]
         if not (stage.continuations or self._is_ready(stage)):
             return "" if stage.input_ended and not stage.waiting else "input"
@@ -176,17 +184,17 @@ class Scheduler:
         """Return whether further output of a stage would only fill the store, because enough is queued or running."""
         stage = self.stages[index]
         if index == len(self.stages) - 1:
-            return len(self._out) > stage.slots  # one is taken next
+            return len(self._out) > stage.slots  # allow for the block that is about to be taken
         following = self.stages[index + 1]
-        coming = len(following.waiting) + stage.running
-        return coming >= max(stage.slots, following.slots) and self._is_ready(following)
+        incoming = len(following.waiting) + stage.running
+        return incoming >= max(stage.slots, following.slots) and self._is_ready(following)
 
     def _slots(self, index: int) -> int:
         slots = self.stages[index].slots
         return slots if index or self._window is None else min(slots, self._window)
 
     def _is_ready(self, stage: Stage) -> bool:
-        """Return whether enough waits for a task."""
+        """Return whether a stage has enough queued input to start a task."""
         if not stage.waiting or stage.input_ended or not stage.min_rows:
             return bool(stage.waiting)
         rows = 0
@@ -198,12 +206,12 @@ class Scheduler:
                 return True
         return False
 
-    def _next(self, index: int) -> Assignment:
+    def _next_assignment(self, index: int) -> Assignment:
         stage = self.stages[index]
-        if stage.continuations:  # the first in the order, as all that was made of later ones waits for it
-            start = min(stage.continuations, key=lambda one: one.number)
-            stage.continuations.remove(start)
-            return start
+        if stage.continuations:  # earliest first, because the output of later pieces is waiting for it
+            assignment = min(stage.continuations, key=lambda continuation: continuation.number)
+            stage.continuations.remove(assignment)
+            return assignment
         items = [stage.waiting.popleft()]
         rows = items[0].rows
         while stage.waiting and rows is not None and rows < stage.min_rows and stage.waiting[0].rows is not None:
@@ -217,7 +225,7 @@ class Scheduler:
         return Assignment(index, items, slot, stage.count - 1, first=first)
 
     def _forward_blocks(self) -> None:
-        """Move blocks whose turn it is to the next stage, or to where the caller takes them."""
+        """Forward the blocks that are next in order to the following stage, or to the output queue."""
         for index, stage in enumerate(self.stages):
             is_last = index == len(self.stages) - 1
             following = self._out if is_last else self.stages[index + 1].waiting

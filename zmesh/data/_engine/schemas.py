@@ -17,6 +17,7 @@ from zmesh.data._engine.blocks import (
     RaggedTensor,
     arrow_type,
     from_vectors,
+    is_any_list,
     is_tensor_or_object,
     single_chunk,
     table_without_columns,
@@ -38,22 +39,22 @@ def concat_tables(tables: Sequence[Table], origins: Sequence[str] | None = None)
     """
     if not any(table.num_columns for table in tables):
         return table_without_columns(sum(map(len, tables)))
-    known = [table for table in tables if table.shape != (0, 0)]
-    if len(known) == 1:
-        return known[0]
+    kept = [table for table in tables if table.shape != (0, 0)]
+    if len(kept) == 1:
+        return kept[0]
     try:
-        schema = unify_blocks([table.schema for table in known])
-    except SchemaError:  # the types of a table without rows may be anything: numpy takes an empty list for floats
-        known = [table for table in known if len(table)] or known[:1]
-        named = origins and [origin for origin, table in zip(origins, tables, strict=True) if len(table)]
-        schema = unify_blocks([table.schema for table in known], named)
+        schema = unify_blocks([table.schema for table in kept])
+    except SchemaError:  # an empty table may have arbitrary types: NumPy gives an empty list float64
+        kept = [table for table in kept if len(table)] or kept[:1]
+        kept_origins = origins and [origin for origin, table in zip(origins, tables, strict=True) if len(table)]
+        schema = unify_blocks([table.schema for table in kept], kept_origins)
     try:
-        return _concat_as(known, schema)
-    except SchemaError:  # integers that no float holds; the floats may be integers too, with NaN for null
-        for name in promoted_columns([table.schema for table in known]):
-            known = _as_integers(known, name)
-        schema = unify_blocks([table.schema for table in known])
-        return _concat_as(known, schema)
+        return _concat_as(kept, schema)
+    except SchemaError:  # some integers do not fit a float, but the floats may be integers with NaN for null
+        for name in promoted_columns([table.schema for table in kept]):
+            kept = _as_integers(kept, name)
+        schema = unify_blocks([table.schema for table in kept])
+        return _concat_as(kept, schema)
 
 
 def _concat_as(tables: Sequence[Table], schema: pa.Schema) -> Table:
@@ -79,33 +80,35 @@ def unify_blocks(schemas: Sequence[pa.Schema], origins: Sequence[str] | None = N
     schema = unify_schemas(schemas, origins)
     for index, field in enumerate(schema):
         if pa.types.is_nested(field.type):
-            kinds = (one.field(field.name).type for one in schemas if one.get_field_index(field.name) >= 0)
+            kinds = (
+                block_schema.field(field.name).type
+                for block_schema in schemas
+                if block_schema.get_field_index(field.name) >= 0
+            )
             if any(_gains_fields(kind, field.type) for kind in kinds):
                 schema = schema.set(index, field.with_type(Dicts(field.type)))
     return schema
 
 
-def _gains_fields(own: pa.DataType, kind: pa.DataType) -> bool:
-    if own == kind:
+def _gains_fields(original: pa.DataType, kind: pa.DataType) -> bool:
+    if original == kind:
         return False
-    if pa.types.is_struct(own) and pa.types.is_struct(kind):
-        return len(own) < len(kind) or any(_gains_fields(one.type, kind.field(one.name).type) for one in own)
-    return _is_list(own) and _is_list(kind) and _gains_fields(own.value_type, kind.value_type)
-
-
-def _is_list(kind: pa.DataType) -> bool:
-    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType) and not pa.types.is_map(kind)
+    if pa.types.is_struct(original) and pa.types.is_struct(kind):
+        return len(original) < len(kind) or any(
+            _gains_fields(field.type, kind.field(field.name).type) for field in original
+        )
+    return is_any_list(original) and is_any_list(kind) and _gains_fields(original.value_type, kind.value_type)
 
 
 def _element_type(kind: pa.DataType) -> pa.DataType:
     """Return the type of the numbers in tensors or nested lists."""
     if isinstance(kind, RaggedTensor | pa.FixedShapeTensorType):
         return tensor_value_type(kind)
-    return _element_type(kind.value_type) if _is_list(kind) else kind
+    return _element_type(kind.value_type) if is_any_list(kind) else kind
 
 
 def _as_integers(tables: list[Table], name: str) -> list[Table]:
-    """Return tables with integers in place of the floats of a column, if all of these are whole or NaN."""
+    """Convert a float column to int64 in all tables, provided that every value is integral or NaN."""
     converted = []
     for table in tables:
         if name in table.column_names and pa.types.is_floating(table[name].type):
@@ -120,7 +123,7 @@ def _as_integers(tables: list[Table], name: str) -> list[Table]:
 
 
 def as_floats(table: Table, names: Sequence[str]) -> Table:
-    """Return a table in which those of the named columns that hold integers hold floats."""
+    """Cast the named columns to float64 if they are integers."""
     fields = [
         field.with_type(pa.float64()) if field.name in names and pa.types.is_integer(field.type) else field
         for field in table.schema
@@ -140,16 +143,16 @@ def unify_schemas(schemas: Sequence[pa.Schema], origins: Sequence[str] | None = 
     first = next((schema for schema in schemas if len(schema)), pa.schema([]))
     if all(schema is first or not len(schema) or schema.equals(first) for schema in schemas):
         return first.remove_metadata()
-    kinds: dict[str, tuple[Any, str]] = {}  # {column: (its type, where that is from)}
+    kinds: dict[str, tuple[Any, str]] = {}  # {column: (its common type so far, the origin of that type)}
     for schema, origin in zip(schemas, origins or [""] * len(schemas), strict=False):
         for field in schema:
-            before, earlier_origin = kinds.get(field.name, (field.type, origin))
+            earlier_type, earlier_origin = kinds.get(field.name, (field.type, origin))
             kind = (
-                before
-                if before == field.type
-                else common_type(field.name, before, field.type, (earlier_origin, origin))
+                earlier_type
+                if earlier_type == field.type
+                else common_type(field.name, earlier_type, field.type, (earlier_origin, origin))
             )
-            kinds[field.name] = kind, earlier_origin if kind == before else origin
+            kinds[field.name] = kind, earlier_origin if kind == earlier_type else origin
     return pa.schema([(name, kind) for name, (kind, _) in kinds.items()])
 
 
@@ -157,9 +160,9 @@ def promoted_columns(schemas: Sequence[pa.Schema]) -> list[str]:
     """Return the columns that are integers in one schema and floats in another."""
     if all(schema.equals(schemas[0]) for schema in schemas[1:]):
         return []
-    whole = {field.name for schema in schemas for field in schema if pa.types.is_integer(field.type)}
+    integers = {field.name for schema in schemas for field in schema if pa.types.is_integer(field.type)}
     floats = {field.name for schema in schemas for field in schema if pa.types.is_floating(field.type)}
-    return sorted(whole & floats)
+    return sorted(integers & floats)
 
 
 def is_flat(kind: pa.DataType) -> bool:
@@ -167,24 +170,24 @@ def is_flat(kind: pa.DataType) -> bool:
     return not (pa.types.is_nested(kind) or pa.types.is_dictionary(kind) or isinstance(kind, pa.BaseExtensionType))
 
 
-def common_type(name: str, one: pa.DataType, other: pa.DataType, origins: tuple[str, str] = ("", "")) -> pa.DataType:
+def common_type(name: str, left: pa.DataType, right: pa.DataType, origins: tuple[str, str] = ("", "")) -> pa.DataType:
     """Return a type that holds the values of both. `name` and `origins` ("" if unknown) are for error messages."""
-    if one == other or pa.types.is_null(one):
-        return other
-    if pa.types.is_null(other):
-        return one
-    if (one, other) in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
-        return pa.uint64()  # `build_column` takes it only in blocks whose numbers need it
-    if any(map(pa.types.is_decimal, (one, other))) and any(map(pa.types.is_floating, (one, other))):
+    if left == right or pa.types.is_null(left):
+        return right
+    if pa.types.is_null(right):
+        return left
+    if (left, right) in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
+        return pa.uint64()  # `build_column` chooses uint64 only for blocks whose values need it
+    if any(map(pa.types.is_decimal, (left, right))) and any(map(pa.types.is_floating, (left, right))):
         return pa.float64()
-    kinds = (one, other)
+    kinds = (left, right)
     if any(isinstance(kind, Objects) for kind in kinds) and (
         not any(map(is_flat, kinds)) or any(map(pa.types.is_time, kinds))
     ):
         return Objects()
     if any(isinstance(kind, Dicts) for kind in kinds) and not any(map(is_flat, kinds)):
         try:
-            return Dicts(common_type(name, arrow_type(one), arrow_type(other)))
+            return Dicts(common_type(name, arrow_type(left), arrow_type(right)))
         except SchemaError:
             return Objects()
     if any(map(pa.types.is_decimal, kinds)) and all(
@@ -194,30 +197,30 @@ def common_type(name: str, one: pa.DataType, other: pa.DataType, origins: tuple[
         digits = scale + max(kind.precision - kind.scale if pa.types.is_decimal(kind) else 20 for kind in kinds)
         is_wide = digits > 38 or any(map(pa.types.is_decimal256, kinds))
         return (pa.decimal256 if is_wide else pa.decimal128)(min(digits, 76), scale)
-    for own, plain in (kinds, kinds[::-1]):  # a function has rebuilt some of the cells, and passed on others
-        if pa.types.is_map(own) and plain == pa.list_(pa.null()):
-            return own
-        if isinstance(own, pa.UuidType) and plain == pa.binary():
+    for rich, plain in (kinds, kinds[::-1]):  # a function has rebuilt some of the cells, and passed on others
+        if pa.types.is_map(rich) and plain == pa.list_(pa.null()):
+            return rich
+        if isinstance(rich, pa.UuidType) and plain == pa.binary():
             return plain
-    if getattr(one, "ordered", None) != getattr(other, "ordered", None):  # categories become their values
-        return common_type(name, *(kind.value_type if pa.types.is_dictionary(kind) else kind for kind in (one, other)))
-    if all(pa.types.is_timestamp(kind) and kind.tz for kind in (one, other)) and one.tz != other.tz:
-        return common_type(name, pa.timestamp(one.unit, "UTC"), pa.timestamp(other.unit, "UTC"))
+    if getattr(left, "ordered", None) != getattr(right, "ordered", None):  # categories become their values
+        return common_type(name, *(kind.value_type if pa.types.is_dictionary(kind) else kind for kind in (left, right)))
+    if all(pa.types.is_timestamp(kind) and kind.tz for kind in (left, right)) and left.tz != right.tz:
+        return common_type(name, pa.timestamp(left.unit, "UTC"), pa.timestamp(right.unit, "UTC"))
     tensors = sum(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in kinds)
-    if tensors and tensors + sum(map(_is_list, kinds)) == len(kinds):
-        values = common_type(name, _element_type(one), _element_type(other), origins)
-        if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (one, other)) and one.shape == other.shape:
-            return pa.fixed_shape_tensor(values, one.shape)
+    if tensors and tensors + sum(map(is_any_list, kinds)) == len(kinds):
+        values = common_type(name, _element_type(left), _element_type(right), origins)
+        if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (left, right)) and left.shape == right.shape:
+            return pa.fixed_shape_tensor(values, left.shape)
         return RaggedTensor(values)
     try:
-        merged = pa.unify_schemas([pa.schema({name: one}), pa.schema({name: other})], promote_options="permissive")
+        merged = pa.unify_schemas([pa.schema({name: left}), pa.schema({name: right})], promote_options="permissive")
     except (pa.ArrowInvalid, pa.ArrowTypeError):
-        here, there = origins[0] or "one block", origins[1] or "another"
-        if here == there:
-            here, there = f"one block of {here}", "another"
+        left_origin, right_origin = origins[0] or "one block", origins[1] or "another"
+        if left_origin == right_origin:
+            left_origin, right_origin = f"one block of {left_origin}", "another"
         raise SchemaError(
-            f"the column {name!r} is {one} in {here} and {other} in {there}; convert it with map, or set its type "
-            "when reading: mode= for images, column_types= for CSV"
+            f"the column {name!r} is {left} in {left_origin} and {right} in {right_origin}; convert it with map, or "
+            "set its type when reading: mode= for images, column_types= for CSV"
         ) from None
     return merged.field(name).type
 
@@ -266,20 +269,24 @@ def cast_column(values: pa.ChunkedArray, kind: pa.DataType, *, may_round: bool =
     return values.cast(as_text).cast(kind)
 
 
-def _decimals_as_text(own: pa.DataType, kind: pa.DataType) -> pa.DataType:
+def _decimals_as_text(original: pa.DataType, kind: pa.DataType) -> pa.DataType:
     """Return a type with strings in place of those decimals that are floats in `kind`."""
-    if pa.types.is_decimal(own) and pa.types.is_floating(kind):
+    if pa.types.is_decimal(original) and pa.types.is_floating(kind):
         return pa.string()
-    if pa.types.is_struct(own) and pa.types.is_struct(kind):
+    if pa.types.is_struct(original) and pa.types.is_struct(kind):
         types = {field.name: field.type for field in kind}
-        return pa.struct([one.with_type(_decimals_as_text(one.type, types.get(one.name, one.type))) for one in own])
-    if pa.types.is_map(own) and pa.types.is_map(kind):
-        items = _decimals_as_text(own.item_type, kind.item_type)
-        return own if items == own.item_type else pa.map_(own.key_type, items)
-    if all(isinstance(one, pa.ListType | pa.LargeListType | pa.FixedSizeListType) for one in (own, kind)):
-        items = _decimals_as_text(own.value_type, kind.value_type)
-        return own if items == own.value_type else pa.large_list(items)
-    return own
+        return pa.struct(
+            [field.with_type(_decimals_as_text(field.type, types.get(field.name, field.type))) for field in original]
+        )
+    if pa.types.is_map(original) and pa.types.is_map(kind):
+        items = _decimals_as_text(original.item_type, kind.item_type)
+        return original if items == original.item_type else pa.map_(original.key_type, items)
+    if all(
+        isinstance(candidate, pa.ListType | pa.LargeListType | pa.FixedSizeListType) for candidate in (original, kind)
+    ):
+        items = _decimals_as_text(original.value_type, kind.value_type)
+        return original if items == original.value_type else pa.large_list(items)
+    return original
 
 
 def _check_decimals(values: pa.Array, kind: pa.DataType) -> None:
@@ -311,7 +318,7 @@ def _cast_extension(chunks: pa.ChunkedArray, kind: pa.DataType) -> Any:
         return _nulls(len(chunks), kind)
     if isinstance(kind, Objects | Dicts) and not isinstance(chunks.type, Objects | Dicts):
         return object_column(column_to_cells(chunks), kind)
-    if _is_list(chunks.type):  # a missing integer must raise an error, which NaN in an array would not
+    if is_any_list(chunks.type):  # a missing integer must raise an error, which NaN in an array would not
         try:
             return ragged_column(chunks.to_pylist(), kind)
         except (TypeError, ValueError) as error:
@@ -332,20 +339,20 @@ def rebatch(
     if size == PER_TABLE:
         yield from tables
         return
-    kept: list[Any] = []
+    buffered: list[Any] = []
     origins: list[str] = []
     count = 0
     for table in tables:
-        kept.append(table)
+        buffered.append(table)
         origins.append(origin())
         count += len(table)
         if size is None or count < size:
             continue
-        whole = concat_tables(kept, origins)
+        combined = concat_tables(buffered, origins)
         for start in range(0, count - count % size, size):
-            yield whole.slice(start, size)
-        kept = [whole.slice(count - count % size)] if count % size else []
-        origins = origins[-1:] if kept else []
+            yield combined.slice(start, size)
+        buffered = [combined.slice(count - count % size)] if count % size else []
+        origins = origins[-1:] if buffered else []
         count %= size
-    if kept and (count or size is None) and not drop_last:
-        yield concat_tables(kept, origins)
+    if buffered and (count or size is None) and not drop_last:
+        yield concat_tables(buffered, origins)

@@ -27,12 +27,12 @@ from zmesh.runtime_context import get_runtime_context
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 POLARS_THREADS = "POLARS_MAX_THREADS"
-TASKS_IN_FLIGHT = 2  # tasks for each CPU, and calls for each actor: one runs, one waits with its input
+TASKS_IN_FLIGHT = 2  # per CPU or actor: one task runs while the next one fetches its input
 POOL_CPUS_MIN = 8  # a small pool counts as this many CPUs, since a short queue would take long to show its size
-PART_BYTES = 64 << 20  # in a large store: polars needs several times as much to sort or join it
-STORE_SHARE = 0.25  # of the stores of the mesh: what one run may use for blocks
+PART_BYTES = 64 << 20  # the maximum partition size; polars needs several times as much to sort or join it
+STORE_SHARE = 0.25  # the fraction of the mesh's object stores that one execution may use
 
-_turns = itertools.count()
+_placement_counter = itertools.count()  # for round-robin placement on the hosts of this release
 
 
 class RunSettings:
@@ -64,33 +64,35 @@ class RunSettings:
         self._stop = stop
         self.readers, self.is_followed = readers, readers > 0 or stop is not None
         context = DataContext.get_current()
-        there = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
+        resources = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
         limits = context.execution_options.resource_limits
         if limits.gpu not in (None, math.inf):
             logging.getLogger("zmesh.data").warning(
                 "ExecutionResources.gpu has no effect: actors get the GPUs that map_batches requests"
             )
-        self.cpus = max(1, int(min(there.get("CPU", 1), limits.cpu or math.inf)))
+        self.cpus = max(1, int(min(resources.get("CPU", 1), limits.cpu or math.inf)))
         self._node_cpus, self._has_fixed_budget = internal.node_cpus(), bool(limits.object_store_memory)
         self._cpus_limit = limits.cpu or math.inf
         self._has_grown = False  # whether hosts have joined during the execution
-        self.ahead = TASKS_IN_FLIGHT if self.cpus >= int(there.get("CPU", 1)) else 1
-        store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
+        self.ahead = TASKS_IN_FLIGHT if self.cpus >= int(resources.get("CPU", 1)) else 1
+        store = resources.get("object_store_memory") or 1 << 30  # an in-process test mesh has no store
         self._store_bytes = store
         self.budget_bytes = int(limits.object_store_memory or STORE_SHARE * store)
-        most = self.budget_bytes // 2
+        block_bytes_max = self.budget_bytes // 2
         if internal.may_use_other_hosts():  # the budget is for all stores together, but a block must fit into one
             hosts = len(_members(get_runtime_context().get_job_id(), int(time.monotonic())))
-            most = min(most, int(STORE_SHARE * store / hosts) // 2) if hosts > 1 else most
-        self.block_bytes = max(1, min(context.target_max_block_size or most, most))
-        self.part_bytes = max(1, min(PART_BYTES, most))
+            block_bytes_max = (
+                min(block_bytes_max, int(STORE_SHARE * store / hosts) // 2) if hosts > 1 else block_bytes_max
+            )
+        self.block_bytes = max(1, min(context.target_max_block_size or block_bytes_max, block_bytes_max))
+        self.part_bytes = max(1, min(PART_BYTES, block_bytes_max))
         self.keeps_order = context.execution_options.preserve_order
         self.warned_of_size = self.has_unknown_columns = False
         self.errors_left = context.max_errored_blocks
         self.report = report or RunStats()
         self.report.show_progress = context.enable_progress_bars and sys.stderr.isatty()
-        are_booked = readers and cluster.available_resources().get("CPU", 0) < 1
-        self._options: dict[str, Any] = {"num_cpus": 0} if are_booked else {}
+        are_cpus_reserved = readers and cluster.available_resources().get("CPU", 0) < 1
+        self._options: dict[str, Any] = {"num_cpus": 0} if are_cpus_reserved else {}
         inherited = get_runtime_context().runtime_env.get("env_vars", {})
         is_local = internal.node_info().is_in_process  # tasks run in this process
         self._limits_polars = not (is_local or POLARS_THREADS in os.environ or POLARS_THREADS in inherited)
@@ -100,7 +102,7 @@ class RunSettings:
 
     @functools.cached_property
     def largest_bytes(self) -> int:
-        """Of a block that the program has asked for, as by `repartition`: a task needs room for it several times."""
+        """The maximum size of a block that the user requests, as by `repartition`. A task needs several times that."""
         return max(SLACK * self.block_bytes, int(STORE_SHARE * self._store_bytes / count_live_hosts()))
 
     @functools.cached_property
@@ -126,18 +128,18 @@ class RunSettings:
             resources = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
             self.budget_bytes = max(self.budget_bytes, int(STORE_SHARE * resources.get("object_store_memory", 0)))
 
-    def options_for(self, own: dict[str, Any]) -> dict[str, Any]:
-        """Return the options of a task or actor of this run that asks for `own`.
+    def options_for(self, requested: dict[str, Any]) -> dict[str, Any]:
+        """Return the full options for a task or actor of this execution, given those that its operator requests.
 
-        polars gets as many threads as the task books CPUs. Its thread pool lasts as long as the process, so the limit
-        is a runtime environment, whose workers the program's other tasks do not share.
+        polars gets as many threads as the task reserves CPUs. Its thread pool lasts as long as the process, so the
+        limit is set in a runtime environment, whose workers are not shared with the program's other tasks.
         """
-        options = own | self._options
+        options = requested | self._options
         if self._limits_polars:
             environment = options.get("runtime_env") or {}
-            threads = max(1, int(own.get("num_cpus") or 1))
-            given = environment.get("env_vars") or {}
-            variables = {POLARS_THREADS: str(threads), **polars_variables(threads), **given}
+            threads = max(1, int(requested.get("num_cpus") or 1))
+            user_variables = environment.get("env_vars") or {}
+            variables = {POLARS_THREADS: str(threads), **polars_variables(threads), **user_variables}
             options["runtime_env"] = {**environment, "env_vars": variables}
         return options
 
@@ -165,14 +167,14 @@ class RunSettings:
                 f"this dataset needs a host with zmesh {__version__} and the resources {needs}; upgrade one"
             )
         return function.options(
-            scheduling_strategy=NodeAffinitySchedulingStrategy(nodes[next(_turns) % len(nodes)], soft=True)
+            scheduling_strategy=NodeAffinitySchedulingStrategy(nodes[next(_placement_counter) % len(nodes)], soft=True)
         )
 
-    def max_bytes(self, given_bytes: int) -> int:
+    def max_bytes(self, input_bytes: int) -> int:
         """Return the maximum size of an output block, given the input size. Output that has not grown is not split."""
-        if given_bytes <= self.block_bytes:
+        if input_bytes <= self.block_bytes:
             return SLACK * self.block_bytes
-        return min(SLACK * given_bytes, self.largest_bytes)
+        return min(SLACK * input_bytes, self.largest_bytes)
 
     def wait(self, refs: list[Any]) -> list[Any]:
         """Wait up to REFRESH_INTERVAL_S for one of the refs, and return a list with the ready one, if any.
@@ -188,11 +190,15 @@ class RunSettings:
 
 @functools.lru_cache(maxsize=1)
 def _cluster_resources(program: str, second: int) -> dict[str, float]:
-    """Return what the mesh has. The node is asked once a second at most: that takes as long as a run of ten rows."""
+    """Return the resources of the mesh, cached per second because the request takes as long as a tiny execution."""
     return cluster.cluster_resources()
 
 
 @functools.lru_cache(maxsize=1)
 def _members(program: str, second: int) -> list[dict[str, Any]]:
-    """Return the living members that run tasks. The node is asked once a second at most."""
-    return [one for one in internal.node_status().get("members") or () if one["state"] == "alive" and one["total"]]
+    """Return the live members that run tasks, cached per second."""
+    return [
+        member
+        for member in internal.node_status().get("members") or ()
+        if member["state"] == "alive" and member["total"]
+    ]

@@ -64,8 +64,10 @@ def _find_shared(root: Node) -> tuple[Node, Node] | None:
 def _is_built_in(root: Node) -> bool:
     """Return whether no user function could notice other batches or a repeated run."""
     operations = [node.operation for node in plan.walk(root) if isinstance(node, Apply)]
-    conditions = [one.condition for one in operations if isinstance(one, Filter)]
-    values = [value for one in operations if isinstance(one, Compute) for value in one.expressions.values()]
+    conditions = [operation.condition for operation in operations if isinstance(operation, Filter)]
+    values = [
+        value for operation in operations if isinstance(operation, Compute) for value in operation.expressions.values()
+    ]
     return None not in operations and not predicates.has_udf(*conditions, *values) and not plan.is_uneven(root)
 
 
@@ -76,4 +78,4 @@ def _is_filtered_scan(root: Node) -> bool:
 
 
 def _rewrite(node: Node, replacement: Callable[[Node], Node | None]) -> Node:
-    return replacement(node) or plan.with_inputs(node, [_rewrite(one, replacement) for one in plan.inputs_of(node)])
+    return replacement(node) or plan.with_inputs(node, [_rewrite(child, replacement) for child in plan.inputs_of(node)])

@@ -14,7 +14,7 @@ from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.data._engine.schemas import concat_tables
 
-SCAN_ROWS_PER_TOP_ROW = 100  # if a limit keeps more of a scan, reading its key twice saves nothing
+SCAN_ROWS_PER_TOP_ROW = 100  # if a limit keeps a larger fraction of a scan, reading the key twice does not pay
 
 
 @dataclass(frozen=True)
@@ -39,12 +39,14 @@ class Order:
         with_nan = kernels.columns_with_nan(frame)  # for polars, NaN is the greatest number
         pairs = [
             (-key, False)
-            if down and key.name in with_nan
-            else (key.cast(pl.Int8) if key.dtype == pl.Null else key, down)
-            for key, down in zip(frame.get_columns(), self.descending, strict=True)
+            if is_descending and key.name in with_nan
+            else (key.cast(pl.Int8) if key.dtype == pl.Null else key, is_descending)
+            for key, is_descending in zip(frame.get_columns(), self.descending, strict=True)
         ]
         # In a descending sort, polars 1.34 reverses rows whose keys are all null.
-        return [key for key, _ in pairs], [down and key.null_count() < len(key) for key, down in pairs]
+        return [key for key, _ in pairs], [
+            is_descending and key.null_count() < len(key) for key, is_descending in pairs
+        ]
 
     def _sorted_indexes(self, table: Table) -> Any:
         keys, descending = self._sort_keys(table)
@@ -58,7 +60,7 @@ class Order:
         table = kernels.without_unordered_categories(table)
         if not kernels.fits_frame(table):
             return table.take(arrow_numpy.array(self._sorted_indexes(table)))
-        frame = kernels.as_frame(table).rechunk()  # rows of many chunks are moved in twice the time
+        frame = kernels.as_frame(table).rechunk()  # gathering from a single chunk is twice as fast
         return frame[self._sorted_indexes(frame)]
 
     def first_rows(self, count: int, table: Table | Frame) -> Table | Frame:
@@ -74,7 +76,7 @@ class Order:
 
     def first_rows_of_scan(self, count: int, query: Query) -> Table:
         """Return `first_rows` of a query. Its first key is read in advance, so that few other values are decoded."""
-        name, down, kinds = self.keys[0], self.descending[0], query.empty.schema
+        name, is_descending, kinds = self.keys[0], self.descending[0], query.empty.schema
         is_wide = query.is_scan and len(kinds) > 2 and count * SCAN_ROWS_PER_TOP_ROW <= query.rows
         if not (is_wide and {*self.keys} <= {*kinds}):
             raise UnsupportedError
@@ -82,10 +84,10 @@ class Order:
             raise UnsupportedError
         key, rows = pl.col(name), query.lazy
         values = rows.select(key.drop_nans() if kinds[name].is_float() else key).drop_nulls()
-        best = values.sort(name, descending=down).head(count).collect().to_series()
+        best = values.sort(name, descending=is_descending).head(count).collect().to_series()
         if len(best) == count:
-            last = pl.lit(best.to_physical()[-1], best.to_physical().dtype).cast(best.dtype)
-            rows = rows.filter(key >= last if down else key <= last)
+            threshold = pl.lit(best.to_physical()[-1], best.to_physical().dtype).cast(best.dtype)
+            rows = rows.filter(key >= threshold if is_descending else key <= threshold)
         return kernels.as_table(self.first_rows(count, rows.collect()))
 
     def sample(self, table: Table, first: int, count: int) -> KeyRows:
@@ -99,12 +101,14 @@ class Order:
         """Return the rows that split the samples into `parts` ranges of about equal size."""
         keys = concat_tables([sample.keys for sample in samples])
         chosen = np.sort(self._sorted_indexes(keys)[len(keys) * np.arange(1, parts) // parts])
-        return KeyRows(keys.take(arrow_numpy.array(chosen)), np.concatenate([one.indexes for one in samples])[chosen])
+        return KeyRows(
+            keys.take(arrow_numpy.array(chosen)), np.concatenate([sample.indexes for sample in samples])[chosen]
+        )
 
     def partition(
-        self, sampled: KeyRows | None, given: Sequence[tuple[Any, ...]], table: Table, first: int
+        self, sampled: KeyRows | None, user_boundaries: Sequence[tuple[Any, ...]], table: Table, first: int
     ) -> list[Table]:
-        """Split a table at all boundaries. A row equal to a `given` one belongs with the greater values."""
+        """Split a table at all boundaries. A row equal to a user-defined boundary goes with the greater values."""
         cuts: list[int] = []
         if sampled is None:
             order = self._sorted_indexes(table)
@@ -114,12 +118,14 @@ class Order:
                 if categories.is_ordered(table[name].type):
                     table = table.set_column(table.column_names.index(name), name, keys[name][: len(table)])
             order, cuts = self._locate(keys, np.clip(sampled.indexes - first, 0, len(table)))
-        for width in {len(boundary) for boundary in given}:
+        for width in {len(boundary) for boundary in user_boundaries}:
             prefix = Order(self.keys[:width], self.descending[:width])
-            rows = [boundary for boundary in given if len(boundary) == width]
+            rows = [boundary for boundary in user_boundaries if len(boundary) == width]
             values = zip(prefix.keys, zip(*rows, strict=True), strict=False)
-            others = pa.table({name: _boundary_column(cells, table[name], name) for name, cells in values})
-            keys = concat_tables([table.select(others.column_names), others], ["the dataset", "boundaries="])
+            boundary_keys = pa.table({name: _boundary_column(cells, table[name], name) for name, cells in values})
+            keys = concat_tables(
+                [table.select(boundary_keys.column_names), boundary_keys], ["the dataset", "boundaries="]
+            )
             cuts += prefix._locate(keys, np.full(len(rows), len(table) * self.descending[0]))[1]
         return kernels.slices(table.take(arrow_numpy.array(order)), [0, *sorted(cuts), len(table)])
 
@@ -128,7 +134,7 @@ class Order:
 
         Args:
             keys: The keys of the rows, followed by those of the boundaries.
-            positions: The row before which each boundary counts as standing, which decides among equal keys.
+            positions: The row before which each boundary is inserted, which breaks ties between equal keys.
         """
         rows = len(keys) - len(positions)
         merged = np.insert(np.arange(rows), positions, np.arange(rows, len(keys)))

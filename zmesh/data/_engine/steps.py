@@ -35,7 +35,7 @@ FIRST_ROWS = 16  # rows that a user function gets before the size of its output 
 GROWTH = 8  # the maximum ratio of one input slice to the previous one
 BUFFERED_ROWS_MAX = 1 << 15  # output rows that are buffered as dicts before they become a table
 QUERY_ROWS_MIN = 10_000  # a smaller frame is processed in less time than a query takes to plan
-ASYNC_MAX = 16  # calls of an `async def` function that run at once
+ASYNC_MAX = 16  # the maximum number of concurrent calls of an `async def` function
 
 
 @dataclass(frozen=True)
@@ -52,10 +52,10 @@ class Step:
         divides: Columns used in divisions, whose results depend on whether they hold integers.
         converts_objects: The step converts strings or other non-numeric Python values to Arrow.
         fills: Columns that the step reads, and that are null in the tables that lack them.
-        verifies: It is not known yet whether any table has these; see `missing_columns`.
+        verifies: It is not yet known whether any table has the columns in `fills`; see `missing_columns`.
         extend: Adds the step to a lazy query; see `Query.then`.
         computes: The step evaluates expressions. Outside a query, Arrow does that.
-        groups: The step combines rows with equal keys, so it keeps less of one large input than of several small ones.
+        groups: The step combines rows with equal keys, so one large input gives less output than several small ones.
     """
 
     name: str
@@ -75,8 +75,8 @@ class Step:
     def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
         """Yield the output for tables, frames or queries, as a query if possible."""
 
-        def apply(some: Iterable[Table | Frame]) -> Iterator[Table | Frame]:
-            return self.apply(some if self.takes_frames else map(kernels.as_table, some), task)
+        def apply(inputs: Iterable[Table | Frame]) -> Iterator[Table | Frame]:
+            return self.apply(inputs if self.takes_frames else map(kernels.as_table, inputs), task)
 
         if self.extend is None:
             if self.is_udf:
@@ -98,7 +98,7 @@ class Step:
         """Yield the output tables."""
         for share, table in enumerate(tables):
             task = replace(task, share=share) if share and self.whole else task
-            # Of a function that got no rows the columns are not known, so none is missing.
+            # A function that received no rows leaves the columns unknown, so a missing column is not an error.
             yield table if table.shape == (0, 0) else self.function(table, task)
 
     def instantiate(self) -> "Step":
@@ -143,7 +143,7 @@ class UdfStep(Step):
     skips: bool = False
 
     def instantiate(self) -> "UdfStep":
-        """Make the instance, if the function is a class."""
+        """Return the step with an instance in place of the function, if that is a class."""
         if not is_callable_class(self.function):
             return self
         return replace(self, function=self.function(*self.constructor_args, **self.constructor_kwargs))
@@ -157,8 +157,8 @@ class UdfStep(Step):
     def _is_async(self) -> bool:
         """Whether the function is `async def`, or an object whose `__call__` is."""
         return any(
-            inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)
-            for one in (self.function, type(self.function).__call__)
+            inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
+            for candidate in (self.function, type(self.function).__call__)
         )
 
     def invocations(self, items: Iterable[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
@@ -186,20 +186,20 @@ class UdfStep(Step):
         """Re-raise an exception of the function with a note about its location, or record the row as skipped."""
         file, number = locate_row(row, task)
         if self.skips:
-            is_found = bool(file) and number is not None
-            record_skipped(file, number, error, row, None if item is None or is_found else blocks.short_repr(item))
+            is_located = bool(file) and number is not None
+            record_skipped(file, number, error, row, None if item is None or is_located else blocks.short_repr(item))
             return
         text = f"zmesh.data: {self.name} raised this exception"
         if number is not None:
-            place = f"row {number:,} of {file or 'its input'} (counted from 0)"
-            text += f" in the batch starting at {place}" if item is None else f" at {place}"
+            location = f"row {number:,} of {file or 'its input'} (counted from 0)"
+            text += f" in the batch starting at {location}" if item is None else f" at {location}"
         elif file:
             text += f" in {file}"
         if item is not None:
             text += f": {blocks.short_repr(item)}"
         if "read-only" in str(error):
             text += "; the batch is read-only: copy it" + (", or pass zero_copy_batch=False" if item is None else "")
-        if isinstance(error, StopIteration):  # a generator would raise another error in its place, without the note
+        if isinstance(error, StopIteration):  # a generator would replace it with a RuntimeError without the note
             error = RuntimeError("the function raised StopIteration").with_traceback(error.__traceback__)
         object.__setattr__(error, "__notes__", [*getattr(error, "__notes__", ()), text])  # it may be a frozen dataclass
         raise error
@@ -241,45 +241,45 @@ class BatchStep(UdfStep):
             if is_regular and isinstance(run, GroupRun) and run.converts_at_once:
                 done, is_regular = yield from self._apply_to_run(run, task)
             for group in _groups_of(run, done):
-                given = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
-                before = dict(given.batch)  # the function may add and remove columns
+                source = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+                original = dict(source.batch)  # the function may add and remove columns
                 try:
-                    made = self.function(given.batch, *self.args, **self.kwargs)
-                    is_regular = is_regular is not False and layout_of(made, before) is not None
-                    yield from self._tables(given, made)
+                    result = self.function(source.batch, *self.args, **self.kwargs)
+                    is_regular = is_regular is not False and layout_of(result, original) is not None
+                    yield from self._tables(source, result)
                 except Exception as error:
                     self.fail(error, task, task.start + (run.places[done] if done else 0))
                 done += 1
             task = replace(task, start=task.start + len(run))
 
     def _apply_to_run(self, run: GroupRun, task: TaskContext) -> Generator[Table, None, tuple[int, bool]]:
-        """Yield results until one cannot be concatenated. Return the number of calls, and whether there was none."""
-        given = BatchInput(run.table, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
-        arrays, held, held_layout, rows = given.batch.items(), list[Any](), None, 0
+        """Yield results until one cannot be concatenated. Return (the number of calls, whether all could be)."""
+        source = BatchInput(run.table, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
+        arrays, buffered, buffered_layout, rows = source.batch.items(), list[Any](), None, 0
         try:
             for count, (start, end) in enumerate(itertools.pairwise(run.places), 1):
                 batch = {name: values[start:end] for name, values in arrays}
-                made = self.function(dict(batch), *self.args, **self.kwargs)  # it may add and remove columns
-                layout = layout_of(made, batch)
-                if held and (layout != held_layout or rows >= ROWS_MAX):
-                    yield given.to_table(concatenate(held), self.name)
-                    held, rows = [], 0
+                result = self.function(dict(batch), *self.args, **self.kwargs)  # a copy, as it may be modified
+                layout = layout_of(result, batch)
+                if buffered and (layout != buffered_layout or rows >= ROWS_MAX):
+                    yield source.to_table(concatenate(buffered), self.name)
+                    buffered, rows = [], 0
                 if layout is None:
                     group = run.table.slice(start, end - start)
                     single = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
                     single.add_aliases(batch)
-                    yield from self._tables(single, made)
+                    yield from self._tables(single, result)
                     return count, False
-                held.append({name: values.copy() for name, values in made.items()})  # the function may reuse them
-                held_layout, rows = layout, rows + len(next(iter(made.values())))
-            yield given.to_table(concatenate(held), self.name)
+                buffered.append({name: values.copy() for name, values in result.items()})  # the function may reuse them
+                buffered_layout, rows = layout, rows + len(next(iter(result.values())))
+            yield source.to_table(concatenate(buffered), self.name)
         except Exception as error:
             self.fail(error, task, task.start + start)
         return count, True
 
-    def _tables(self, given: BatchInput, made: Any) -> Iterator[Table]:
-        for batch in made if hasattr(made, "__next__") else (made,):
-            yield given.to_table(batch, self.name)
+    def _tables(self, source: BatchInput, result: Any) -> Iterator[Table]:
+        for batch in result if hasattr(result, "__next__") else (result,):
+            yield source.to_table(batch, self.name)
 
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield the tables that the function returns."""
@@ -290,7 +290,7 @@ class BatchStep(UdfStep):
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
-                    is_dict = self.batch_format in ("default", "numpy")  # only that can hide a column from `in`
+                    is_dict = self.batch_format in ("default", "numpy")  # only a dict can hide a column from `in`
                     if not is_dict and _may_test_for(optional_keys.padding(table), self.function):
                         release_changes.warn(PADDING_WARNING)
                     inputs.append(
@@ -326,7 +326,7 @@ def _may_test_for(names: list[str], function: Any) -> bool:
     body = function if inspect.isroutine(function) else type(function).__call__
     if not hasattr(body, "__code__") or str(body.__module__).startswith("zmesh."):
         return False
-    code = [one for one in dis.get_instructions(body.__code__) if one.opname != "LOAD_ATTR"]
+    code = [instruction for instruction in dis.get_instructions(body.__code__) if instruction.opname != "LOAD_ATTR"]
     for item, container, test in zip(code, code[1:], code[2:], strict=False):
         is_other = item.opname == "LOAD_CONST" and item.argval not in names and container.opname.startswith("LOAD_")
         if test.opname == "CONTAINS_OP" and container.opname != "LOAD_CONST" and not is_other:
@@ -335,20 +335,20 @@ def _may_test_for(names: list[str], function: Any) -> bool:
 
 
 def is_callable_class(function: Any) -> bool:
-    """Return whether it is a class whose instances are functions. One like `dict` is a function itself."""
+    """Return whether this is a class with callable instances. Others, such as `dict`, are used as functions."""
     return inspect.isclass(function) and any("__call__" in vars(base) for base in function.__mro__)
 
 
 def _event_loop() -> Any:
-    """Return the event loop of this thread: what a function keeps open, as connections, belongs to one."""
+    """Return this thread's event loop. It is reused, because a function's open connections are bound to it."""
     if not hasattr(_local, "loop"):
         _local.loop = asyncio.new_event_loop()
     return _local.loop
 
 
-async def _resolve(made: Any) -> Any:
+async def _resolve(result: Any) -> Any:
     """Return what a coroutine returns, or an iterator over what an async generator yields."""
-    return iter([one async for one in made]) if hasattr(made, "__aiter__") else await made
+    return iter([item async for item in result]) if hasattr(result, "__aiter__") else await result
 
 
 MAP, FLAT_MAP, FILTER = "map", "flat_map", "filter"
@@ -371,38 +371,38 @@ class RowStep(UdfStep):
         return self.kind != MAP or self.skips
 
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
-        """Yield a table for each table, or several if the function makes much of it."""
+        """Yield one table for each input table, or several if the output is large."""
         row = task.start
         for table in tables:
-            given = RowInput(table)
-            made = self._outputs(given.rows, task, row)
+            source = RowInput(table)
+            outputs = self._outputs(source.rows, task, row)
             row += len(table)
             if self.kind == FILTER:
-                kept = [bool(one) for one in made]
+                kept = [bool(output) for output in outputs]
                 yield table if all(kept) else table.filter(arrow_numpy.array(kept))
             else:
-                yield from self._tables(given, made, task.block_bytes / GROWTH)  # as dicts, rows are much larger
+                yield from self._tables(source, outputs, task.block_bytes / GROWTH)  # as dicts, rows are much larger
 
-    def _tables(self, given: RowInput, rows: Iterator[Any], enough: float) -> Iterator[Table]:
-        """Yield rows as tables of about `enough` bytes. How large they are is asked of ever fewer of them."""
-        held: list[Any] = []
+    def _tables(self, source: RowInput, rows: Iterator[Any], target_bytes: float) -> Iterator[Table]:
+        """Yield rows as tables of about `target_bytes`. Row sizes are sampled at growing intervals."""
+        buffered: list[Any] = []
         size, count = 0.0, FIRST_ROWS
         while True:
-            before = len(held)
-            held += itertools.islice(rows, count)
-            if len(held) < before + count:
+            before = len(buffered)
+            buffered += itertools.islice(rows, count)
+            if len(buffered) < before + count:
                 break
-            each = size_of(given.to_table(held[-1:], self.name)) + 1
-            size += each * count
-            if size >= enough or len(held) >= BUFFERED_ROWS_MAX:
-                yield given.to_table(held, self.name)
-                held, size = [], 0.0
-            count = max(1, min(GROWTH * count, int(enough / each), BUFFERED_ROWS_MAX))
-        if held:
-            yield given.to_table(held, self.name)
+            row_bytes = size_of(source.to_table(buffered[-1:], self.name)) + 1
+            size += row_bytes * count
+            if size >= target_bytes or len(buffered) >= BUFFERED_ROWS_MAX:
+                yield source.to_table(buffered, self.name)
+                buffered, size = [], 0.0
+            count = max(1, min(GROWTH * count, int(target_bytes / row_bytes), BUFFERED_ROWS_MAX))
+        if buffered:
+            yield source.to_table(buffered, self.name)
 
     def _outputs(self, rows: Iterator[Any], task: TaskContext, first: int) -> Iterator[Any]:
-        """Yield the rows that the function makes of a table; of a filter, whether each is kept."""
+        """Yield the function's output rows for a table or, for a filter, whether each row is kept."""
         for row, (item, call) in enumerate(self.invocations(rows), first):
             try:
                 if self.kind == FLAT_MAP:
@@ -416,12 +416,12 @@ class RowStep(UdfStep):
 
 
 def _checked_rows(rows: Any) -> Any:
-    """Return the result of a `flat_map` function, unless it is a single row, whose keys would be taken for rows."""
+    """Return the result of a `flat_map` function. Reject a dict, whose keys would be mistaken for rows."""
     if isinstance(rows, dict) and rows:
         raise TypeError("the function of flat_map must return a list of rows, but returned a dict; use [row], or map")
     return rows
 
 
 def _copied(row: Any) -> Any:
-    """Return a copy of a row, as the function may change its dict for the next one."""
+    """Return a copy of a row, because the function may reuse its dict for the next row."""
     return row.copy() if type(row) in (dict, Padded, Unpadded) else row

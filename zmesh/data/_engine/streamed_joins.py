@@ -22,18 +22,18 @@ from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 
-SELECTIVITY = 0.3  # the share of rows that a condition is assumed to keep
-STREAMED_ROWS_MIN = 500_000  # a smaller side costs less to store than the other costs to index in several tasks
-PIECE_ROWS = 1_500_000  # of a typical piece of the large side
-STORED_ROW_COST = 4  # of storing and joining a row, relative to indexing it
+SELECTIVITY = 0.3  # the fraction of rows that a condition is assumed to keep
+STREAMED_ROWS_MIN = 500_000  # storing a smaller side is cheaper than indexing the other side in several tasks
+PIECE_ROWS = 1_500_000  # the assumed number of rows in a piece of the large side
+STORED_ROW_COST = 4  # the cost of storing and joining a row, relative to that of indexing it
 
 
 def choose_side(node: JoinNode) -> int | None:
     """Return the side to stream if the other turns out to be small, or None if both must be stored."""
-    rows = [_source_rows(one) for one in node.inputs]
+    rows = [_source_rows(child) for child in node.inputs]
     sizes = [
-        count * _selectivity(one) if count >= STREAMED_ROWS_MIN else 0
-        for one, count in zip(node.inputs, rows, strict=True)
+        count * _selectivity(child) if count >= STREAMED_ROWS_MIN else 0
+        for child, count in zip(node.inputs, rows, strict=True)
     ]
     side = int(sizes[1] > sizes[0])
     is_allowed = node.join.how in (exchange.BROADCAST_RIGHT_TYPES, exchange.BROADCAST_LEFT_TYPES)[side]
@@ -50,9 +50,13 @@ def is_worth_streaming(node: Node, small_rows: int) -> bool:
 
 
 def _selectivity(node: Node) -> float:
-    """Guess the share of its largest source that a plan keeps. A wrong guess only costs time."""
-    filters = [one.operation for one in plan.walk(node) if isinstance(one, Apply) and isinstance(one.operation, Filter)]
-    return float(SELECTIVITY ** sum(len(predicates.conjuncts(one.condition)) for one in filters))
+    """Estimate the fraction of its largest source that a plan keeps. A wrong estimate only costs time."""
+    filters = [
+        operator.operation
+        for operator in plan.walk(node)
+        if isinstance(operator, Apply) and isinstance(operator.operation, Filter)
+    ]
+    return float(SELECTIVITY ** sum(len(predicates.conjuncts(operation.condition)) for operation in filters))
 
 
 def _source_rows(node: Node) -> int:
@@ -76,22 +80,24 @@ def joined_piece(piece: Piece, steps: Sequence[Step], join: Join, side: int, sma
 
 
 def _load(
-    load: Callable[..., Iterable[Any]], steps: Sequence[Step], join: Join, count: int, *tables: Table
+    load: Callable[..., Iterable[Any]], steps: Sequence[Step], join: Join, small_count: int, *tables: Table
 ) -> Iterator[Table | Frame | LazyTable | Query]:
-    small = concat_tables(tables[:count])
+    small = concat_tables(tables[:small_count])
     small = kernels.as_frame(small) if kernels.fits_frame(small) else small
-    stream: Iterable[Any] = coalesce_tables(_loaded(load(*tables[count:])), min(SMALL_TABLE_BYTES, join.block_bytes))
+    stream: Iterable[Any] = coalesce_tables(
+        _loaded(load(*tables[small_count:])), min(SMALL_TABLE_BYTES, join.block_bytes)
+    )
     for step in steps:
         stream = step.run(stream, TaskContext())
 
-    def apply(some: Iterable[Table | Frame]) -> Iterator[Table | Frame | LazyTable | Query]:
-        for table in some:
+    def apply(inputs: Iterable[Table | Frame]) -> Iterator[Table | Frame | LazyTable | Query]:
+        for table in inputs:
             yield from join.run(small, table) if join.streamed_side else join.run(table, small)
 
     for table in coalesce_tables(stream, join.block_bytes // 2):
         if isinstance(table, Query) and (added := join.added_bytes(table, small)) is not None:
             yield from table.then(
-                "join", partial(join.extend, small), lambda some: computed(_loaded(apply(some))), added
+                "join", partial(join.extend, small), lambda inputs: computed(_loaded(apply(inputs))), added
             )
         else:
             yield from apply(computed([table]))

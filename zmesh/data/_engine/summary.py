@@ -15,23 +15,28 @@ MAX_PLAN_LINES = 20
 
 def summarize(class_name: str, name: str | None, node: Node) -> str:
     """Return a line with what is known about the rows, followed by the plan. Unreadable files are not an error."""
-    files = {path for one in plan.walk(node) if isinstance(one, Read) and one.files for path in one.files()}
-    facts = [] if name is None else [f"name={name}"]
+    files = {
+        path
+        for operator in plan.walk(node)
+        if isinstance(operator, Read) and operator.files
+        for path in operator.files()
+    }
+    fields = [] if name is None else [f"name={name}"]
     rows, schema, lines = None, None, []
     if len(files) <= MAX_FILES:
         with suppress(Exception):  # executing the dataset reports the error
             rows, schema = plan.known_row_count(node), _known_schema(node)
-    facts.append(f"num_rows={'?' if rows is None else rows}")
+    fields.append(f"num_rows={'?' if rows is None else rows}")
     if files:
-        facts.append(f"num_files={len(files)}")
+        fields.append(f"num_files={len(files)}")
     if schema:
-        facts.append(f"schema={{{_shorten(schema, MAX_COLUMNS, ', ')}}}")
+        fields.append(f"schema={{{_shorten(schema, MAX_COLUMNS, ', ')}}}")
     elif columns := plan.known_columns(node):
-        facts.append(f"columns=[{_shorten(columns, MAX_COLUMNS, ', ')}]")
+        fields.append(f"columns=[{_shorten(columns, MAX_COLUMNS, ', ')}]")
     if not isinstance(node, Materialized):
         with suppress(Exception):
             lines = "\n".join(plan.explain_lines(node)).splitlines()
-    return _shorten([f"{class_name}({', '.join(facts)})", *lines], 1 + MAX_PLAN_LINES, "\n")
+    return _shorten([f"{class_name}({', '.join(fields)})", *lines], 1 + MAX_PLAN_LINES, "\n")
 
 
 def _known_schema(node: Node) -> list[str] | None:

@@ -4,22 +4,22 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmesh.data._types import (
     SkippedRecord,
 )
 
 _local = threading.local()
-SKIPPED_MAX = 1000  # files and rows that a task leaves out: more are not listed
-WARNINGS_MAX = 5  # of one topic, for each source
-ERROR_TEXT_MAX = 500  # characters of their errors
+SKIPPED_MAX = 1000  # the maximum number of skipped files and rows that a task lists
+WARNINGS_MAX = 5  # the maximum number of warnings per topic and source
+ERROR_TEXT_MAX = 500  # the maximum length of the error message of a skipped row
 
-# {(number of a step, a column that it reads): None once that was seen, or else the columns that there were}
+# {(step index, a column that it reads): None once the column has been seen, or else the columns that were present}
 ColumnReports = dict[tuple[int, str], list[str] | None]
 
 
-@dataclass(frozen=True)  # with slots it takes longer to pickle
+@dataclass(frozen=True)  # no slots, because they slow down pickling
 class TaskContext:
     """Identifies a task and the piece that it processes.
 
@@ -37,7 +37,7 @@ class TaskContext:
         share: For a step that needs whole blocks, the number of earlier calls in this task because the output was
             split.
         is_earlier_release: The driver has release 0.2.0, which does not send this field. Its other tasks may run on
-            workers of that release, so the output must have the types that they give it.
+            workers of that release, so the output must have the types that those workers produce.
     """
 
     number: int = 0
@@ -55,6 +55,14 @@ class TaskContext:
     is_earlier_release: bool = True
 
 
+class FileStart(NamedTuple):
+    """Where the rows of a file begin, in the piece and in the file. `file_row` is None if it is unknown."""
+
+    piece_row: int
+    path: str
+    file_row: int | None
+
+
 @dataclass
 class Diagnostics:
     """What a thread records while it computes a block.
@@ -63,7 +71,7 @@ class Diagnostics:
         skipped: (row of the piece, error record) for each skipped row or file.
         warnings: (topic, message) pairs.
         divisions: See `record_division`.
-        files: For each file read, (its first row in the piece, its path, the number of that row in the file).
+        files: The files that have been read, in order.
         rows: The number of rows read.
         columns: See `missing_columns`.
         fallbacks: {step: why it has not run in polars}.
@@ -72,7 +80,7 @@ class Diagnostics:
     skipped: list[tuple[int | None, SkippedRecord]] = field(default_factory=list)
     warnings: list[tuple[str, str]] = field(default_factory=list)
     divisions: set[tuple[int, str, bool]] = field(default_factory=set)
-    files: list[tuple[int, str, int | None]] = field(default_factory=list)
+    files: list[FileStart] = field(default_factory=list)
     rows: int = 0
     columns: ColumnReports = field(default_factory=dict)
     fallbacks: dict[str, str] = field(default_factory=dict)
@@ -85,11 +93,11 @@ def collect_diagnostics() -> Iterator[Diagnostics]:
     Skipped rows are keyed by their row in the piece, because several may have the same error and an unknown position in
     the file.
     """
-    before, _local.notes = getattr(_local, "notes", None), Diagnostics()
+    outer, _local.notes = getattr(_local, "notes", None), Diagnostics()
     try:
         yield _local.notes
     finally:
-        _local.notes = before
+        _local.notes = outer
 
 
 def is_collecting() -> bool:
@@ -101,19 +109,19 @@ def record_skipped(
     where: str, row: int | None, error: BaseException, row_of_piece: int | None = None, shown: str | None = None
 ) -> None:
     """Record a skipped row. `row` is None for a whole file, or for a row that only `shown` identifies."""
-    found = _local.notes.skipped
-    if len(found) < SKIPPED_MAX:
+    records = _local.notes.skipped
+    if len(records) < SKIPPED_MAX:
         text = f"{type(error).__name__}: {error}"[:ERROR_TEXT_MAX]
         if shown is not None:
             text += f" at {shown}"
-        found.append((row_of_piece, {"file": where, "row": row, "text": text}))
+        records.append((row_of_piece, {"file": where, "row": row, "text": text}))
 
 
 def warn(topic: str, message: str) -> None:
-    """Have the program log a warning about a file. It logs each message once, and only the first few of a topic."""
-    found = _local.notes.warnings
-    if (topic, message) not in found and sum(one == topic for one, _ in found) <= WARNINGS_MAX:
-        found.append((topic, message))
+    """Have the driver log a warning about a file. It logs each message once, and only the first few per topic."""
+    warnings = _local.notes.warnings
+    if (topic, message) not in warnings and sum(other == topic for other, _ in warnings) <= WARNINGS_MAX:
+        warnings.append((topic, message))
 
 
 def record_fallback(step: str, reason: str) -> None:
@@ -139,24 +147,24 @@ def track_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[
     Args:
         first: The number of their first row in the file, or None if it is unknown.
     """
-    notes = getattr(_local, "notes", None) or Diagnostics()  # a program may call a `ReadTask` itself
-    notes.files.append((notes.rows, path, first))
+    diagnostics = getattr(_local, "notes", None) or Diagnostics()  # a program may call a `ReadTask` itself
+    diagnostics.files.append(FileStart(diagnostics.rows, path, first))
     for table in tables:
         yield table
-        notes.rows += len(table)
+        diagnostics.rows += len(table)
 
 
 def track_files(lengths: Iterable[tuple[str, int]]) -> None:
     """Record that the next rows of the piece are those of whole files, given the path and row count of each."""
-    notes = _local.notes
+    diagnostics = _local.notes
     for path, rows in lengths:
-        notes.files.append((notes.rows, path, 0))
-        notes.rows += rows
+        diagnostics.files.append(FileStart(diagnostics.rows, path, 0))
+        diagnostics.rows += rows
 
 
 def last_file() -> str:
     """Return the path of the file that this thread read last, or ""."""
-    return _local.notes.files[-1][1] if _local.notes.files else ""
+    return _local.notes.files[-1].path if _local.notes.files else ""
 
 
 def locate_row(row: int, task: TaskContext) -> tuple[str, int | None]:
@@ -168,9 +176,9 @@ def locate_row(row: int, task: TaskContext) -> tuple[str, int | None]:
         return task.origin, None
     if not task.origin:
         return "", None if task.first is None else task.first + row
-    for begin, path, first in reversed(_local.notes.files):
-        if begin <= row:
-            return path, None if first is None else first + row - begin
+    for piece_row, path, file_row in reversed(_local.notes.files):
+        if piece_row <= row:
+            return path, None if file_row is None else file_row + row - piece_row
     return task.origin, row
 
 

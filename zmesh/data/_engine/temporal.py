@@ -1,4 +1,4 @@
-"""Rounds and parses times that have a zone, in which a local time may occur twice or not at all."""
+"""Rounds and parses timezone-aware times, for which a local time may be ambiguous or nonexistent."""
 
 from typing import Any
 
@@ -34,7 +34,7 @@ def parse_time(text: str, kind: pa.DataType) -> pa.Scalar:
     """Return a string as a value to compare with a column. Without an offset, it is in the zone of the column.
 
     Raises:
-        pyarrow.ArrowInvalid: It is no such time, or it is ambiguous in that zone.
+        pyarrow.ArrowInvalid: The string is not a valid time, or is ambiguous in that zone.
     """
     scalar = arrow_numpy.scalar(text)
     if pa.types.is_time(kind):

@@ -26,8 +26,8 @@ from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.remote_function import remote
 
-ACTOR_TASK_RETRIES = 3  # of a call whose actor died, as of a task: there may be a batch at which each actor dies
-STARTUP_GRACE_S = 5.0  # how long the first actor waits for the others, for which the mesh may have no room
+ACTOR_TASK_RETRIES = 3  # finite, as for tasks, because one batch may crash every actor that processes it
+STARTUP_GRACE_S = 5.0  # how long the first actor waits for the others, which may never get resources
 
 
 class ChainActor:
@@ -59,7 +59,7 @@ class ChainFunction:
     steps: tuple[Step, ...]
     rows_max: int | None
     __preload__: tuple[str, ...]
-    has_run: bool = False  # in this worker, which keeps the function for later runs
+    has_run: bool = False  # set in the worker, which caches the function for later tasks
 
     def __call__(self, parts: Any, task: TaskContext, *tables: Table) -> Any:
         """Run the steps over pieces, and return the block and its `TaskResult`."""
@@ -92,7 +92,7 @@ class TaskPool:
     def done(self, result: Any) -> None:
         """Record that a task has finished."""
 
-    def grow(self, is_short: bool) -> list[Any]:
+    def grow(self, is_saturated: bool) -> list[Any]:
         """Return refs that are ready when there are more slots."""
         return []
 
@@ -100,10 +100,10 @@ class TaskPool:
         """Release the resources of the pool."""
 
 
-_reserved_cpus: "weakref.WeakKeyDictionary[ActorPool, float]" = (
-    weakref.WeakKeyDictionary()
-)  # CPUs, of all runs of this process
-_reservation_lock = threading.RLock()  # a run that is dropped ends wherever garbage is collected
+# The CPUs that each actor pool reserves, across all executions in this process.
+_reserved_cpus: "weakref.WeakKeyDictionary[ActorPool, float]" = weakref.WeakKeyDictionary()
+# Reentrant, because the garbage collector may end an abandoned execution while this thread holds the lock.
+_reservation_lock = threading.RLock()
 
 
 class ActorPool:
@@ -111,68 +111,75 @@ class ActorPool:
 
     def __init__(self, chain: Chain, settings: RunSettings, rows_max: int | None) -> None:
         assert chain.resources.pool is not None
-        self._least, self._most = chain.resources.pool[0], chain.resources.parallelism(settings.cpus)
+        self._min_size, self._max_size = chain.resources.pool[0], chain.resources.parallelism(settings.cpus)
         options = dict(chain.resources.options)
-        self._ahead = chain.resources.ahead or max(TASKS_IN_FLIGHT, options.get("max_concurrency", 1))
+        self._calls_per_actor = chain.resources.ahead or max(TASKS_IN_FLIGHT, options.get("max_concurrency", 1))
         cpus = options.pop("num_cpus", None)
-        with _reservation_lock:  # else they might leave too few to the tasks that feed them
-            if cpus and sum(_reserved_cpus.values()) + self._most * cpus + settings.task_cpus <= settings.cpus:
-                options["num_cpus"], _reserved_cpus[self] = cpus, self._most * cpus
+        with _reservation_lock:  # reserve CPUs only if enough remain for the tasks that feed the actors
+            if cpus and sum(_reserved_cpus.values()) + self._max_size * cpus + settings.task_cpus <= settings.cpus:
+                options["num_cpus"], _reserved_cpus[self] = cpus, self._max_size * cpus
         options = {"max_restarts": -1, "max_task_retries": ACTOR_TASK_RETRIES} | settings.options_for(options)
-        made: Any = remote(type(chain.name, (ChainActor,), {"__preload__": settings.modules})).options(**options)
-        facts = chain.steps, rows_max, count_live_hosts() > 1
-        self._create_actor: Callable[[], Any] = lambda: settings.placed(made, options).remote(*facts)
-        self._starting: dict[Any, Any] = {}  # {ref that is ready when the actor is: actor}
-        self._busy: dict[Any, int] = {}  # {actor: its calls}
-        self._calls: dict[Any, Any] = {}  # {ref of a TaskResult: the actor that makes it}
+        actor_class: Any = remote(type(chain.name, (ChainActor,), {"__preload__": settings.modules})).options(**options)
+        arguments = chain.steps, rows_max, count_live_hosts() > 1
+        self._create_actor: Callable[[], Any] = lambda: settings.placed(actor_class, options).remote(*arguments)
+        self._starting: dict[Any, Any] = {}  # {readiness ref: actor}
+        self._calls_in_flight: dict[Any, int] = {}  # {actor: number of calls}, least recently called first
+        self._calls: dict[Any, Any] = {}  # {ref of a TaskResult: the actor that computes it}
         self._first_ready_at: float | None = None
         self.slots = 0
 
-    def grow(self, is_short: bool) -> list[Any]:
+    def grow(self, is_saturated: bool) -> list[Any]:
         """Create missing actors, add those that have started, and return the readiness refs of the others.
 
         Args:
-            is_short: Blocks are queued, and all actors are busy.
+            is_saturated: Blocks are queued, and all actors are busy.
         """
-        size = len(self._busy) + len(self._starting)
-        wanted = self._least if size < self._least else size + (is_short and not self._starting and size < self._most)
-        for _ in range(wanted - size):
+        size = len(self._calls_in_flight) + len(self._starting)
+        target_size = (
+            self._min_size
+            if size < self._min_size
+            else size + (is_saturated and not self._starting and size < self._max_size)
+        )
+        for _ in range(target_size - size):
             actor = self._create_actor()
             self._starting[actor.__zmesh_ready__.remote()] = actor
         if self._starting:
             for ref in api.wait(list(self._starting), num_returns=len(self._starting), timeout=0)[0]:
                 api.get(ref)
-                self._busy[self._starting.pop(ref)] = 0
-        if self._busy:
+                self._calls_in_flight[self._starting.pop(ref)] = 0
+        if self._calls_in_flight:
             self._first_ready_at = self._first_ready_at or time.monotonic()
-            if len(self._busy) >= self._least or time.monotonic() > self._first_ready_at + STARTUP_GRACE_S:
-                self.slots = self._ahead * len(self._busy)
+            if (
+                len(self._calls_in_flight) >= self._min_size
+                or time.monotonic() > self._first_ready_at + STARTUP_GRACE_S
+            ):
+                self.slots = self._calls_per_actor * len(self._calls_in_flight)
         return list(self._starting)
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Call the least busy actor, or among those the one that was called longest ago.
 
-        Those on the host of the input come first, unless they already have twice their share of calls.
+        Actors on the host of the input are preferred, unless they already have twice their share of calls.
         """
         host = internal.node_of_object(refs[0]) if refs else ""
-        free = (one for one, calls in self._busy.items() if calls < 2 * self._ahead)
-        local = [one for one in free if internal.node_of_actor(one) == host] if host else []
-        actor = min(local or self._busy, key=lambda one: self._busy[one])
-        self._busy[actor] = self._busy.pop(actor) + 1
+        free = (candidate for candidate, calls in self._calls_in_flight.items() if calls < 2 * self._calls_per_actor)
+        local = [candidate for candidate in free if internal.node_of_actor(candidate) == host] if host else []
+        actor = min(local or self._calls_in_flight, key=lambda candidate: self._calls_in_flight[candidate])
+        self._calls_in_flight[actor] = self._calls_in_flight.pop(actor) + 1
         block, result = actor.work.options(num_returns=2).remote(parts, task, *refs)
         self._calls[result] = actor
         return block, result
 
     def done(self, result: Any) -> None:
         """Record that a call has finished."""
-        self._busy[self._calls.pop(result)] -= 1
+        self._calls_in_flight[self._calls.pop(result)] -= 1
 
     def end(self) -> None:
         """Release the actors, and kill those that are still working."""
-        for actor, calls in self._busy.items():
+        for actor, calls in self._calls_in_flight.items():
             if calls:
                 kill(actor)
-        self._busy.clear()
+        self._calls_in_flight.clear()
         self._starting.clear()
         with _reservation_lock:
             _reserved_cpus.pop(self, None)
