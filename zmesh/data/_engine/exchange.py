@@ -28,6 +28,7 @@ from zmesh.data._engine.columns import distinct_rows
 from zmesh.data._engine.group_runs import GroupRun, group_runs
 from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_groups, partial_keys, sort_by_key
 from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
+from zmesh.data._engine.report import OperatorStats
 from zmesh.data._engine.schemas import concat_tables, conform, unify_blocks
 from zmesh.data._engine.settings import RunSettings
 from zmesh.data._engine.sorting import KeyRows, Order
@@ -132,7 +133,8 @@ def _partition(
 
     task = remote(num_returns=parts + 1, name=name, **settings.options_for({}))(work)
     partitions: list[list[Block]] = [[] for _ in range(parts)]
-    (stats,) = settings.report.add([name])
+    stats = OperatorStats(name)
+    settings.report.add(stats)
     task_bytes_min, remaining_bytes = parts * PART_BYTES_MIN, _total_bytes(inputs)
     waiting = deque(enumerate(inputs))
     inputs.clear()

@@ -19,7 +19,7 @@ from zmesh.data._engine.pieces import (
     pass_through,
 )
 from zmesh.data._engine.plan import Read
-from zmesh.data._engine.report import REFRESH_INTERVAL_S, SourceWarnings
+from zmesh.data._engine.report import REFRESH_INTERVAL_S, OperatorStats, SourceWarnings
 from zmesh.data._engine.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.settings import (
@@ -85,7 +85,11 @@ class Pipeline:
         self._has_row_limit = rows_max is not None  # a finished block may suffice, so yield it before submitting more
         self._calls: dict[Any, tuple[Any, Assignment]] = {}  # {ref of a TaskResult: (ref of its block, assignment)}
         self._divisions: dict[tuple[int, str], bool] = {}  # see record_division
-        self._stats = settings.report.add([chain.name for chain in chains])
+        self._stats = [OperatorStats(chain.name) for chain in chains]
+        # The first tasks also read the source. Names such as "read" and "read_csv: columns" already say so.
+        if source is not None and not chains[0].name.startswith("read"):
+            self._stats[0].name = f"{source.name} -> {chains[0].name}"
+        self._is_in_report = False
 
     def blocks(self) -> Iterator[Block]:
         """Run the pipeline, and yield its output blocks. Closing the iterator cancels the remaining tasks."""
@@ -167,6 +171,9 @@ class Pipeline:
         while True:
             while scheduler.needs_input():
                 piece = next(self._pieces, None)
+                if not self._is_in_report:  # the first piece has started the upstream operators, which are listed first
+                    self._is_in_report = True
+                    self._settings.report.add(*self._stats)
                 if piece is None:
                     scheduler.end()
                 elif piece.load is pass_through and len(piece.blocks) == 1 and self._chains[0].resources.pool:
@@ -209,7 +216,7 @@ class Pipeline:
                 is_user_error = not isinstance(error, MeshError) and isinstance(error.__cause__, RemoteTraceback)
                 if not (is_user_error or isinstance(error, TaskError)):
                     if isinstance(error, ActorError | StoreFullError | WorkerDiedError):
-                        name, origin = self._stats[assignment.stage].name, self._file_of(assignment)
+                        name, origin = self._chains[assignment.stage].name, self._file_of(assignment)
                         error.add_note(f"zmesh.data: while running {name}{origin and f' for {origin}'}")
                     raise
                 if self._settings.errors_left == 0 or not self._may_skip:

@@ -119,11 +119,9 @@ class RunStats:
     _last: float = field(default_factory=time.monotonic)  # when the display was last refreshed
     _status: StatusLine | None = None
 
-    def add(self, names: list[str]) -> list[OperatorStats]:
-        """Add chains that are upstream of the existing ones, and return their statistics."""
-        counts = [OperatorStats(name) for name in names]
-        self.operators[:0] = counts
-        return counts
+    def add(self, *operators: OperatorStats) -> None:
+        """Append operators that have received their first input, so that the list is in execution order."""
+        self.operators.extend(operators)
 
     def show(self) -> None:
         """Refresh the status line and the dashboard metrics, at most once in REFRESH_INTERVAL_S."""
