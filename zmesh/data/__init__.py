@@ -102,7 +102,7 @@ _EXPORTS = {
         "read_text",
     ),
 }
-ALTERNATIVES = {  # {name of Ray's that is absent: what to do instead}
+ALTERNATIVES = {  # {unsupported name of Ray Data: what to use instead}
     "llm": "load the model in a class's __init__, and pass the class to map_batches with num_gpus= and batch_size=",
 }
 _MODULES = ("aggregate", "datasource", "datatype", "expressions", "preprocessors")

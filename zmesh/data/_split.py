@@ -35,8 +35,9 @@ class Epoch:
     """One execution of the dataset, and the blocks assigned to each reader.
 
     Attributes:
-        shares: The queued blocks of each reader.
-        reading: The readers that have not finished their loop.
+        budget_bytes: The total size of queued blocks at which the execution pauses.
+        queues: The blocks that each reader has been assigned but has not fetched.
+        active_readers: The readers that have not finished their loop.
         error: The exception that ended the execution, if any.
     """
 
@@ -44,14 +45,14 @@ class Epoch:
         dataset._report = RunStats(dataset.name or "")
         settings = RunSettings(dataset._report, readers=readers)
         self.budget_bytes = settings.budget_bytes
-        self.shares: list[deque[Block]] = [deque() for _ in range(readers)]
-        self.reading = set(range(readers))
+        self.queues: list[deque[Block]] = [deque() for _ in range(readers)]
+        self.active_readers = set(range(readers))
         self.error: Exception | None = None
         self._source = execute(dataset._node, settings)
-        self._rows_assigned = [0] * readers  # rows
+        self._rows_assigned = [0] * readers
         self._equal = equal
         self._hosts = hosts
-        self._rest: list[Block] = []  # the rows that wait until all readers can get equally many
+        self._unassigned: list[Block] = []  # rows held back until they can be divided equally
         self._placed = settings.placed if count_live_hosts() > 1 else None
 
     def advance(self) -> bool:
@@ -66,39 +67,49 @@ class Epoch:
         elif block is None:
             return False
         elif self._equal:
-            self._rest.append(block)
-            each, left = divmod(sum(one.rows for one in self._rest), len(self.shares))
-            *parts, self._rest = split_blocks(self._rest, [each] * len(self.shares) + [left])
+            self._unassigned.append(block)
+            rows_per_reader, remainder = divmod(sum(pending.rows for pending in self._unassigned), len(self.queues))
+            *parts, self._unassigned = split_blocks(
+                self._unassigned, [rows_per_reader] * len(self.queues) + [remainder]
+            )
             parts = parts if self._placed is None else locality.cut_at_source(block, parts, self._placed)
         else:
             chosen = locality.next_reader(block, self._rows_assigned, self._hosts)
             self._rows_assigned[chosen] += block.rows
-            parts = [[block] if reader == chosen else [] for reader in range(len(self.shares))]
-        for reader in self.reading:
-            self.shares[reader].extend(parts[reader])
+            parts = [[block] if reader == chosen else [] for reader in range(len(self.queues))]
+        for reader in self.active_readers:
+            self.queues[reader].extend(parts[reader])
         return True
 
     def _equal_parts_by_host(self, block: Block | None) -> list[list[Block]]:
         """Collect about two blocks for each reader, and then divide them. `block` is None after the last one."""
-        readers = len(self.shares)
+        readers = len(self.queues)
         if block is not None:
-            self._rest.append(block)
-            if len(self._rest) < 2 * readers and sum(one.bytes for one in self._rest) < self.budget_bytes / 2:
+            self._unassigned.append(block)
+            unassigned_bytes = sum(pending.bytes for pending in self._unassigned)
+            if len(self._unassigned) < 2 * readers and unassigned_bytes < self.budget_bytes / 2:
                 return [[] for _ in range(readers)]
-        each, left = divmod(sum(one.rows for one in self._rest), readers)
-        *parts, self._rest = locality.split_by_host(self._rest, [each] * readers + [left], [*self._hosts, ""])
+        rows_per_reader, remainder = divmod(sum(pending.rows for pending in self._unassigned), readers)
+        *parts, self._unassigned = locality.split_by_host(
+            self._unassigned, [rows_per_reader] * readers + [remainder], [*self._hosts, ""]
+        )
         return parts
 
     def leave(self, reader: int) -> None:
         """Remove a reader that needs no more blocks. The execution stops when the last one has left."""
-        self.reading.discard(reader)
-        self.shares[reader].clear()
-        if not self.reading:
+        self.active_readers.discard(reader)
+        self.queues[reader].clear()
+        if not self.active_readers:
             self._source.close()  # type: ignore[attr-defined]  # it is a generator
 
 
 class SplitCoordinator:
     """The actor that serves all readers. They may be in different epochs, but queued bytes are limited.
+
+    A reader announces with `leave` that it is about to close a stream. A stream that closes without that announcement
+    means that the reader's process has died, so its rows would be lost. The other readers then get an error in the
+    first epoch that the dead one did not finish, unless it died between two epochs and another process takes over its
+    iterator.
 
     Args:
         readers: The number of readers.
@@ -114,18 +125,18 @@ class SplitCoordinator:
         DataContext._current = context
         self._dataset = dataset
         self._epoch_args = dataset, readers, equal, hosts
-        self._epochs: dict[int, Epoch] = {}  # {number: epoch}, those that not all readers have ended
-        self._epochs_started = [0] * readers  # epochs of each reader
-        self._leaving: set[str] = set()  # streams of readers that need no more of them
-        self._progress = asyncio.Event()  # set when less waits than before, or a reader has died
-        self._died: dict[int, int] = {}  # {reader that has died: its first epoch without an end}
+        self._epochs: dict[int, Epoch] = {}  # {number: epoch}, until all readers have finished it
+        self._epochs_started = [0] * readers  # the number of epochs that each reader has started
+        self._leaving: set[str] = set()  # the streams for which `leave` has been called
+        self._progress = asyncio.Event()  # set when a queue shrinks, or a reader leaves or dies
+        self._dead_readers: dict[int, int] = {}  # {dead reader: the first epoch that it did not finish}
 
     async def read(self, reader: int, stream: str) -> AsyncIterator[Block]:
         """Yield the blocks of the next epoch of a reader. `stream` names this call for `leave`."""
         number = self._epochs_started[reader]
         self._epochs_started[reader] += 1
-        if self._died.get(reader) == number:  # between two epochs; this is another process, which goes on for it
-            del self._died[reader]
+        if self._dead_readers.get(reader) == number:  # it died between two epochs, and another process is taking over
+            del self._dead_readers[reader]
             self._progress.set()
         if number not in self._epochs:
             self._epochs[number] = Epoch(*self._epoch_args)
@@ -133,13 +144,13 @@ class SplitCoordinator:
         try:
             while await self._has_more(number, reader, stream):
                 self._progress.set()
-                yield epoch.shares[reader].popleft()
+                yield epoch.queues[reader].popleft()
         except GeneratorExit:
             self._closed(stream, reader, number)
             raise
         finally:
             epoch.leave(reader)
-            if not epoch.reading:
+            if not epoch.active_readers:
                 del self._epochs[number]
             self._progress.set()
 
@@ -158,72 +169,75 @@ class SplitCoordinator:
         return self._dataset.schema()
 
     async def stats(self) -> str:
-        """Return what the last epoch did."""
+        """Return the statistics of the last epoch."""
         return self._dataset.stats()
 
     async def leave(self, stream: str) -> None:
-        """Record that a reader has finished with a stream. A stream closed without this means that it died."""
+        """Record that a reader is about to close a stream on purpose."""
         self._leaving.add(stream)
         self._progress.set()
 
     def _closed(self, stream: str, reader: int, number: int) -> None:
-        """Hear that a stream was closed before its end; `number` is the epoch that is missing if its reader died."""
+        """Handle a stream that was closed early. If its reader has died, `number` is its first unfinished epoch."""
         if stream not in self._leaving:
-            self._died[reader] = min(number, self._died.get(reader, number))
+            self._dead_readers[reader] = min(number, self._dead_readers.get(reader, number))
             self._progress.set()
         self._leaving.discard(stream)
 
     async def _has_more(self, number: int, reader: int, stream: str) -> bool:
-        """Return whether there is a block for a reader. While one is made, all calls wait."""
+        """Wait until a reader has a block, or return False if its epoch is finished.
+
+        Computing a block does not yield to the event loop, so all other calls wait meanwhile.
+        """
         epoch = self._epochs[number]
-        while epoch.error is None and not epoch.shares[reader]:
-            if stream in self._leaving:  # a stream is closed only where it yields
+        while epoch.error is None and not epoch.queues[reader]:
+            if stream in self._leaving:  # closing takes effect only at a yield, which may never be reached
                 self._leaving.discard(stream)
                 return False
             self._check_readers(number)
-            slow = self._lagging_readers(epoch.budget_bytes)
-            if not slow:
+            lagging = self._lagging_readers(epoch.budget_bytes)
+            if not lagging:
                 try:
                     if epoch.advance():
                         continue
-                except Exception as error:  # of the user's functions, most likely
+                except Exception as error:  # usually from a user function; every reader raises it
                     epoch.error = error
                     break
-                if not any(missing <= number for missing in self._died.values()):
+                if not any(unfinished <= number for unfinished in self._dead_readers.values()):
                     return False
             self._progress.clear()
             try:
                 await asyncio.wait_for(self._progress.wait(), STALL_WARNING_S)
             except TimeoutError:
-                self._check_readers(number, may_return=False)
+                self._check_readers(number, allows_takeover=False)
                 _log.warning(
-                    "reader %s of streaming_split is waiting for reader %s; all must read concurrently", reader, slow
+                    "reader %s of streaming_split is waiting for reader %s; all must read concurrently", reader, lagging
                 )
         self._check_readers(number)
         if epoch.error is not None:
             raise epoch.error
         return True
 
-    def _check_readers(self, number: int, *, may_return: bool = True) -> None:
-        """Raise an error if a reader has died that did not end this epoch: nobody would get its rows.
+    def _check_readers(self, number: int, *, allows_takeover: bool = True) -> None:
+        """Raise OwnerDiedError if a reader died before it finished this epoch, because its rows would be lost.
 
         Args:
-            may_return: the next process may go on for one that died between two epochs.
+            allows_takeover: Ignore a reader that died between two epochs, as another process may take its place.
         """
-        for reader, missing in self._died.items():
-            if missing <= number and not (may_return and missing == self._epochs_started[reader]):
+        for reader, unfinished in self._dead_readers.items():
+            if unfinished <= number and not (allows_takeover and unfinished == self._epochs_started[reader]):
                 raise OwnerDiedError(f"reader {reader} of streaming_split has died")
 
     def _lagging_readers(self, budget_bytes: int) -> str:
         """Return the readers that have queued blocks if the queues exceed the budget, and otherwise ""."""
-        waiting = [
-            (reader, sum(block.bytes for block in share))
+        queued_bytes = [
+            (reader, sum(block.bytes for block in queue))
             for epoch in self._epochs.values()
-            for reader, share in enumerate(epoch.shares)
+            for reader, queue in enumerate(epoch.queues)
         ]
-        if sum(size for _, size in waiting) < budget_bytes:
+        if sum(size for _, size in queued_bytes) < budget_bytes:
             return ""
-        return ", ".join(str(reader) for reader in sorted({reader for reader, size in waiting if size}))
+        return ", ".join(str(reader) for reader in sorted({reader for reader, size in queued_bytes if size}))
 
 
 def streaming_split(dataset: Dataset, count: int, equal: bool, hints: Sequence[object] | None) -> list[DataIterator]:
@@ -241,7 +255,9 @@ class _SplitSource:
 
     def __init__(self, coordinator: Any, number: int, is_sent: bool = False) -> None:
         self._coordinator, self._number = coordinator, number
-        self._is_sent = is_sent  # to another process than that which owns the actor, and ends it by its own end
+        # Only an unpickled copy needs a heartbeat. The original is in the process that owns the actor, and the actor
+        # exits when that process does.
+        self._is_sent = is_sent
         self._finalizer: weakref.finalize[..., Any] | None = None
 
     def __reduce__(self) -> Any:
@@ -261,7 +277,7 @@ class _SplitSource:
         if self._is_sent:
             self._start_heartbeat()
         name = uuid.uuid4().hex
-        # The next block is looked for while this one is read.
+        # The actor prepares one block ahead while the reader processes the current one.
         stream = self._coordinator.read.options(generator_backpressure=1).remote(self._number, name)
         try:
             while stop is None or not stop.is_set():
@@ -277,7 +293,7 @@ class _SplitSource:
                 _leave(self._coordinator, name, stream)
 
     def _start_heartbeat(self) -> None:
-        """Let the actor notice if this process dies while it has this object. Each epoch has a new stream."""
+        """Open a stream that closes if this process dies, replacing the stream of the previous epoch."""
         if self._finalizer is not None:
             self._finalizer()
         name = uuid.uuid4().hex
@@ -287,5 +303,5 @@ class _SplitSource:
 
 
 def _leave(coordinator: Any, name: str, stream: Any) -> None:
-    """Release a stream. It is kept alive until the actor has replied, or closing it could look like a death."""
+    """Release a stream after the actor has acknowledged `leave`. Closed earlier, it would look like a dead reader."""
     coordinator.leave.remote(name).future().add_done_callback(lambda _: stream)

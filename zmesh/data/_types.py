@@ -214,7 +214,7 @@ class CsvWriteOptions(WriteOptions, total=False):
 
 
 class ParquetWriteOptions(WriteOptions, total=False):
-    """Options of `write_parquet`. `arrow_parquet_args_fn` can return any other of `pyarrow.parquet.write_table`."""
+    """Options of `write_parquet`. Pass others of `pyarrow.parquet.write_table` through `arrow_parquet_args_fn`."""
 
     arrow_parquet_args_fn: Callable[[], dict[str, Any]]
     compression: str | Mapping[str, str] | None

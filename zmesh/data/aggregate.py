@@ -185,7 +185,7 @@ class ApproximateQuantile(Aggregate):
 
 
 class TopKUnique(Aggregate):
-    """A list of the `k` most frequent values, the smaller first if they are equally frequent. Null counts by default.
+    """A list of the `k` most frequent values. Ties go to the smaller value. By default null counts as a value.
 
     With `encode_lists=True`, the elements of lists are counted.
     """
@@ -207,7 +207,10 @@ class TopKUnique(Aggregate):
 
 
 class ApproximateTopK(TopKUnique):
-    """The same without nulls, as `[{column: value, "count": n}, ...]`. It is exact, and `log_capacity` is ignored."""
+    """The `k` most frequent non-null values, as `[{column: value, "count": n}, ...]`.
+
+    The result is exact, and `log_capacity` is ignored.
+    """
 
     kind = "approx_topk"
 

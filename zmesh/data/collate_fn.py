@@ -1,4 +1,4 @@
-"""Base classes by which a `collate_fn` of `iter_torch_batches` chooses the format of its batches, as in Ray Data."""
+"""Base classes that select the batch format for a `collate_fn` of `iter_torch_batches`, as in Ray Data."""
 
 from typing import Any, Generic, TypeVar
 
@@ -10,12 +10,12 @@ T = TypeVar("T")
 
 
 class CollateFn(Generic[T]):
-    """Turns a batch into what `iter_torch_batches` yields. Subclass one of its subclasses."""
+    """Converts a batch for `iter_torch_batches`. Derive your own from the Arrow, NumPy or pandas subclass."""
 
     batch_format: BatchFormat = "numpy"
 
     def __call__(self, batch: T) -> Any:
-        """Return tensors, or anything else, for a batch."""
+        """Return the value to yield for a batch, usually tensors."""
         raise NotImplementedError(f"{type(self).__name__} must implement __call__(batch)")
 
 

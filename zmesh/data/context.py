@@ -83,14 +83,14 @@ class DataContext:
         return DataContext._current
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if value and name not in _SETTINGS and name not in self.__dict__:  # what is switched off is off
+        if value and name not in _SETTINGS and name not in self.__dict__:  # disabling a feature needs no warning
             _log.warning("DataContext.%s has no effect in zmesh", name)
         if name in ("target_max_block_size", "max_errored_blocks") and value is not None:
             check_number(name, value)
         super().__setattr__(name, value)
 
 
-DatasetContext = DataContext  # older programs for Ray call it so
+DatasetContext = DataContext  # Ray's former name
 
 
 class SaveMode(enum.StrEnum):
@@ -163,12 +163,12 @@ class ActorPoolStrategy:
         min_size, max_size = parse_optional_count("min_size", min_size), parse_optional_count("max_size", max_size)
         if size is not None and (min_size is not None or max_size is not None or initial_size is not None):
             raise ValueError("ActorPoolStrategy accepts either size= or min_size=, max_size= and initial_size=")
-        least = size if size is not None else min_size if min_size is not None else 1
-        most = size if size is not None else max_size
-        if most is not None and most < least:
-            raise ValueError(f"ActorPoolStrategy requires 1 <= min_size <= max_size; got {least} and {most}")
-        if initial_size is not None and not least <= initial_size <= (most or initial_size):
-            raise ValueError(f"initial_size={initial_size} is not between min_size={least} and max_size={most}")
+        minimum = size if size is not None else min_size if min_size is not None else 1
+        maximum = size if size is not None else max_size
+        if maximum is not None and maximum < minimum:
+            raise ValueError(f"ActorPoolStrategy requires 1 <= min_size <= max_size; got {minimum} and {maximum}")
+        if initial_size is not None and not minimum <= initial_size <= (maximum or initial_size):
+            raise ValueError(f"initial_size={initial_size} is not between min_size={minimum} and max_size={maximum}")
         max_tasks_in_flight_per_actor = parse_optional_count(
             "max_tasks_in_flight_per_actor", max_tasks_in_flight_per_actor, None
         )
@@ -176,4 +176,4 @@ class ActorPoolStrategy:
             raise ValueError(f"max_tasks_in_flight_per_actor must be at least 1; got {max_tasks_in_flight_per_actor}")
         self.max_tasks_in_flight_per_actor = max_tasks_in_flight_per_actor
         self.enable_true_multi_threading = enable_true_multi_threading
-        self.min_size, self.max_size, self.initial_size = least, most, initial_size or least
+        self.min_size, self.max_size, self.initial_size = minimum, maximum, initial_size or minimum

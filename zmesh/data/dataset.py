@@ -152,7 +152,7 @@ class Dataset:
             rebuilt = released_plans.rebuild_dataset(release, self._get_recipe(), self.name, cache)
             if rebuilt is not None:
                 return rebuilt
-            if release == "0.3.0":  # its results are found for as long as the engine builds the same plan
+            if release == "0.3.0":  # this finds its results as long as the engine builds the same plan
                 return released_plans.wrap_plan(release, self._node, self.name)
         return "dataset", self.name, descriptions.describe_recipe(self._get_recipe())
 
@@ -166,8 +166,8 @@ class Dataset:
                 execute(self._node, RunSettings(report, stop=stop), rows_max, retains_blocks=retains_blocks)
             )
         except KeyError as error:
-            is_of_function = any("raised this exception" in note for note in getattr(error, "__notes__", ()))
-            if is_of_function and any(map(plan.is_uneven, plan.inputs_of(self._node))):
+            is_from_udf = any("raised this exception" in note for note in getattr(error, "__notes__", ()))
+            if is_from_udf and any(map(plan.is_uneven, plan.inputs_of(self._node))):
                 error.add_note(
                     "zmesh.data: if only some rows have this key, it is missing from the blocks that have none of "
                     "them; read it with get(), or name it in select_columns before this step"
@@ -290,7 +290,7 @@ class Dataset:
     def _add_udf(
         self, step: type[UdfStep], name: str, fn: Callable[..., Any], options: Mapping[str, Any], **attributes: Any
     ) -> "Dataset":
-        """Add a step that calls a user function. `attributes` are those of the step."""
+        """Add a step that calls a user function. `attributes` are passed to the step's constructor."""
         return self._derive(plan.udf_node(self._node, step, name, fn, dict(options), **attributes))
 
     def _add_step(
@@ -302,7 +302,7 @@ class Dataset:
         operation: Operation | None = None,
         **attributes: Any,
     ) -> "Dataset":
-        """Add a built-in step. `options` are those of its tasks; see `Apply` and `Step` for the rest."""
+        """Add a built-in step. `options` apply to its tasks; see `Apply` and `Step` for the rest."""
         step = Step(name, function, **attributes)
         return self._derive(Apply(self._node, step, parse_resources(len, dict(options or {})), names, operation))
 
@@ -316,9 +316,9 @@ class Dataset:
     @recipes.recorded
     def with_columns(self, exprs: Mapping[str, Expr]) -> "Dataset":
         """Add or replace columns, given as {name: expression}. All expressions see the original columns."""
-        for one in exprs.values():
-            if not isinstance(one, Expr):
-                raise TypeError(f"with_column requires an expression such as col('price') * 2 or lit(5); got {one!r}")
+        for expr in exprs.values():
+            if not isinstance(expr, Expr):
+                raise TypeError(f"with_column requires an expression such as col('price') * 2 or lit(5); got {expr!r}")
         return self._derive(plan.with_columns_node(self._node, exprs))
 
     @recipes.recorded
@@ -353,8 +353,8 @@ class Dataset:
     @recipes.recorded
     def rename_columns(self, names: Mapping[str, str] | Sequence[str]) -> "Dataset":
         """Rename columns, given either {old name: new name} or a new name for every column, in order."""
-        given = dict(names) if isinstance(names, Mapping) else tuple(names)
-        return self._derive(plan.rename_node(self._node, given))
+        new_names = dict(names) if isinstance(names, Mapping) else tuple(names)
+        return self._derive(plan.rename_node(self._node, new_names))
 
     # Rows
 
@@ -387,8 +387,10 @@ class Dataset:
         check_number("fraction", fraction)
         if not 0 <= fraction <= 1:
             raise ValueError(f"fraction must be between 0 and 1; got {fraction}")
-        draw, there = partial(exchange.sample, fraction, seed), plan.known_columns(self._node)
-        return self._derive(Exchange(f"random_sample({fraction})", (self._node,), draw, needs_rows=False, names=there))
+        sample, known_columns = partial(exchange.sample, fraction, seed), plan.known_columns(self._node)
+        return self._derive(
+            Exchange(f"random_sample({fraction})", (self._node,), sample, needs_rows=False, names=known_columns)
+        )
 
     @recipes.recorded
     def random_shuffle(self, *, seed: Seed = None, num_blocks: int | None = None) -> "Dataset":
@@ -461,14 +463,16 @@ class Dataset:
             boundaries: Values of the first key at which to start new blocks.
         """
         names = plan.checked_names(self._node, key)
-        falls = [descending] * len(names) if isinstance(descending, bool) else list(descending)
+        is_descending = [descending] * len(names) if isinstance(descending, bool) else list(descending)
         if not names:
             raise ValueError("sort requires at least one column name")
-        if len(falls) != len(names):
-            raise ValueError(f"descending has {len(falls)} values for {len(names)} columns")
-        order, there = Order(names, falls), plan.known_columns(self._node)
+        if len(is_descending) != len(names):
+            raise ValueError(f"descending has {len(is_descending)} values for {len(names)} columns")
+        order, known_columns = Order(names, is_descending), plan.known_columns(self._node)
         function = partial(exchange.sort, order, boundaries)
-        return self._derive(Exchange(f"sort({', '.join(names)})", (self._node,), function, names=there, order=order))
+        return self._derive(
+            Exchange(f"sort({', '.join(names)})", (self._node,), function, names=known_columns, order=order)
+        )
 
     @recipes.recorded
     def distinct(self) -> "Dataset":
@@ -512,12 +516,12 @@ class Dataset:
         """
         if join_type not in exchange.JOIN_TYPES:
             raise ValueError(f"join_type must be one of {', '.join(exchange.JOIN_TYPES)}; got {join_type!r}")
-        names = plan.checked_names(self._node, on)
-        others = plan.checked_names(plan.nodes_of([ds])[0], on if right_on is None else right_on)
-        if len(names) != len(others):
-            raise ValueError(f"on has {len(names)} columns, but right_on has {len(others)}")
+        left_keys = plan.checked_names(self._node, on)
+        right_keys = plan.checked_names(plan.nodes_of([ds])[0], on if right_on is None else right_on)
+        if len(left_keys) != len(right_keys):
+            raise ValueError(f"on has {len(left_keys)} columns, but right_on has {len(right_keys)}")
         num_partitions = parse_optional_count("num_partitions", num_partitions, None)  # only a lower bound
-        join = Join(join_type, names, others, (left_suffix, right_suffix))
+        join = Join(join_type, left_keys, right_keys, (left_suffix, right_suffix))
         return self._derive(plan.JoinNode((self._node, ds._node), join, num_partitions))
 
     def _add_exchange(
@@ -533,13 +537,13 @@ class Dataset:
     def aggregate(self, *aggs: aggregates.AnyAggregate) -> dict[str, Any]:
         """Aggregate all rows, and return {name of the aggregation: result}."""
         rows = self.groupby(None).aggregate(*aggs).take(1)
-        return rows[0] if rows else {one.name: 0 if one.kind == "count" else None for one in aggs}
+        return rows[0] if rows else {agg.name: 0 if agg.kind == "count" else None for agg in aggs}
 
     def _aggregate_columns(
         self, kind: type[aggregates.Aggregate], on: str | Expr | Sequence[str] | None, options: dict[str, Any]
     ) -> Any:
-        found = self.aggregate(*make_aggregates(kind, on, self.columns() if on is None else None, options))
-        return next(iter(found.values()), None) if len(found) == 1 else found
+        results = self.aggregate(*make_aggregates(kind, on, self.columns() if on is None else None, options))
+        return next(iter(results.values()), None) if len(results) == 1 else results
 
     @shortened
     def sum(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
@@ -567,19 +571,19 @@ class Dataset:
 
     def unique(self, column: str, ignore_nulls: bool = False) -> list[Any]:
         """Return the distinct values of a column."""
-        found = [row[column] for row in self.groupby(column).count().take_all()]
-        return [one for one in found if one is not None or not ignore_nulls]
+        values = [row[column] for row in self.groupby(column).count().take_all()]
+        return [value for value in values if value is not None or not ignore_nulls]
 
     @shortened
     def count(self) -> int:
         """Return the number of rows. For Parquet files, only the footers are read."""
-        known = known_row_count(self._node)
-        if known is not None:
-            return known
-        counted = self._add_step(
+        known_rows = known_row_count(self._node)
+        if known_rows is not None:
+            return known_rows
+        partial_counts = self._add_step(
             "count", columns.count, operation=Reduce(()), takes_frames=True, reduces=True
         )._run_for(self)
-        return sum(sum(block.table()["rows"].to_pylist()) for block in counted if block.rows)
+        return sum(sum(block.table()["rows"].to_pylist()) for block in partial_counts if block.rows)
 
     # Consumption
 
@@ -603,7 +607,7 @@ class Dataset:
         return rows
 
     def _run_for(self, other: "Dataset") -> Iterator[Block]:
-        """Execute this dataset, and report the execution in `stats()` and `errors()` of another."""
+        """Execute this dataset on behalf of `other`, whose `stats()` and `errors()` then describe the execution."""
         for block in self._run():
             other._report = self._report
             yield block
@@ -624,10 +628,10 @@ class Dataset:
         """
         check_batch_format(batch_format)
         batch_size = parse_count("batch_size", batch_size)
-        found = concat_tables([block.table() for block in self.limit(batch_size)._run_for(self)])
-        if not len(found):
+        table = concat_tables([block.table() for block in self.limit(batch_size)._run_for(self)])
+        if not len(table):
             raise ValueError("cannot take a batch from an empty dataset")
-        return to_batch(found, batch_format)
+        return to_batch(table, batch_format)
 
     def show(self, limit: int = 20) -> None:
         """Print the first `limit` rows."""
@@ -646,24 +650,24 @@ class Dataset:
         function, a join or a `zip`, and for other files, it is raised during execution.
 
         Args:
-            fetch_if_missing: Compute the first rows if the schema is not known otherwise. If False, return None then.
+            fetch_if_missing: Compute the first rows if the schema is unknown. If False, return None in that case.
         """
         return self._schema(fetch_if_missing, columns.TYPED_ROWS_MAX)
 
     def _schema(self, fetch_if_missing: bool, rows_max: int) -> Schema | None:
         if isinstance(self._node, Materialized):
-            found = [block.schema for block in self._node.blocks]
+            schemas = [block.schema for block in self._node.blocks]
         elif isinstance(self._node, Read) and self._node.schema is not None:
-            found = [self._node.schema()]
+            schemas = [self._node.schema()]
         else:
             parts = list(plan.without_unions(self._node)) if fetch_if_missing else []
             try:
-                found = [columns.first_schema(Dataset(part)._run, rows_max) for part in parts]
+                schemas = [columns.first_schema(Dataset(part)._run, rows_max) for part in parts]
             except KeyError:  # a step may need a column that only another input of a union has
                 if len(parts) == 1:
                     raise
-                found = [columns.first_schema(Dataset(self._node)._run, rows_max)]
-        return Schema(unify_schemas(found)) if any(map(len, found)) else None
+                schemas = [columns.first_schema(Dataset(self._node)._run, rows_max)]
+        return Schema(unify_schemas(schemas)) if any(map(len, schemas)) else None
 
     @shortened
     def columns(self, fetch_if_missing: bool = True) -> list[str] | None:
@@ -678,10 +682,10 @@ class Dataset:
         Raises:
             ValueError: There are more than `limit` rows.
         """
-        found = concat_tables([block.table() for block in self._run(retains_blocks=True)])
-        if limit is not None and len(found) > limit:
-            raise ValueError(f"the dataset has {len(found):,} rows, more than limit={limit}")
-        return to_batch(found, "pandas", writable=True)
+        table = concat_tables([block.table() for block in self._run(retains_blocks=True)])
+        if limit is not None and len(table) > limit:
+            raise ValueError(f"the dataset has {len(table):,} rows, more than limit={limit}")
+        return to_batch(table, "pandas", writable=True)
 
     @shortened
     def to_arrow_refs(self) -> "list[ObjectRef[pa.Table]]":
@@ -751,9 +755,9 @@ class Dataset:
     @shortened
     def materialize(self) -> "MaterializedDataset":
         """Execute the dataset. The blocks stay in the object store for as long as the returned dataset exists."""
-        done = MaterializedDataset(Materialized(tuple(self._run(retains_blocks=True))), self.name)
-        done._report = self._report
-        return done
+        materialized = MaterializedDataset(Materialized(tuple(self._run(retains_blocks=True))), self.name)
+        materialized._report = self._report
+        return materialized
 
     def num_blocks(self) -> int:
         """Return the number of blocks. This executes the dataset unless it is materialized."""
@@ -791,7 +795,7 @@ class Dataset:
         """Print the plan, with the last operator first."""
         print("\n".join(explain_lines(self._node)))
 
-    # Split
+    # Splitting
 
     def streaming_split(
         self, n: int, *, equal: bool = False, locality_hints: Sequence[object] | None = None
@@ -827,28 +831,28 @@ class Dataset:
                 parts are no longer consecutive ranges of rows.
         """
         n = parse_count("n", n)
-        found = self._materialized_blocks()
-        rows = sum(block.rows for block in found)
+        all_blocks = self._materialized_blocks()
+        rows = sum(block.rows for block in all_blocks)
         sizes = [rows // n + (not equal and part < rows % n) for part in range(n)]
-        return _split_at_sizes(found, sizes, locality.hosts_of_hints(locality_hints, n))
+        return _split_at_sizes(all_blocks, sizes, locality.hosts_of_hints(locality_hints, n))
 
     def split_at_indices(self, indices: Sequence[int]) -> list["MaterializedDataset"]:
         """Execute the dataset and split it at these sorted row indices, into `len(indices) + 1` parts."""
-        indices = [parse_count("each of indices", one, None) for one in indices]
+        indices = [parse_count("each of indices", index, None) for index in indices]
         if not indices or indices != sorted(indices) or indices[0] < 0:
             raise ValueError(f"indices must be a non-empty, sorted list of non-negative integers; got {indices}")
-        found = self._materialized_blocks()
-        ends = [*indices, max(indices[-1], sum(block.rows for block in found))]
-        return _split_at_sizes(found, [end - start for start, end in zip([0, *ends], ends, strict=False)])
+        all_blocks = self._materialized_blocks()
+        ends = [*indices, max(indices[-1], sum(block.rows for block in all_blocks))]
+        return _split_at_sizes(all_blocks, [end - start for start, end in zip([0, *ends], ends, strict=False)])
 
     def split_proportionately(self, proportions: Sequence[float]) -> list["MaterializedDataset"]:
         """Execute the dataset and split it into parts with these fractions of the rows, and one with the rest."""
-        for one in proportions:
-            check_number("each of proportions", one)
+        for proportion in proportions:
+            check_number("each of proportions", proportion)
         if not proportions or min(proportions) <= 0 or sum(proportions) >= 1:
             raise ValueError(f"proportions must be positive and sum to less than 1; got {list(proportions)}")
-        done = self.materialize()
-        return done.split_at_indices(columns.split_indices(proportions, done.count()))
+        materialized = self.materialize()
+        return materialized.split_at_indices(columns.split_indices(proportions, materialized.count()))
 
     def train_test_split(
         self, test_size: float, *, shuffle: bool = False, seed: int | None = None, stratify: str | None = None
@@ -868,17 +872,17 @@ class Dataset:
                 raise ValueError("stratify requires a fraction as test_size, and shuffle=False")
             groups = source.groupby(stratify)
             functions = [partial(columns.split_group, test_size, is_test) for is_test in (False, True)]
-            train, test = (groups.map_groups(one, batch_format="pyarrow").materialize() for one in functions)
+            train, test = (groups.map_groups(function, batch_format="pyarrow").materialize() for function in functions)
             return train, test
-        done = source.materialize()
-        rows = done.count()
-        last_rows = int(test_size) if isinstance(test_size, Integral) else rows - int(rows * (1 - test_size))
-        if not 0 < last_rows < rows:
+        materialized = source.materialize()
+        rows = materialized.count()
+        test_rows = int(test_size) if isinstance(test_size, Integral) else rows - int(rows * (1 - test_size))
+        if not 0 < test_rows < rows:
             raise ValueError(f"test_size={test_size} would leave one part empty; the dataset has {rows} rows")
-        train, test = done.split_at_indices([rows - last_rows])
+        train, test = materialized.split_at_indices([rows - test_rows])
         return train, test
 
-    # Write
+    # Writing
 
     @shortened
     def write_parquet(
@@ -908,8 +912,8 @@ class Dataset:
             OSError: The directory is not writable, or the disk is full.
             ValueError: A name from `filename_provider` leads outside the directory.
         """
-        folders = tuple(plan.checked_names(self._node, partition_cols or ()))
-        _write.write_files(self, path, "parquet", sinks.encode_parquet, options, partition_cols=folders)
+        partition_names = tuple(plan.checked_names(self._node, partition_cols or ()))
+        _write.write_files(self, path, "parquet", sinks.encode_parquet, options, partition_cols=partition_names)
 
     @shortened
     def write_csv(self, path: Path, *, escape_formulas: bool = False, **options: Unpack[CsvWriteOptions]) -> None:
@@ -982,7 +986,7 @@ class Dataset:
 
     @shortened
     def write_datasink(self, datasink: datasinks.Datasink[Any], **options: Unpack[SqlWriteOptions]) -> None:
-        """Write to a destination of your own, block by block. The options are `concurrency` and `ray_remote_args`."""
+        """Write to a custom destination, block by block. The options are `concurrency` and `ray_remote_args`."""
         datasinks.write(self, datasink, options)
 
     def __repr__(self) -> str:
@@ -1009,9 +1013,9 @@ def _as_int(value: Any) -> Any:
 
 
 def _split_at_sizes(
-    found: Sequence[Block], sizes: Sequence[int], hosts: Sequence[str] = ()
+    all_blocks: Sequence[Block], sizes: Sequence[int], hosts: Sequence[str] = ()
 ) -> list[MaterializedDataset]:
     """Split blocks into datasets with these numbers of rows. An empty one keeps the columns."""
-    empty = [block.view(0, 0) for block in found[:1]]
-    parts = locality.split_by_host(found, sizes, hosts) if hosts else split_blocks(found, sizes)
+    empty = [block.view(0, 0) for block in all_blocks[:1]]
+    parts = locality.split_by_host(all_blocks, sizes, hosts) if hosts else split_blocks(all_blocks, sizes)
     return [MaterializedDataset(Materialized(tuple(part or empty))) for part in parts]

@@ -9,8 +9,8 @@ import pyarrow as pa
 
 from zmesh._base.ray_variants import has_ray_attributes
 
-_OF_PYTHON = {int: pa.int64(), float: pa.float64(), str: pa.string(), bool: pa.bool_(), bytes: pa.binary()}
-_UNITS = {"timestamp": "us", "duration": "us", "time32": "s", "time64": "us", "date32": None, "date64": None}
+_ARROW_TYPES = {int: pa.int64(), float: pa.float64(), str: pa.string(), bool: pa.bool_(), bytes: pa.binary()}
+_DEFAULT_UNITS = {"timestamp": "us", "duration": "us", "time32": "s", "time64": "us", "date32": None, "date64": None}
 
 
 def _factory(arrow_type: Callable[[], pa.DataType]) -> "classmethod[DataType, [], DataType]":
@@ -18,7 +18,7 @@ def _factory(arrow_type: Callable[[], pa.DataType]) -> "classmethod[DataType, []
 
 
 def _predicate(*kinds: str) -> Callable[["DataType"], bool]:
-    """Return a method that is true if `pyarrow.types.is_<kind>` is, for any of the kinds."""
+    """Return a method that tests whether `pyarrow.types.is_<kind>` holds for any of `kinds`."""
     return lambda self: any(getattr(pa.types, f"is_{kind}")(self._kind) for kind in kinds)
 
 
@@ -26,16 +26,18 @@ def _predicate(*kinds: str) -> Callable[["DataType"], bool]:
 class DataType:
     """A column type, created as `DataType.int64()`, or from a type of Arrow, NumPy or Python, as in `DataType(int)`.
 
-    Two are equal if their Arrow types are.
+    Instances are equal if their Arrow types are equal.
     """
 
-    _given: Any = None  # the NumPy or Python type that it was made from
+    # `_kind` is the Arrow type, and `_given` the NumPy or Python type that was passed, if any. Both names are part of
+    # pickles and cache keys.
+    _given: Any = None
 
     def __init__(self, kind: pa.DataType | np.dtype[Any] | type) -> None:
         if isinstance(kind, np.dtype):
             self._given, self._kind = kind, pa.from_numpy_dtype(kind)
-        elif kind in _OF_PYTHON:
-            self._given, self._kind = kind, _OF_PYTHON[kind]
+        elif kind in _ARROW_TYPES:
+            self._given, self._kind = kind, _ARROW_TYPES[kind]
         else:
             self._kind = kind
 
@@ -51,44 +53,44 @@ class DataType:
 
     @classmethod
     def infer_dtype(cls, value: object) -> "DataType":
-        """Return the type of a NumPy scalar, of the elements of a NumPy array, or the one that Arrow gives a value."""
+        """Return the type of a NumPy scalar, of the elements of a NumPy array, or Arrow's type for another value."""
         return cls(value.dtype if isinstance(value, np.ndarray | np.generic) else pa.scalar(value).type)
 
     @classmethod
     def list(cls, value_type: "DataType") -> "DataType":
-        """Create the type of lists."""
+        """Create a list type."""
         return cls(pa.list_(value_type._kind))
 
     @classmethod
     def large_list(cls, value_type: "DataType") -> "DataType":
-        """Create the type of lists with 64-bit offsets."""
+        """Create a list type with 64-bit offsets."""
         return cls(pa.large_list(value_type._kind))
 
     @classmethod
     def fixed_size_list(cls, value_type: "DataType", list_size: int) -> "DataType":
-        """Create the type of lists of one length."""
+        """Create a list type with a fixed length."""
         return cls(pa.list_(value_type._kind, list_size))
 
     @classmethod
     def struct(cls, fields: Sequence[tuple[str, "DataType"]]) -> "DataType":
-        """Create the type of structs from (name, type) pairs."""
+        """Create a struct type from (name, type) pairs."""
         return cls(pa.struct([(name, kind._kind) for name, kind in fields]))
 
     @classmethod
     def map(cls, key_type: "DataType", value_type: "DataType") -> "DataType":
-        """Create the type of maps."""
+        """Create a map type."""
         return cls(pa.map_(key_type._kind, value_type._kind))
 
     @classmethod
     def temporal(cls, temporal_type: str, unit: str | None = None, tz: str | None = None) -> "DataType":
         """Create a "timestamp", "duration", "time32", "time64", "date32" or "date64" type.
 
-        The default unit is "s" for time32, and otherwise "us". Dates have no unit, and only timestamps a time zone.
+        The default unit is "s" for time32, and otherwise "us". Dates have no unit, and `tz` is for timestamps.
         """
         name = temporal_type.lower()
-        if name not in _UNITS:
-            raise ValueError(f"temporal_type must be one of {', '.join(_UNITS)}; got {temporal_type!r}")
-        units = [unit or _UNITS[name]] if _UNITS[name] else []
+        if name not in _DEFAULT_UNITS:
+            raise ValueError(f"temporal_type must be one of {', '.join(_DEFAULT_UNITS)}; got {temporal_type!r}")
+        units = [unit or _DEFAULT_UNITS[name]] if _DEFAULT_UNITS[name] else []
         return cls(getattr(pa, name)(*units, *([tz] if name == "timestamp" else [])))
 
     def to_arrow_dtype(self) -> pa.DataType:
@@ -105,25 +107,25 @@ class DataType:
         return converted
 
     def to_python_type(self) -> type:
-        """Return the Python type that it was made from.
+        """Return the Python type that this type was created from.
 
         Raises:
-            ValueError: It was made from another kind of type.
+            ValueError: It was created from an Arrow or NumPy type.
         """
         if not isinstance(self._given, type):
             raise ValueError(f"{self} was not made from a Python type")
         return self._given
 
     def is_arrow_type(self) -> builtins.bool:
-        """Return whether it was made from an Arrow type."""
+        """Return whether this type was created from an Arrow type."""
         return self._given is None
 
     def is_numpy_type(self) -> builtins.bool:
-        """Return whether it was made from a NumPy type."""
+        """Return whether this type was created from a NumPy type."""
         return isinstance(self._given, np.dtype)
 
     def is_python_type(self) -> builtins.bool:
-        """Return whether it was made from a Python type."""
+        """Return whether this type was created from a Python type."""
         return isinstance(self._given, type)
 
     def __eq__(self, other: object) -> builtins.bool:

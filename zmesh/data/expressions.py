@@ -13,13 +13,13 @@ round.
 - `//` and `%` follow Python: `//` rounds down, and `%` has the sign of the divisor.
 - Comparisons and `is_in` compare integers exactly, even with floats. A decimal and a float are compared as floats, and
   a date and a timestamp as timestamps. A Python `float` is rounded to float32 for a column of that type, as in NumPy.
-- `fill_null` keeps the column's type if that can hold the value. A time without a zone is in the column's.
+- `fill_null` keeps the column's type if that can hold the value. A naive time is in the column's time zone.
 - `floor`, `ceil` and `trunc` of integers are float64, so they overflow beyond `2**53`.
 - The aggregations `sum` and `AbsMax` are exact for integers, decimals and durations, however the rows are divided into
   blocks. The result must fit in 64 bits, or 38 digits for decimals.
 - `.str.find` counts characters. In `.dt.strftime`, `%S` is whole seconds and `%f` is microseconds, as in Python.
-- A date or string compared with zoned times is in their zone, unless it has an offset. `.dt.floor`, `ceil` and `round`
-  follow the local clock.
+- A date or string that is compared with timestamps is in their time zone, unless it has an offset. `.dt.floor`, `ceil`
+  and `round` follow the local clock.
 - `<` and `>` compare ordered categories by their order. `.list[n]` counts from the end if `n` is negative, and is null
   for a list that is too short.
 
@@ -59,8 +59,10 @@ from zmesh.data._types import (
 from zmesh.data.datatype import DataType
 from zmesh.exceptions import SchemaError
 
-Text = str  # the property `str` of Expr hides the type there
-_TEXT_MAX = 2000  # characters; each part of a long expression would otherwise repeat all the text below it
+Text = str  # within `Expr`, the property `str` shadows the built-in type
+# The maximum length of an expression's repr. Each subexpression stores the text of its operands, so without a limit the
+# memory of a long expression would be quadratic.
+_TEXT_MAX = 2000
 
 
 class Expr:
@@ -128,19 +130,19 @@ class Expr:
             values = [values[0], [_as_time(value, values[0]) for value in values[1]]]
             values[1] = [value.as_py() if isinstance(value, pa.Scalar) else value for value in values[1]]
         if self._function is arithmetic.fill_null and getattr(_type_of(values[0]), "tz", None):
-            times, filler = values
+            times, fill_value = values
             if (
-                isinstance(filler, Text | datetime.date)
-                and getattr(filler, "tzinfo", None) is None
-                and Text(filler) != "NaT"
+                isinstance(fill_value, Text | datetime.date)
+                and getattr(fill_value, "tzinfo", None) is None
+                and Text(fill_value) != "NaT"
             ):
-                values = [times, temporal.parse_time(Text(filler), times.type).as_py()]
+                values = [times, temporal.parse_time(Text(fill_value), times.type).as_py()]
         is_comparison = self._function in (*_range_predicates(), pc.not_equal)
         if is_comparison:
             values = [_as_time(*values), _as_time(*reversed(values))]
-        for one in values:
-            if isinstance(one, pa.Array | pa.ChunkedArray) and pa.types.is_null(one.type):
-                return _without_type(self._function, values, one)
+        for operand in values:
+            if isinstance(operand, pa.Array | pa.ChunkedArray) and pa.types.is_null(operand.type):
+                return _without_type(self._function, values, operand)
         result = _compare(self._function, *values) if is_comparison else self._function(*values)
         if self._function is _divide and step is not None and not isinstance(result, pa.Scalar):
             is_integer = pa.types.is_integer(result.type)
@@ -159,8 +161,8 @@ class Expr:
             if _is_connective(node):
                 return all(values) if node._function is pc.and_kleene else any(values)
             if node._function is arithmetic.is_in:
-                column, listed = values
-                return any(value is None or column._may_compare(pc.equal, value, bounds) for value in listed)
+                column, candidates = values
+                return any(value is None or column._may_compare(pc.equal, value, bounds) for value in candidates)
             if node._function in _range_predicates() and values[1]._function is _identity:
                 return bool(values[0]._may_compare(node._function, values[1]._parts[0], bounds))
             return True
@@ -168,20 +170,20 @@ class Expr:
         return bool(_fold(self, visit, _is_connective))
 
     def _may_compare(self, function: Any, value: Any, bounds: "dict[Text, tuple[Any, Any] | None]") -> bool:
-        """Return False if this is a column of which no value within the bounds fulfills a comparison."""
-        found = bounds.get(self._parts[0]) if self._function is _column else None
-        if found is None or isinstance(value, Expr) or (isinstance(value, float | np.floating) and np.isnan(value)):
+        """Return False if this expression is a column, and no value within its bounds satisfies the comparison."""
+        extremes = bounds.get(self._parts[0]) if self._function is _column else None
+        if extremes is None or isinstance(value, Expr) or (isinstance(value, float | np.floating) and np.isnan(value)):
             return True
-        if type(found[0]) is datetime.date and isinstance(value, Text):
+        if type(extremes[0]) is datetime.date and isinstance(value, Text):
             with contextlib.suppress(ValueError):
                 value = datetime.date.fromisoformat(value)
-        is_float = isinstance(found[0], float) and isinstance(value, float)
-        if is_float and _range_predicates()[function](*found, arithmetic.nearest_float32(value)):
+        is_float = isinstance(extremes[0], float) and isinstance(value, float)
+        if is_float and _range_predicates()[function](*extremes, arithmetic.nearest_float32(value)):
             return True  # the column may be float32
-        if {type(found[0]), type(value)} == {Decimal, float}:
-            found, value = (float(found[0]), float(found[1])), float(value)  # as `compute` compares them
+        if {type(extremes[0]), type(value)} == {Decimal, float}:
+            extremes, value = (float(extremes[0]), float(extremes[1])), float(value)  # as `compute` compares them
         try:
-            return bool(_range_predicates()[function](found[0], found[1], value))
+            return bool(_range_predicates()[function](extremes[0], extremes[1], value))
         except TypeError:  # the column has another type, which is converted when it is compared
             return True
 
@@ -226,8 +228,8 @@ class Expr:
 
     def _binary(self, other: object, function: Callable[..., Any], sign: str, *, is_swapped: bool = False) -> "Expr":
         other = other if isinstance(other, Expr) else lit(other)
-        one, two = (other, self) if is_swapped else (self, other)
-        return Expr(function, [one, two], f"({one._text} {sign} {two._text})")
+        left, right = (other, self) if is_swapped else (self, other)
+        return Expr(function, [left, right], f"({left._text} {sign} {right._text})")
 
     def _calculate(self, other: object, sign: str, *, is_swapped: bool = False) -> "Expr":
         return self._binary(other, partial(arithmetic.calculate, sign), sign, is_swapped=is_swapped)
@@ -332,7 +334,7 @@ class Expr:
 
 
 class _When:
-    """A condition that waits for its value; see `when`."""
+    """A condition whose value has yet to be set with `then`; see `when`."""
 
     def __init__(self, earlier: Sequence[Expr], condition: Expr) -> None:
         if not isinstance(condition, Expr):
@@ -340,7 +342,7 @@ class _When:
         self._parts = [*earlier, condition]
 
     def then(self, value: object) -> "_Cases":
-        """Give the value of the rows for which the condition is true."""
+        """Set the value for the rows for which the condition is true."""
         parts = [*self._parts, value if isinstance(value, Expr) else lit(value)]
         cases = zip(parts[::2], parts[1::2], strict=True)
         return _Cases(_choose, parts, ".".join(f"when({condition}).then({result})" for condition, result in cases))
@@ -354,7 +356,7 @@ class _Cases(Expr):
         return _When(self._parts, condition)
 
     def otherwise(self, value: object) -> Expr:
-        """Give the value of the rows that no case has matched."""
+        """Set the value for the rows that no case has matched."""
         return Expr(_choose, self.when(lit(True)).then(value)._parts, f"{self}.otherwise({value!r})")
 
 
@@ -371,20 +373,22 @@ def _choose(parts: Sequence[Expr], column: Callable[[str], Any], step: int | Non
 
     remaining, positions, results = np.arange(count), np.empty(count, "int64"), []
     for condition, value in zip([*parts[::2], lit(True)], [*parts[1::2], lit(None)], strict=True):
-        tested = evaluate(condition, remaining)
-        if tested.type not in (pa.bool_(), pa.null()):
-            raise TypeError(f"when requires a boolean condition, but {condition} is {tested.type}")
+        mask = evaluate(condition, remaining)
+        if mask.type not in (pa.bool_(), pa.null()):
+            raise TypeError(f"when requires a boolean condition, but {condition} is {mask.type}")
         is_true = np.zeros(len(remaining), bool)
         if len(remaining):
-            is_true[arrow_numpy.to_numpy(pc.indices_nonzero(tested.cast(pa.bool_())))] = True
-        rows, done = remaining[is_true], count - len(remaining)
-        positions[rows], remaining = np.arange(done, done + len(rows)), remaining[~is_true]
+            is_true[arrow_numpy.to_numpy(pc.indices_nonzero(mask.cast(pa.bool_())))] = True
+        rows, assigned = remaining[is_true], count - len(remaining)
+        positions[rows], remaining = np.arange(assigned, assigned + len(rows)), remaining[~is_true]
         results.append(pa.table({"then": evaluate(value, rows)}))
     try:
-        unify_schemas([result.schema for result in results])  # even of unused cases
+        unify_schemas([result.schema for result in results])  # includes the cases that matched no row
     except SchemaError:
-        kinds = ", ".join(f"{value} is {result[0].type}" for value, result in zip(parts[1::2], results, strict=False))
-        raise SchemaError(f"the values of when() have no common type: {kinds}; cast them to one") from None
+        descriptions = ", ".join(
+            f"{value} is {result[0].type}" for value, result in zip(parts[1::2], results, strict=False)
+        )
+        raise SchemaError(f"the values of when() have no common type: {descriptions}; cast them to one") from None
     values = concat_tables(results)[0].take(arrow_numpy.array(positions))
     return values if names else values[0]
 
@@ -431,7 +435,9 @@ def _find(name: str, value: Any, *args: Any, **options: Any) -> Any:
     if value.type not in (pa.string(), pa.large_string()) or pc.all(pc.string_is_ascii(value), min_count=0).as_py():
         return offsets
     pairs = zip(value.cast(pa.large_binary()).to_pylist(), offsets.to_pylist(), strict=True)
-    return pa.array([len(text[:at].decode()) if at and at > 0 else at for text, at in pairs], offsets.type)
+    return pa.array(
+        [len(text[:offset].decode()) if offset and offset > 0 else offset for text, offset in pairs], offsets.type
+    )
 
 
 def _strftime(value: Any, format: str = "%Y-%m-%dT%H:%M:%S", locale: str = "C") -> Any:  # noqa: A002  # Arrow's name
@@ -444,28 +450,30 @@ def _strftime(value: Any, format: str = "%Y-%m-%dT%H:%M:%S", locale: str = "C") 
         return pc.strftime(value, format, locale)
     is_time = pa.types.is_time(kind)
     naive = value if is_time else value.cast(pa.timestamp(kind.unit))
-    whole = pc.floor_temporal(naive, unit="second").cast(pa.time32("s") if is_time else pa.timestamp("s", kind.tz))
+    whole_seconds = pc.floor_temporal(naive, unit="second").cast(
+        pa.time32("s") if is_time else pa.timestamp("s", kind.tz)
+    )
     patterns = [""]
     for token in re.findall(r"(?s)%?.", format):
         patterns[-1:] = [patterns[-1], ""] if token == "%f" else [patterns[-1] + token]
-    parts = [pc.strftime(whole, pattern, locale) for pattern in patterns]
+    parts = [pc.strftime(whole_seconds, pattern, locale) for pattern in patterns]
     if len(parts) == 1:
         return parts[0]
     digits = (pc.utf8_lpad(part(naive).cast(pa.string()), 3, "0") for part in (pc.millisecond, pc.microsecond))
     return pc.binary_join_element_wise(*parts, pc.binary_join_element_wise(*digits, arrow_numpy.scalar("")))
 
 
-_CASES = ("upper", "lower", "capitalize", "title", "swapcase")
-_SHAPES = ("reverse", "lpad", "rpad", "center", "replace_slice", "split_whitespace")
+_CASE_FUNCTIONS = ("upper", "lower", "capitalize", "title", "swapcase")
+_LAYOUT_FUNCTIONS = ("reverse", "lpad", "rpad", "center", "replace_slice", "split_whitespace")
 _TRANSCENDENTAL = ("ln", "log10", "log2", "exp", "sin", "cos", "tan", "asin", "acos", "atan")
-_TESTS = ("alnum", "alpha", "decimal", "digit", "lower", "numeric", "printable", "space", "title", "upper")
+_CHARACTER_CLASSES = ("alnum", "alpha", "decimal", "digit", "lower", "numeric", "printable", "space", "title", "upper")
 
 
 @functools.cache
 def _string_functions() -> dict[str, Any]:
     return {
-        **{name: getattr(pc, f"utf8_{name}") for name in (*_CASES, *_SHAPES)},
-        **{f"is_{name}": getattr(pc, f"utf8_is_{name}") for name in _TESTS},
+        **{name: getattr(pc, f"utf8_{name}") for name in (*_CASE_FUNCTIONS, *_LAYOUT_FUNCTIONS)},
+        **{f"is_{name}": getattr(pc, f"utf8_is_{name}") for name in _CHARACTER_CLASSES},
         **{f"{side}strip": partial(_stripped, side) for side in ("", "l", "r")},
         "len": pc.utf8_length,
         "byte_len": pc.binary_length,
@@ -528,23 +536,23 @@ def _identity(value: Any) -> Any:
 
 @functools.cache
 def _range_predicates() -> dict[Any, Callable[[Any, Any, Any], Any]]:
-    """Return {comparison: whether one of the values between two bounds may fulfil it}."""
+    """Return {comparison: a test of whether any value between a minimum and a maximum can satisfy it}."""
     return {
-        pc.less: lambda least, most, value: least < value,
-        pc.less_equal: lambda least, most, value: least <= value,
-        pc.greater: lambda least, most, value: most > value,
-        pc.greater_equal: lambda least, most, value: most >= value,
-        pc.equal: lambda least, most, value: least <= value <= most,
+        pc.less: lambda low, high, value: low < value,
+        pc.less_equal: lambda low, high, value: low <= value,
+        pc.greater: lambda low, high, value: high > value,
+        pc.greater_equal: lambda low, high, value: high >= value,
+        pc.equal: lambda low, high, value: low <= value <= high,
     }
 
 
 def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -> Any:
-    """Call a function with a column of nulls, which has no type in this block: Arrow lacks many for that."""
+    """Apply a function when the operand `nulls` has the null type, for which Arrow lacks many kernels."""
     if function in (pc.and_kleene, pc.or_kleene):
-        return function(*(pc.cast(one, pa.bool_()) for one in values))
+        return function(*(pc.cast(operand, pa.bool_()) for operand in values))
     if function is arithmetic.fill_null:
-        filler = arithmetic.operand(values[1])
-        return function(values[0].cast(filler.type), filler) if nulls is values[0] else values[0]
+        fill_value = arithmetic.operand(values[1])
+        return function(values[0].cast(fill_value.type), fill_value) if nulls is values[0] else values[0]
     if function is arithmetic.is_in:
         return pa.repeat(arrow_numpy.scalar(None in values[1]), len(nulls))
     try:
@@ -554,14 +562,14 @@ def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -
 
 
 def _from_numpy_time(value: Any) -> Any:
-    """Return a NumPy time in a unit that Arrow lacks, such as days, as a Python one; anything else as it is."""
+    """Convert a NumPy time to a Python one if Arrow lacks its unit, such as days. Return other values unchanged."""
     if isinstance(value, np.datetime64) and np.datetime_data(value.dtype)[0] in "YMWDhm":
         return value.item()
     return value.item() if isinstance(value, np.timedelta64) and np.datetime_data(value.dtype)[0] in "WDhm" else value
 
 
 def _as_time(value: Any, other: object) -> Any:
-    """Return a text or date that is compared with times as one of them; anything else as it is."""
+    """Convert a string or date to the temporal type of the operand `other`. Return other values unchanged."""
     kind, value = _type_of(other), _from_numpy_time(value)
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     if getattr(kind, "tz", None) and (type(value) is datetime.date or pa.types.is_date(_type_of(value))):
@@ -569,11 +577,11 @@ def _as_time(value: Any, other: object) -> Any:
     return temporal.parse_time(value, kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
 
 
-def _compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
+def _compare(function: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
     try:
-        return arithmetic.compare(function, one, two)
+        return arithmetic.compare(function, left, right)
     except pa.ArrowNotImplementedError as error:
-        if any(_type_of(part) in (pa.string(), pa.large_string()) for part in (one, two)):
+        if any(_type_of(part) in (pa.string(), pa.large_string()) for part in (left, right)):
             error.add_note(
                 "zmesh.data: the column holds strings; convert it with cast(). Columns from directories such as "
                 'year=2026 are strings unless you pass partitioning=Partitioning("hive", field_types={"year": int})'
@@ -581,17 +589,17 @@ def _compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
         raise
 
 
-def _add(one: Any, two: Any) -> Any:
-    """Add numbers, or put texts together."""
-    one, two = map(arithmetic.operand, (one, two))
-    one, two = (part.cast(pa.string()) if part.type == pa.large_string() else part for part in (one, two))
-    if pa.string() in (one.type, two.type):
-        return pc.binary_join_element_wise(one, two, arrow_numpy.scalar(""))
-    return arithmetic.calculate("+", one, two)
+def _add(left: Any, right: Any) -> Any:
+    """Add numbers, or concatenate strings."""
+    left, right = map(arithmetic.operand, (left, right))
+    left, right = (part.cast(pa.string()) if part.type == pa.large_string() else part for part in (left, right))
+    if pa.string() in (left.type, right.type):
+        return pc.binary_join_element_wise(left, right, arrow_numpy.scalar(""))
+    return arithmetic.calculate("+", left, right)
 
 
-def _divide(one: Any, two: Any) -> Any:
-    return arithmetic.calculate("/", one, two)
+def _divide(left: Any, right: Any) -> Any:
+    return arithmetic.calculate("/", left, right)
 
 
 def _type_of(value: Any) -> Any:
@@ -657,7 +665,7 @@ def udf(return_dtype: "TypeLike | None" = None) -> Callable[[Callable[..., Any]]
 
 
 class _LazyInstance:
-    """Stands for an instance of a callable class, which is created by the first call and never pickled."""
+    """A proxy for an instance of a callable class. The first call creates the instance, which is never pickled."""
 
     def __init__(self, cls: type, args: Sequence[Any], named: Mapping[str, Any]) -> None:
         self.__name__, self._recipe = cls.__name__, (cls, args, named)
@@ -674,16 +682,16 @@ class _LazyInstance:
 
 
 def _call_udf(function: Callable[..., Any], kind: Any, names: Sequence[str], *args: Any) -> Any:
-    """Return the column that a udf makes. The last of `args` are passed by their `names`."""
-    count, caller = len(args) - len(names), f"udf({function.__name__})"
-    result = function(*args[:count], **dict(zip(names, args[count:], strict=True)))
+    """Call a UDF and return its result as a column. The trailing `args` are the keyword arguments in `names`."""
+    positional, caller = len(args) - len(names), f"udf({function.__name__})"
+    result = function(*args[:positional], **dict(zip(names, args[positional:], strict=True)))
     if not isinstance(result, pa.Scalar):
-        is_for_arrow = hasattr(result, "iloc") or hasattr(result, "__next__")  # a Series, or a generator
-        result = pa.array(result) if is_for_arrow else build_column(result, "result", caller)
-        for one in args:
-            if isinstance(one, pa.Array | pa.ChunkedArray) and len(one) != len(result):
+        is_series_or_iterator = hasattr(result, "iloc") or hasattr(result, "__next__")
+        result = pa.array(result) if is_series_or_iterator else build_column(result, "result", caller)
+        for argument in args:
+            if isinstance(argument, pa.Array | pa.ChunkedArray) and len(argument) != len(result):
                 raise ValueError(
-                    f"{caller} returned {len(result):,} values for {len(one):,} rows; expected one per row"
+                    f"{caller} returned {len(result):,} values for {len(argument):,} rows; expected one per row"
                 )
     return result if kind is None else result.cast(kind)
 
@@ -709,7 +717,7 @@ def _children(node: Expr) -> list[Expr]:
 
 
 def _walk(*roots: Any, enters: Callable[[Expr], bool] = lambda node: True) -> Iterator[Expr]:
-    """Yield each distinct subexpression after its parts, without recursion. `enters` says whose parts to visit."""
+    """Yield each distinct subexpression after its parts, without recursion. Descend only where `enters` is true."""
     seen: set[int] = set()
     stack = [(root, False) for root in reversed(roots) if isinstance(root, Expr)]
     while stack:
@@ -724,7 +732,11 @@ def _walk(*roots: Any, enters: Callable[[Expr], bool] = lambda node: True) -> It
 def _fold(
     root: Expr, visit: Callable[[Expr, list[Any]], Any], enters: Callable[[Expr], bool] = lambda node: True
 ) -> Any:
-    """Call `visit` with each subexpression and the results for its parts, or the parts themselves if not entered."""
+    """Evaluate an expression bottom-up, without recursion.
+
+    `visit` receives each subexpression and the results for its parts. Where `enters` is false, it receives the parts
+    themselves.
+    """
     results: list[Any] = []
     stack: list[tuple[Any, bool]] = [(root, False)]
     while stack:
@@ -762,19 +774,19 @@ def has_only_numbers(*parts: object) -> bool:
 
 def where(expression: Expr, table: Table, task: Any, step: int | None = None) -> Any:
     """Return the rows of a table for which the expression is true."""
-    wanted = _evaluate(table, expression, step)
-    return kernels.filter_rows(table, wanted.cast(pa.bool_()) if pa.types.is_null(wanted.type) else wanted)
+    mask = _evaluate(table, expression, step)
+    return kernels.filter_rows(table, mask.cast(pa.bool_()) if pa.types.is_null(mask.type) else mask)
 
 
 def with_columns(expressions: Mapping[str, Expr], table: Table, task: Any, step: int | None = None) -> Any:
     """Return the table with columns added or replaced by the values of expressions."""
-    made = {name: _evaluate(table, one, step) for name, one in expressions.items()}
-    if not isinstance(table, pa.Table) and made and kernels.fits_frame(added := pa.table(made)):
+    computed = {name: _evaluate(table, expression, step) for name, expression in expressions.items()}
+    if not isinstance(table, pa.Table) and computed and kernels.fits_frame(added := pa.table(computed)):
         return table.with_columns(kernels.as_frame(added).get_columns())
     table = kernels.as_table(table)
-    columns = dict(zip(table.column_names, table.columns, strict=True)) | made
+    columns = dict(zip(table.column_names, table.columns, strict=True)) | computed
     return optional_keys.keep_padding(
-        [name for name in optional_keys.padding(table) if name not in made], pa.table(columns)
+        [name for name in optional_keys.padding(table) if name not in computed], pa.table(columns)
     )
 
 

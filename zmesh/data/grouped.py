@@ -43,35 +43,35 @@ class GroupedData:
             TypeError: An argument is not an aggregation.
             ValueError: There is no aggregation, or one has the name of a key.
         """
-        for one in aggs:
-            if not isinstance(one, aggregates.AnyAggregate):
+        for agg in aggs:
+            if not isinstance(agg, aggregates.AnyAggregate):
                 raise TypeError(
-                    f"aggregate requires aggregations such as zmesh.data.aggregate.Sum('price'); got {one!r}"
+                    f"aggregate requires aggregations such as zmesh.data.aggregate.Sum('price'); got {agg!r}"
                 )
         aggs = _with_unique_names(aggs)
-        names = [*self._keys, *(one.name for one in aggs)]
+        names = [*self._keys, *(agg.name for agg in aggs)]
         if not aggs or len(set(names)) < len(names):
             raise ValueError(
                 f"expected aggregations whose names differ from the keys (see alias_name=); got {list(aggs)}"
             )
         source = self._dataset
-        computed = {one.on: one.expression for one in aggs if one.on is not None and one.expression is not None}
+        computed = {agg.on: agg.expression for agg in aggs if agg.on is not None and agg.expression is not None}
         source = source.with_columns(computed) if computed else source
-        reads = list(dict.fromkeys([*self._keys, *(one.on for one in aggs if one.on is not None)]))
-        plan.require_columns(source._node, reads)
-        if all(one.is_mergeable for one in aggs):  # only the totals of each block are moved
+        input_columns = list(dict.fromkeys([*self._keys, *(agg.on for agg in aggs if agg.on is not None)]))
+        plan.require_columns(source._node, input_columns)
+        if all(agg.is_mergeable for agg in aggs):  # then only the partial results of each block are shuffled
             step = partial(columns.partial_aggregates, self._keys, aggs)
             source = source._add_step(
                 "aggregate",
                 step,
-                operation=Reduce(reads),
+                operation=Reduce(input_columns),
                 takes_frames=True,
                 reduces=not self._keys,
                 groups=bool(self._keys),
                 extend=partial(grouping.aggregate_query, self._keys, aggs),
             )
-        elif not any(isinstance(one, aggregates.AggregateFn) for one in aggs):  # these get whole rows
-            source = source.select_columns(reads)
+        elif not any(isinstance(agg, aggregates.AggregateFn) for agg in aggs):  # an AggregateFn needs all columns
+            source = source.select_columns(input_columns)
         return source._add_exchange("groupby", partial(exchange.aggregate, self._keys, aggs, self._parts), names=names)
 
     @recipes.recorded
@@ -85,12 +85,12 @@ class GroupedData:
         )
         return groups._add_udf(BatchStep, "map_groups", fn, options, size=blocks.PER_TABLE, batch_format=batch_format)
 
-    def _aggregated(
+    def _aggregate_columns(
         self, kind: type[aggregates.Aggregate], on: str | Expr | Sequence[str] | None, options: dict[str, Any]
     ) -> "Dataset":
         names = self._dataset.columns() if on is None else None
-        others = None if names is None else [name for name in names if name not in self._keys]
-        return self.aggregate(*make_aggregates(kind, on, others, options))
+        value_columns = None if names is None else [name for name in names if name not in self._keys]
+        return self.aggregate(*make_aggregates(kind, on, value_columns, options))
 
     def count(self) -> "Dataset":
         """Return the number of rows in each group, in the column `count()`."""
@@ -98,23 +98,23 @@ class GroupedData:
 
     def sum(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the sums of the columns `on` for each group. The default is all columns except the keys."""
-        return self._aggregated(aggregates.Sum, on, {"ignore_nulls": ignore_nulls})
+        return self._aggregate_columns(aggregates.Sum, on, {"ignore_nulls": ignore_nulls})
 
     def min(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the minimums for each group; see `sum`."""
-        return self._aggregated(aggregates.Min, on, {"ignore_nulls": ignore_nulls})
+        return self._aggregate_columns(aggregates.Min, on, {"ignore_nulls": ignore_nulls})
 
     def max(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the maximums for each group; see `sum`."""
-        return self._aggregated(aggregates.Max, on, {"ignore_nulls": ignore_nulls})
+        return self._aggregate_columns(aggregates.Max, on, {"ignore_nulls": ignore_nulls})
 
     def mean(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the means for each group; see `sum`."""
-        return self._aggregated(aggregates.Mean, on, {"ignore_nulls": ignore_nulls})
+        return self._aggregate_columns(aggregates.Mean, on, {"ignore_nulls": ignore_nulls})
 
     def std(self, on: str | Expr | Sequence[str] | None = None, ddof: int = 1, ignore_nulls: bool = True) -> "Dataset":
         """Return the standard deviations for each group, with the divisor n - ddof; see `sum`."""
-        return self._aggregated(aggregates.Std, on, {"ddof": ddof, "ignore_nulls": ignore_nulls})
+        return self._aggregate_columns(aggregates.Std, on, {"ddof": ddof, "ignore_nulls": ignore_nulls})
 
     def __repr__(self) -> str:
         return f"GroupedData({repr(self._dataset).splitlines()[0]}, key={self._keys})"
@@ -127,18 +127,18 @@ def make_aggregates(
     options: dict[str, Any],
 ) -> list[aggregates.Aggregate]:
     """Return an aggregate for each column: those of `on`, or all of `names`."""
-    wanted = [on] if isinstance(on, str | Expr) else on if on is not None else names or []
-    return [kind(name, **options) for name in wanted]
+    targets = [on] if isinstance(on, str | Expr) else on if on is not None else names or []
+    return [kind(name, **options) for name in targets]
 
 
 def _with_unique_names(aggs: Sequence[aggregates.AnyAggregate]) -> tuple[aggregates.AnyAggregate, ...]:
-    """Return copies of aggregates. The second of a name ends in `_2`, as in Ray."""
-    seen: Counter[str] = Counter()
-    made = tuple(map(copy, aggs))
-    for number, one in enumerate(made):
-        if isinstance(one, aggregates.Aggregate) and one.expression is not None:
-            one.on = f"{one.on} #{number}"  # different functions may have the same name
-        seen[one.name] += 1
-        if seen[one.name] > 1:
-            one.name = f"{one.name}_{seen[one.name]}"
-    return made
+    """Return copies of the aggregations, with repeated names numbered as in Ray: `sum(x)`, `sum(x)_2`."""
+    name_counts: Counter[str] = Counter()
+    copies = tuple(map(copy, aggs))
+    for number, agg in enumerate(copies):
+        if isinstance(agg, aggregates.Aggregate) and agg.expression is not None:
+            agg.on = f"{agg.on} #{number}"  # different expressions can print alike, but need separate columns
+        name_counts[agg.name] += 1
+        if name_counts[agg.name] > 1:
+            agg.name = f"{agg.name}_{name_counts[agg.name]}"
+    return copies

@@ -159,6 +159,8 @@ class DataIterator:
         *,
         drop_last: bool = False,
     ) -> Iterable[Any]:
+        """Return an iterable of batches. `mixing` is the buffer size and the seed of the local shuffle."""
+
         def batches(stop: threading.Event) -> Iterator[Any]:
             source = self._source._run(stop=stop)
             try:
@@ -244,25 +246,25 @@ class DataIterator:
 
 
 def _to_tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
-    """Return a dict of tensors. Arrays that may not be written are copied, as torch has no such tensors."""
+    """Convert a batch to a dict of tensors. Read-only arrays are copied, because tensors are always writable."""
     import torch
 
-    made = {}
-    for name, given in batch.items():
-        values = stack_arrays(given)
+    tensors = {}
+    for name, column in batch.items():
+        values = stack_arrays(column)
         if values.dtype == object:
             raise TypeError(
                 f"the column {name!r} holds strings or arrays of different shapes, so it cannot be a tensor; "
                 "drop it, or pass collate_fn="
             )
-        kind = dtypes.get(name) if isinstance(dtypes, dict) else dtypes
+        dtype = dtypes.get(name) if isinstance(dtypes, dict) else dtypes
         tensor = torch.as_tensor(values if values.flags.writeable else values.copy())
-        made[name] = tensor if kind is None else tensor.to(kind)
-    return made
+        tensors[name] = tensor if dtype is None else tensor.to(dtype)
+    return tensors
 
 
 def _to_device(value: Any, device: Any, *, pin_memory: bool) -> Any:
-    """Return tensors, also those in dicts, lists and tuples, on a device."""
+    """Move tensors to a device, including those nested in dicts, lists and tuples."""
     import torch
 
     if isinstance(value, torch.Tensor):
@@ -270,34 +272,34 @@ def _to_device(value: Any, device: Any, *, pin_memory: bool) -> Any:
             return value
         return (value.pin_memory() if pin_memory else value).to(device, non_blocking=pin_memory)
     if isinstance(value, dict):
-        return {name: _to_device(one, device, pin_memory=pin_memory) for name, one in value.items()}
+        return {name: _to_device(item, device, pin_memory=pin_memory) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return type(value)(_to_device(one, device, pin_memory=pin_memory) for one in value)
+        return type(value)(_to_device(item, device, pin_memory=pin_memory) for item in value)
     return value
 
 
-def _shuffle_locally(tables: Iterable[Table], least: int, seed: int | None) -> Iterator[Any]:
-    """Shuffle rows through a buffer of at least `least` rows."""
+def _shuffle_locally(tables: Iterable[Table], min_rows: int, seed: int | None) -> Iterator[Any]:
+    """Shuffle rows through a buffer of at least `min_rows` rows."""
     rng = np.random.default_rng(seed)
-    kept: list[Any] = []
-    count = 0
+    buffer: list[Any] = []
+    rows = 0
     for table in tables:
-        kept.append(table)
-        count += len(table)
-        if count >= 2 * least:
-            whole = concat_tables(kept)
-            whole = whole.take(arrow_numpy.array(rng.permutation(count)))
-            yield whole.slice(least)
-            kept, count = [whole.slice(0, least)], least
-    if count:
-        yield concat_tables(kept).take(arrow_numpy.array(rng.permutation(count)))
+        buffer.append(table)
+        rows += len(table)
+        if rows >= 2 * min_rows:
+            shuffled = concat_tables(buffer)
+            shuffled = shuffled.take(arrow_numpy.array(rng.permutation(rows)))
+            yield shuffled.slice(min_rows)
+            buffer, rows = [shuffled.slice(0, min_rows)], min_rows
+    if rows:
+        yield concat_tables(buffer).take(arrow_numpy.array(rng.permutation(rows)))
 
 
 def _prefetch(items: Iterator[Any], count: int, stop: threading.Event) -> Iterator[Any]:
     """Yield items that a thread computes up to `count` ahead. If the caller stops early, `stop` ends the thread."""
     ready: Queue[tuple[Any, BaseException | None]] = Queue(count)
 
-    def give(item: Any, error: BaseException | None = None) -> None:
+    def put(item: Any, error: BaseException | None = None) -> None:
         while not stop.is_set():
             try:
                 ready.put((item, error), timeout=STOP_POLL_INTERVAL_S)
@@ -305,19 +307,19 @@ def _prefetch(items: Iterator[Any], count: int, stop: threading.Event) -> Iterat
             except Full:
                 continue
 
-    def work() -> None:
+    def produce() -> None:
         get_runtime_context().work_in_this_thread()
         try:
             for item in items:
-                give(item)
+                put(item)
                 if stop.is_set():
                     break
             items.close()  # type: ignore[attr-defined]  # it is a generator
-            give(_END)
-        except BaseException as error:  # of the user's functions, most likely; the loop raises it
-            give(_END, error)
+            put(_END)
+        except BaseException as error:  # usually from a user function; the consumer raises it
+            put(_END, error)
 
-    thread = threading.Thread(target=work, name="zmesh.data: batches", daemon=True)
+    thread = threading.Thread(target=produce, name="zmesh.data: batches", daemon=True)
     thread.start()
     try:
         while True:

@@ -96,13 +96,13 @@ class Preprocessor:
             PreprocessorNotFittedException: `fit` has not been called.
         """
         self._check_fitted()
-        given = "pyarrow" if isinstance(data, pa.Table) else "numpy" if isinstance(data, dict) else "pandas"
-        wanted: Any = given if self._implements(given) else self._batch_format()
-        if wanted != given:
-            data = to_batch(from_batch(data, "transform_batch"), wanted, writable=True)
-        result = getattr(self, _METHODS[wanted])(data if wanted == "pyarrow" else copy.deepcopy(data))
+        input_format = "pyarrow" if isinstance(data, pa.Table) else "numpy" if isinstance(data, dict) else "pandas"
+        batch_format: Any = input_format if self._implements(input_format) else self._batch_format()
+        if batch_format != input_format:
+            data = to_batch(from_batch(data, "transform_batch"), batch_format, writable=True)
+        result = getattr(self, _METHODS[batch_format])(data if batch_format == "pyarrow" else copy.deepcopy(data))
         is_built_in = type(self).__module__.startswith("zmesh.")
-        for name, dtype in result.dtypes.items() if is_built_in and wanted == "pandas" else ():
+        for name, dtype in result.dtypes.items() if is_built_in and batch_format == "pandas" else ():
             if isinstance(getattr(dtype, "pyarrow_dtype", None), pa.FixedShapeTensorType):  # see `vector_column`
                 result[name] = list(column_to_numpy(result[name].array.__arrow_array__()).copy())
         return result
@@ -113,7 +113,7 @@ class Preprocessor:
 
     @staticmethod
     def deserialize(serialized: str) -> Any:
-        """Return the preprocessor in a string from `serialize`. Only load what you trust: unpickling can run code."""
+        """Restore a preprocessor from the result of `serialize`. Load only trusted data: unpickling can run code."""
         return stored.loads(base64.b64decode(serialized), what="a preprocessor")
 
     @classmethod

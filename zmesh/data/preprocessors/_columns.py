@@ -1,4 +1,4 @@
-"""What the built-in preprocessors share: transforming column by column, and computing statistics of columns."""
+"""Helpers of the built-in preprocessors: column-wise transformation, and column statistics."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -49,22 +49,23 @@ def column_names(argument: str, names: Sequence[str]) -> list[str]:
 
 def floats(values: pd.Series) -> np.ndarray[Any, Any]:
     """Return a column as 64-bit floats, with NaN for missing values."""
-    if values.dtype.kind in "mM":  # a missing one would become the smallest integer
+    if values.dtype.kind in "mM":  # NaT would become the smallest integer
         raise TypeError(f"the column {values.name!r} holds times: convert it to numbers first")
     return np.asarray(values.to_numpy(dtype=np.float64, na_value=np.nan))
 
 
 def to_array(values: pd.Series) -> np.ndarray[Any, Any]:
-    """Return a column as an array, which holds floats if numbers or booleans are missing."""
+    """Return a column as an array, of floats if it holds integers or booleans with missing values."""
     kind = pd.api.types.infer_dtype(values)
-    has_gaps = kind in ("boolean", "empty", "integer") and values.isna().any()
-    return floats(values) if has_gaps else np.asarray(values.to_numpy(getattr(values.dtype, "numpy_dtype", None)))
+    has_missing = kind in ("boolean", "empty", "integer") and values.isna().any()
+    return floats(values) if has_missing else np.asarray(values.to_numpy(getattr(values.dtype, "numpy_dtype", None)))
 
 
 def vector_column(owner: Preprocessor, vectors: np.ndarray[Any, Any], index: pd.Index) -> pd.Series:
-    """Return a column with a row of an array in each cell.
+    """Return a column whose cells are the rows of `vectors`.
 
-    Numbers stay in one Arrow array, unless a user's subclass may look at them. `transform_batch` unpacks that.
+    Numeric vectors are packed into one Arrow tensor array, which avoids an object for each row, and `transform_batch`
+    unpacks them. If `owner` is a user's subclass, which may inspect the cells, each is a NumPy array.
     """
     if vectors.size and vectors.dtype.kind in "iuf" and type(owner).__module__.startswith(__package__):
         return pd.Series(pd.arrays.ArrowExtensionArray(build_column(vectors, "", "")), index)
@@ -72,7 +73,10 @@ def vector_column(owner: Preprocessor, vectors: np.ndarray[Any, Any], index: pd.
 
 
 def factorize(values: pd.Series) -> tuple[np.ndarray[Any, Any], list[Any]]:
-    """Return the index of each cell among some values, and those values. They are distinct if that is quick."""
+    """Return `(indexes, cells)` such that row i has the value `cells[indexes[i]]`.
+
+    The cells are distinct, except in a column of Python objects other than strings, which may be unhashable.
+    """
     if values.dtype == object and pd.api.types.infer_dtype(values, skipna=False) != "string":
         return np.arange(len(values)), values.tolist()
     indexes, distinct = pd.factorize(values, use_na_sentinel=False)
@@ -80,12 +84,12 @@ def factorize(values: pd.Series) -> tuple[np.ndarray[Any, Any], list[Any]]:
 
 
 def is_list(value: object) -> bool:
-    """Return whether a cell holds several values."""
+    """Return whether a cell is a list, tuple or array."""
     return isinstance(value, list | tuple | np.ndarray)
 
 
 def items(cell: Any) -> tuple[Any, ...]:
-    """Return the values in a cell that holds several, as Python objects."""
+    """Return the elements of a list, tuple or array as Python objects."""
     return tuple(cell.tolist() if isinstance(cell, np.ndarray) else cell)
 
 
@@ -95,15 +99,16 @@ def numeric_statistics(ds: Dataset, columns: list[str], *aggregates: Callable[[s
     def as_floats(df: pd.DataFrame) -> pa.Table:
         return pa.table({name: pa.array(floats(df[name]), from_pandas=True) for name in columns})
 
-    wanted = [aggregate(name) for name in columns for aggregate in aggregates]
-    found = ds.select_columns(columns).map_batches(as_floats, batch_format="pandas").aggregate(*wanted) or {}
-    return {one.name: np.nan if found.get(one.name) is None else found[one.name] for one in wanted}
+    aggs = [aggregate(name) for name in columns for aggregate in aggregates]
+    results = ds.select_columns(columns).map_batches(as_floats, batch_format="pandas").aggregate(*aggs) or {}
+    return {agg.name: np.nan if results.get(agg.name) is None else results[agg.name] for agg in aggs}
 
 
 def value_counts(ds: Dataset, columns: list[str], *, split_lists: bool = False) -> dict[str, Counter[Any]]:
     """Count the values of each column in one execution. None stands for missing values, and tuples for lists."""
 
-    def count(df: pd.DataFrame) -> dict[str, list[bytes]]:  # the values must be those that the transformation sees
+    # The counts are pickled, because Arrow could convert the values, and the transformation must find them unchanged.
+    def count(df: pd.DataFrame) -> dict[str, list[bytes]]:
         counts = {name: _count(df[name], split_lists) for name in columns}
         return {"counts": [cloudpickle.dumps(counts)]}
 
@@ -124,5 +129,5 @@ def _count(values: pd.Series, split_lists: bool) -> Counter[Any]:
 
 
 def most_frequent(counts: Counter[Any], limit: int) -> list[Any]:
-    """Return the most frequent values. Of equally frequent values the smaller comes first, whatever the row order."""
+    """Return the most frequent values. Ties go to the smaller value, so the row order does not matter."""
     return sorted(sorted(value for value in counts if value is not None), key=lambda value: -counts[value])[:limit]

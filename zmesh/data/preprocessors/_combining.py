@@ -60,6 +60,7 @@ class Concatenator(Preprocessor):
 
 
 def _array(values: pd.Series) -> Any:
+    """Return a column of scalars or vectors as one array, with a row for each cell."""
     if isinstance(getattr(values.dtype, "pyarrow_dtype", None), pa.FixedShapeTensorType):
         return column_to_numpy(values.array.__arrow_array__())
     if values.dtype != object or not any(map(is_list, values)):
@@ -77,7 +78,7 @@ class Chain(Preprocessor):
 
     def fit_status(self) -> Preprocessor.FitStatus:
         """Return the status that the fittable preprocessors share, or PARTIALLY_FITTED if they differ."""
-        statuses = {one.fit_status() for one in self.preprocessors} - {self.FitStatus.NOT_FITTABLE}
+        statuses = {step.fit_status() for step in self.preprocessors} - {self.FitStatus.NOT_FITTABLE}
         return self.FitStatus.PARTIALLY_FITTED if len(statuses) > 1 else min(statuses or [self.FitStatus.NOT_FITTABLE])
 
     def _fit(self, ds: Dataset) -> None:

@@ -55,7 +55,7 @@ class CustomKBinsDiscretizer(_Discretizer):
 
     def _bins(self, name: str) -> Any:
         edges = super()._bins(name)
-        if isinstance(edges, int):  # pandas would choose other edges for each batch
+        if isinstance(edges, int):  # pandas would choose different edges for each batch
             raise ValueError(f"bins must be a list of edges; got {edges}. For a number, use UniformKBinsDiscretizer")
         return edges
 
@@ -67,9 +67,9 @@ class UniformKBinsDiscretizer(_Discretizer):
     """
 
     def _fit(self, ds: Dataset) -> None:
-        found = numeric_statistics(ds, self.columns, Min, Max)
+        statistics = numeric_statistics(ds, self.columns, Min, Max)
         for name in self.columns:
-            extremes = np.array([found[f"min({name})"], found[f"max({name})"]])
+            extremes = np.array([statistics[f"min({name})"], statistics[f"max({name})"]])
             if not np.isfinite(extremes).all():
                 raise ValueError(f"the column {name!r} has no finite range to divide into bins")
             self.stats_[name] = pd.cut(extremes, int(self._bins(name)), right=self.right, retbins=True)[1]

@@ -145,8 +145,8 @@ class Categorizer(ColumnPreprocessor):
 
     def _fit(self, ds: Dataset) -> None:
         self.stats_ = dict(self.dtypes)
-        if unknown := [name for name in self.columns if name not in self.dtypes]:
-            for name, counts in value_counts(ds, unknown).items():
+        if columns_to_fit := [name for name in self.columns if name not in self.dtypes]:
+            for name, counts in value_counts(ds, columns_to_fit).items():
                 self.stats_[name] = pd.CategoricalDtype(sorted(value for value in counts if value is not None))
 
     def _transform_column(self, name: str, values: pd.Series) -> Any:

@@ -64,11 +64,12 @@ class SimpleImputer(ColumnPreprocessor):
             return (values if fill in values.cat.categories else values.cat.add_categories([fill])).fillna(fill)
         if isinstance(fill, Real) and values.dtype.kind in "iu" and not _holds(values.dtype, fill):
             values = values.astype("Int64" if isinstance(fill, Integral) and values.dtype.itemsize < 8 else "Float64")
-        if values.isna().all():  # such a batch may have any type
+        if values.isna().all():  # the dtype of a column without values is arbitrary
             return pd.Series(fill, values.index)
         return values.fillna(fill)
 
 
 def _holds(dtype: Any, number: Any) -> bool:
+    """Return whether an integer dtype can represent a number exactly."""
     limits = np.iinfo(getattr(dtype, "numpy_dtype", dtype))
     return bool(limits.min <= number <= limits.max and number == int(number))

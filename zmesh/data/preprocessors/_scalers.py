@@ -27,7 +27,7 @@ class StandardScaler(ColumnPreprocessor):
 
 
 class MinMaxScaler(ColumnPreprocessor):
-    """Maps the range of each column to that from 0 to 1. A constant column becomes zeros."""
+    """Scales each column to the range from 0 to 1. A constant column becomes zeros."""
 
     def _fit(self, ds: Dataset) -> None:
         self.stats_ = numeric_statistics(ds, self.columns, Min, Max)

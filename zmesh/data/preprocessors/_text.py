@@ -23,7 +23,7 @@ Tokenize = Callable[[str], list[str]]
 
 
 def _position(token: object, size: int) -> int:
-    """Return the position of a token in a hashed vector. Source: Ray's hash, so that trained models carry over."""
+    """Return the position of a token in a hashed vector. The hash is Ray's, so that trained models carry over."""
     return int.from_bytes(hashlib.sha256(str(token).encode()).digest()) % size
 
 
@@ -113,7 +113,7 @@ class FeatureHasher(Preprocessor):
     """Adds a vector of `num_features` sums to each row, indexed by a hash of the column names. Needs no fitting.
 
     Args:
-        columns: Columns that each hold the count of the token after which they are named.
+        columns: Columns that are each named after a token and hold its count.
         num_features: The length of the vector.
         output_column: The name of the new column.
     """
