@@ -1,4 +1,4 @@
-"""Fixtures for datasets: a mesh in the process of the test, and input files."""
+"""Fixtures for datasets: an in-process mesh, and input files."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,7 @@ import zmesh
 
 @pytest.fixture(scope="module")
 def two_cpus() -> Iterator[None]:
-    """Such a mesh gets more CPUs whenever a task lacks one. The limit keeps the number of blocks the same."""
+    """Start an in-process mesh. It adds CPUs on demand, so a resource limit keeps the number of blocks constant."""
     options = zmesh.data.DataContext.get_current().execution_options
     with zmesh.testing.mesh(num_cpus=2), pytest.MonkeyPatch.context() as patch:
         patch.setattr(options, "resource_limits", options.resource_limits.copy(cpu=2))

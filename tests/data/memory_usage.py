@@ -8,19 +8,19 @@ from collections.abc import Iterator
 
 
 def memory() -> int:
-    """Return the bytes of this process and its descendants that are outside the store."""
+    """Return the anonymous memory of this process and its descendants in bytes, which excludes the object store."""
     children: dict[str, list[str]] = {}
     for path in pathlib.Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
             children.setdefault(path.read_text().rpartition(")")[2].split()[1], []).append(path.parent.name)
-    total, waiting = 0, [str(os.getpid())]
-    while waiting:
-        pid = waiting.pop()
-        waiting += children.get(pid, [])
+    total, pending = 0, [str(os.getpid())]
+    while pending:
+        pid = pending.pop()
+        pending += children.get(pid, [])
         with contextlib.suppress(OSError):
             lines = pathlib.Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]
             sizes = {line.split()[0]: int(line.split()[1]) << 10 for line in lines}
-            total += sizes["Pss_Anon:"]  # the share of library files changes as unrelated processes come and go
+            total += sizes["Pss_Anon:"]  # the share of mapped libraries would depend on unrelated processes
     return total
 
 
@@ -28,16 +28,16 @@ def memory() -> int:
 def growth_below(limit: int) -> Iterator[None]:
     """Fail if all processes together grow by `limit` bytes or more, not counting the store."""
     before = memory()
-    peak, ended = [before], threading.Event()
+    peak, stop = [before], threading.Event()
 
-    def watch() -> None:
-        while not ended.wait(0.1):
+    def sample() -> None:
+        while not stop.wait(0.1):
             peak[0] = max(peak[0], memory())
 
-    threading.Thread(target=watch, daemon=True).start()
+    threading.Thread(target=sample, daemon=True).start()
     try:
         yield
     finally:
-        ended.set()
+        stop.set()
     print(f"{before >> 20} MiB before, {peak[0] >> 20} MiB at most")
     assert peak[0] - before < limit

@@ -68,7 +68,7 @@ DOMAINS = [
     domain("binary", [b"\0\0", b"a\0", b"\xff\x01"], pa.binary(), pa.large_binary(), pa.binary(2), pa.binary_view()),
     domain("date", [dt.date(1969, 12, 31), dt.date(2024, 2, 29), dt.date(2026, 1, 1)], pa.date32(), pa.date64()),
     domain("time", [dt.time(0), dt.time(9, 30), dt.time(23, 59, 59)], pa.time64("us"), pa.time32("s"), pa.time64("ns")),
-    domain("naive", [one.replace(tzinfo=None) for one in INSTANTS], *map(pa.timestamp, UNITS)),
+    domain("naive", [instant.replace(tzinfo=None) for instant in INSTANTS], *map(pa.timestamp, UNITS)),
     domain("zoned", INSTANTS, *(pa.timestamp(unit, "Europe/Berlin") for unit in UNITS)),
     domain("zones", INSTANTS, *map(pa.timestamp, UNITS, ("UTC", "+05:30", "Europe/Berlin", "Asia/Tokyo"))),
     domain("duration", [dt.timedelta(seconds=n) for n in (-5, 0, 1, 1000)], *map(pa.duration, UNITS), is_coded=True),
@@ -89,11 +89,11 @@ DOMAINS = [
     Domain("runs", (pc.run_end_encode(pa.array([1, 2, 5])),), is_coded=True, in_parquet=False),
     payload("tensor", [[1, 2, 3, 4], [5, 6, 7, 8]], pa.fixed_shape_tensor(pa.int32(), [2, 2]), in_parquet=False),
 ]
-BY_NAME = {one.name: one for one in DOMAINS}
+BY_NAME = {entry.name: entry for entry in DOMAINS}
 
 
 def random_positions(rng, domain, rows):
-    """Return which value each row has. One may be much more frequent than the others, and some rows may be null."""
+    """Return the index of a value of the domain for each row. The distribution may be skewed, and include nulls."""
     if domain.name == "null":
         return pa.nulls(rows, pa.int64())
     choices = [*range(len(domain.variants[0])), None]
@@ -102,7 +102,7 @@ def random_positions(rng, domain, rows):
 
 
 def take(values, positions):
-    """Arrow has no `take` for string views, binary views and runs."""
+    """Select by position, also from view and run-end encoded arrays, for which Arrow has no `take`."""
     if pa.types.is_run_end_encoded(values.type):
         return pc.run_end_encode(pc.run_end_decode(values).take(positions))
     if values.type in (pa.string_view(), pa.binary_view()):

@@ -1,4 +1,4 @@
-"""Counts and sizes: an invalid one is refused by name, before anything runs."""
+"""Counts and sizes: an invalid one raises an error that names the argument, before anything runs."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from zmesh.data.expressions import col  # noqa: E402
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
-def test_a_negative_file_size_leaves_the_old_files(kind, tmp_path):
+def test_a_negative_max_rows_per_file_raises_before_anything_is_overwritten(kind, tmp_path):
     write = getattr(data.range(6), f"write_{kind}")
     write(tmp_path, max_rows_per_file=np.int64(4))
     with pytest.raises(ValueError, match="max_rows_per_file must be"):
@@ -44,7 +44,7 @@ def test_a_negative_file_size_leaves_the_old_files(kind, tmp_path):
         ("concurrency", lambda ds: ds.map(dict, concurrency=0)),
     ],
 )
-def test_an_invalid_count_is_named(name, call):
+def test_the_error_for_an_invalid_count_names_the_argument(name, call):
     with pytest.raises(ValueError, match=f"{name} must be"):
         call(data.range(6))
 
@@ -62,7 +62,7 @@ def test_a_negative_range_is_empty():
     assert data.range(-3).union(data.range(2)).take_all() == [{"id": 0}, {"id": 1}]
 
 
-def test_a_string_is_one_value_of_is_in():
+def test_is_in_treats_a_string_as_a_single_value():
     source = data.from_items([{"c": "US", "n": 1}, {"c": "U", "n": 2}])
     for condition in (col("c").is_in("US"), col("c").not_in("U"), "c in ('US')", "n in (1)"):
         assert source.filter(expr=condition).take_all() == [{"c": "US", "n": 1}]

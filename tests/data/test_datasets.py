@@ -1,4 +1,4 @@
-"""Datasets in the process of the test: what each operator makes of rows."""
+"""The results of each dataset operator, on an in-process mesh."""
 
 import asyncio
 import datetime
@@ -34,11 +34,11 @@ from zmesh.data.expressions import col, lit, udf  # noqa: E402
 ITEMS = [{"kind": "ab"[number % 2], "n": number, "x": number / 2} for number in range(10)]
 
 
-# Make
+# Creating datasets
 
 
-def test_items_are_rows_or_the_column_item_and_keep_lacking_what_they_lack() -> None:
-    assert data.from_items([3, "a"][:1]).take_all() == [{"item": 3}]
+def test_from_items_wraps_plain_values_keeps_missing_keys_and_honors_the_block_count() -> None:
+    assert data.from_items([3]).take_all() == [{"item": 3}]
     rows = [{"a": 1}, {"a": 2, "b": None}, {"b": 3}]
     assert data.from_items(rows).take_all() == rows
     assert data.from_items(ITEMS, override_num_blocks=4).num_blocks() == 4
@@ -60,52 +60,52 @@ def test_tables_arrays_and_frames_become_rows() -> None:
     assert data.from_pandas(data.from_items(ITEMS).to_pandas()).take_all() == ITEMS
 
 
-def test_arrays_of_one_shape_pass_a_file_of_parquet(tmp_path: pathlib.Path) -> None:
+def test_fixed_shape_arrays_round_trip_through_parquet(tmp_path: pathlib.Path) -> None:
     data.from_numpy(np.arange(12).reshape(2, 3, 2)).write_parquet(tmp_path / "out")
-    back = data.read_parquet(tmp_path / "out").map_batches(lambda batch: {"sum": batch["data"].sum(axis=(1, 2))})
-    assert back.take_all() == [{"sum": 15}, {"sum": 51}]
+    sums = data.read_parquet(tmp_path / "out").map_batches(lambda batch: {"sum": batch["data"].sum(axis=(1, 2))})
+    assert sums.take_all() == [{"sum": 15}, {"sum": 51}]
 
 
-def test_arrays_of_unlike_shapes_are_a_column_too(tmp_path: pathlib.Path) -> None:
-    made = data.range(3).map(lambda row: {"image": np.full((row["id"] + 1, 2), row["id"], "uint8")}).materialize()
-    assert [row["image"].shape for row in made.iter_rows()] == [(1, 2), (2, 2), (3, 2)]
-    batch = made.random_shuffle(seed=0).take_batch(3)
+def test_a_column_can_hold_arrays_of_different_shapes(tmp_path: pathlib.Path) -> None:
+    images = data.range(3).map(lambda row: {"image": np.full((row["id"] + 1, 2), row["id"], "uint8")}).materialize()
+    assert [row["image"].shape for row in images.iter_rows()] == [(1, 2), (2, 2), (3, 2)]
+    batch = images.random_shuffle(seed=0).take_batch(3)
     assert sorted(image.sum() for image in batch["image"]) == [0, 4, 12]
-    made.write_parquet(tmp_path / "out")
+    images.write_parquet(tmp_path / "out")
     assert [row["image"].shape for row in data.read_parquet(tmp_path / "out").iter_rows()] == [(1, 2), (2, 2), (3, 2)]
 
 
-def test_columns_hold_any_objects_but_no_mix_of_numbers_and_texts(tmp_path: pathlib.Path) -> None:
-    given = [(1, "a"), [1, "b"], pathlib.Path("x"), None]
-    made = data.from_items(given).repartition(2).materialize()
-    assert [row["item"] for row in made.iter_rows()] == given
-    assert list(made.take_batch(batch_format="pandas")["item"]) == given
+def test_columns_hold_any_objects_but_no_mix_of_numbers_and_strings(tmp_path: pathlib.Path) -> None:
+    objects = [(1, "a"), [1, "b"], pathlib.Path("x"), None]
+    dataset = data.from_items(objects).repartition(2).materialize()
+    assert [row["item"] for row in dataset.iter_rows()] == objects
+    assert list(dataset.take_batch(batch_format="pandas")["item"]) == objects
     with pytest.raises(SchemaError, match="Parquet cannot store the Python objects in the column 'item'"):
-        made.write_parquet(tmp_path / "out")
+        dataset.write_parquet(tmp_path / "out")
     with pytest.raises(SchemaError, match="cannot hold int and str"):
         data.from_items([1, "a"])
-    waves = data.range(2).map_batches(
+    complex_values = data.range(2).map_batches(
         lambda batch: {"one": batch["id"] * 1j, "two": np.ones((len(batch["id"]), 2)) * 1j}
     )
-    assert [(row["one"], row["two"].tolist()) for row in waves.iter_rows()] == [(0j, [1j, 1j]), (1j, [1j, 1j])]
+    assert [(row["one"], row["two"].tolist()) for row in complex_values.iter_rows()] == [(0j, [1j, 1j]), (1j, [1j, 1j])]
 
 
-def test_items_of_torch_are_made_by_the_tasks_that_need_them() -> None:
+def test_from_torch_reads_map_style_and_iterable_datasets() -> None:
     class Pairs:
         def __len__(self) -> int:
             return 3
 
-        def __getitem__(self, place: int) -> tuple[int, str]:
-            return place, "x" * place
+        def __getitem__(self, index: int) -> tuple[int, str]:
+            return index, "x" * index
 
     assert [row["item"] for row in data.from_torch(Pairs()).take_all()] == [(0, ""), (1, "x"), (2, "xx")]
     assert data.from_torch(iter(range(3))).sum("item") == 3  # as an IterableDataset
 
 
-# Functions
+# User functions
 
 
-def test_a_function_gets_batches_of_the_size_and_kind_it_asks_for() -> None:
+def test_map_batches_honors_batch_size_and_batch_format() -> None:
     source = data.range(100)
     sizes = source.map_batches(lambda batch: {"n": [len(batch["id"])]}, batch_size=30).take_all()
     assert sorted(row["n"] for row in sizes) == [10, 30, 30, 30]
@@ -125,8 +125,8 @@ def test_a_function_may_yield_batches_and_rows() -> None:
     assert data.range(5).filter(lambda row: row["id"] > 3).take_all() == [{"id": 4}]
 
 
-def test_calls_of_an_async_function_run_side_by_side() -> None:
-    class Meeting:
+def test_async_calls_run_concurrently_and_propagate_errors() -> None:
+    class WaitsForThreeCalls:
         def __init__(self) -> None:
             self.all_here = asyncio.Barrier(3)
 
@@ -135,34 +135,38 @@ def test_calls_of_an_async_function_run_side_by_side() -> None:
             yield {"id": batch["id"] + 1}
 
     source = data.range(3, override_num_blocks=1)
-    assert [row["id"] for row in source.map_batches(Meeting, batch_size=1, concurrency=1).take_all()] == [1, 2, 3]
+    assert [row["id"] for row in source.map_batches(WaitsForThreeCalls, batch_size=1, concurrency=1).take_all()] == [
+        1,
+        2,
+        3,
+    ]
 
-    async def more(row: dict[str, Any]) -> dict[str, Any]:
+    async def divide(row: dict[str, Any]) -> dict[str, Any]:
         return {"id": row["id"] // row["id"]}
 
     with pytest.raises(ZeroDivisionError):
-        source.map(more).take_all()
+        source.map(divide).take_all()
 
 
-def test_a_piece_that_a_function_makes_large_comes_in_blocks_of_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_function_output_is_split_into_blocks_of_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 1 << 20)
     source = data.range(200, override_num_blocks=1).map(
         lambda row: {"id": row["id"], "image": np.zeros(100_000, "uint8")}
     )
-    done = source.materialize()
-    assert done.num_blocks() >= 10
-    assert max(block.bytes for block in done._materialized_blocks()) < 4 << 20
-    assert [row["id"] for row in done.select_columns("id").iter_rows()] == list(range(200))
+    materialized = source.materialize()
+    assert materialized.num_blocks() >= 10
+    assert max(block.bytes for block in materialized._materialized_blocks()) < 4 << 20
+    assert [row["id"] for row in materialized.select_columns("id").iter_rows()] == list(range(200))
 
 
-def test_arrays_of_a_batch_can_be_written_if_asked_for() -> None:
-    def change(batch: dict[str, Any]) -> dict[str, Any]:
+def test_batches_are_writable_only_without_zero_copy_batch() -> None:
+    def increment(batch: dict[str, Any]) -> dict[str, Any]:
         batch["id"] += 1
         return batch
 
-    assert data.range(3).map_batches(change, zero_copy_batch=False).sum("id") == 6
+    assert data.range(3).map_batches(increment, zero_copy_batch=False).sum("id") == 6
     with pytest.raises(ValueError, match="read-only") as caught:
-        data.range(3).map_batches(change).take_all()
+        data.range(3).map_batches(increment).take_all()
     assert "zero_copy_batch=False" in str(
         caught.value.__notes__ if hasattr(caught.value, "__notes__") else caught.value
     )
@@ -171,10 +175,12 @@ def test_arrays_of_a_batch_can_be_written_if_asked_for() -> None:
 # Columns
 
 
-def test_expressions_compute_and_select() -> None:
+def test_expressions_compute_columns_and_filter_rows() -> None:
     source = data.from_items(ITEMS)
-    made = source.with_column("total", (col("n") + 1) * lit(2)).filter(expr=(col("total") > 14) & (col("kind") == "b"))
-    assert made.select_columns(["total", "n"]).take_all() == [{"total": 16, "n": 7}, {"total": 20, "n": 9}]
+    totals = source.with_column("total", (col("n") + 1) * lit(2)).filter(
+        expr=(col("total") > 14) & (col("kind") == "b")
+    )
+    assert totals.select_columns(["total", "n"]).take_all() == [{"total": 16, "n": 7}, {"total": 20, "n": 9}]
     assert source.filter(expr="n > 7 or kind == 'a' and n < 1").count() == 3
     upper = source.with_column("kind", col("kind").str.upper()).limit(1).take_all()
     assert upper == [{"kind": "A", "n": 0, "x": 0.0}]
@@ -199,10 +205,10 @@ def test_columns_are_added_dropped_and_renamed() -> None:
         source.rename_columns({"id": "double"}).take_all()
 
 
-# Order
+# Sorting and shuffling
 
 
-def test_sort_puts_missing_values_last_either_way() -> None:
+def test_sort_puts_nulls_last_in_both_directions() -> None:
     source = data.from_items([{"a": value, "b": index} for index, value in enumerate([3, None, 1, 3, 2])])
     assert [row["a"] for row in source.sort("a").iter_rows()] == [1, 2, 3, 3, None]
     assert [row["a"] for row in source.sort("a", descending=True).iter_rows()] == [3, 3, 2, 1, None]
@@ -210,8 +216,8 @@ def test_sort_puts_missing_values_last_either_way() -> None:
     assert [row["b"] for row in both.iter_rows()] == [2, 4, 3, 0, 1]
 
 
-def test_many_parts_give_what_one_gives(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same sort, groups, joins and shuffles, once in one task and once cut into parts."""
+def test_results_do_not_depend_on_the_number_of_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the same sorts, group-bys, joins and shuffles in one task, and then in many partitions."""
     rng = np.random.default_rng(0)
     rows = [{"k": int(key), "t": f"t{key % 7}", "v": float(value)} for key, value in zip(
         rng.integers(0, 50, 3000), rng.random(3000), strict=True)]  # fmt: skip
@@ -230,37 +236,37 @@ def test_many_parts_give_what_one_gives(monkeypatch: pytest.MonkeyPatch) -> None
             counted, joined, in_groups.sum("n"), sorted(row["v"] for row in source.random_shuffle(seed=1).iter_rows()),
         ]  # fmt: skip
 
-    whole = results()
+    unpartitioned = results()
     monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", 10_000)
-    assert results() == whole
-    assert whole[0] == [row["v"] for row in sorted(rows, key=lambda row: (-int(row["t"][1:]), row["v"]))]
-    by_key = {row["k"] for row in rows}
-    assert whole[3]["left_anti"] == sum(row["k"] % 2 for row in rows)
-    assert whole[3]["right_anti"] == len([key for key in range(0, 60, 2) if key not in by_key])
+    assert results() == unpartitioned
+    assert unpartitioned[0] == [row["v"] for row in sorted(rows, key=lambda row: (-int(row["t"][1:]), row["v"]))]
+    left_keys = {row["k"] for row in rows}
+    assert unpartitioned[3]["left_anti"] == sum(row["k"] % 2 for row in rows)
+    assert unpartitioned[3]["right_anti"] == len([key for key in range(0, 60, 2) if key not in left_keys])
 
 
 def test_a_shuffle_is_the_same_for_the_same_seed() -> None:
     source = data.range(100)
-    one, same, other = (source.random_shuffle(seed=seed).take_all() for seed in (1, 1, 2))
-    assert one == same != other
+    first, same, other = (source.random_shuffle(seed=seed).take_all() for seed in (1, 1, 2))
+    assert first == same != other
 
 
-def test_a_sample_has_the_same_rows_whatever_its_blocks_are_and_whatever_follows() -> None:
-    some = data.range(1000).random_sample(0.5, seed=1)
-    rows = some.take_all()
+def test_a_seeded_sample_does_not_depend_on_blocks_or_later_steps() -> None:
+    sample = data.range(1000).random_sample(0.5, seed=1)
+    rows = sample.take_all()
     assert 400 < len(rows) < 600
-    assert some.map(dict).take_all() == list(some.iter_rows()) == rows
-    assert (some.count(), some.sum("id")) == (len(rows), sum(row["id"] for row in rows))
+    assert sample.map(dict).take_all() == list(sample.iter_rows()) == rows
+    assert (sample.count(), sample.sum("id")) == (len(rows), sum(row["id"] for row in rows))
     assert data.range(1000, override_num_blocks=7).random_sample(0.5, seed=1).take_all() == rows
     assert data.range(1000).random_sample(0.5, seed=2).take_all() != rows
-    assert [data.range(9).random_sample(share).count() for share in (0, 1)] == [0, 9]
+    assert [data.range(9).random_sample(fraction).count() for fraction in (0, 1)] == [0, 9]
     assert data.from_items([]).random_sample(0.5).take_all() == []
 
 
-# Groups
+# Aggregations
 
 
-def test_aggregates_leave_out_what_is_missing_unless_told_otherwise() -> None:
+def test_aggregates_ignore_nulls_and_nan_by_default() -> None:
     source = data.from_items([{"g": group, "x": value} for group, value in (
         ("a", 1.0), ("a", None), ("a", 3.0), (None, 5.0), ("b", None), ("a", float("nan")))])  # fmt: skip
     rows = source.groupby("g").aggregate(
@@ -268,15 +274,15 @@ def test_aggregates_leave_out_what_is_missing_unless_told_otherwise() -> None:
         agg.AbsMax("x", alias_name="most"), agg.Quantile("x", q=0.5), agg.Std("x"),
         agg.Unique("x", ignore_nulls=True),
     ).take_all()  # fmt: skip
-    a, b, none = rows
+    a, b, null_key = rows
     assert (a["g"], a["count()"], a["count(x)"], a["sum(x)"], a["mean(x)"]) == ("a", 4, 2, 4.0, 2.0)
     assert (a["max(x)"], a["most"], a["quantile(x)"], sorted(a["unique(x)"])) == (None, 3.0, 2.0, [1.0, 3.0])
     assert a["std(x)"] == pytest.approx(2**0.5)
     assert (b["g"], b["sum(x)"], b["count()"]) == ("b", None, 1)
-    assert (none["g"], none["sum(x)"]) == (None, 5.0)
+    assert (null_key["g"], null_key["sum(x)"]) == (None, 5.0)
 
 
-def test_numbers_of_a_whole_dataset() -> None:
+def test_global_aggregates_of_one_or_several_columns() -> None:
     source = data.from_items(ITEMS)
     assert (source.sum("n"), source.min("x"), source.max("n"), source.mean("n")) == (45, 0.0, 9, 4.5)
     assert source.std("n") == pytest.approx(np.std(range(10), ddof=1))
@@ -286,7 +292,7 @@ def test_numbers_of_a_whole_dataset() -> None:
     assert data.range(5).filter(lambda row: False).sum("id") is None
 
 
-def test_an_aggregate_and_a_function_of_groups_of_your_own() -> None:
+def test_custom_aggregates_and_map_groups_process_each_group() -> None:
     product = agg.AggregateFn(
         init=lambda key: 1, accumulate_row=lambda state, row: state * row["n"], merge=lambda a, b: a * b, name="product"
     )
@@ -295,17 +301,17 @@ def test_an_aggregate_and_a_function_of_groups_of_your_own() -> None:
     tops = source.groupby("g").map_groups(lambda group: {"top": [group["n"].max()]})
     assert tops.take_all() == [{"top": 4}, {"top": 5}]
 
-    class Least:
+    class Minimum:
         def __call__(self, group: dict[str, Any]) -> dict[str, Any]:
             return {"least": [group["n"].min()]}
 
-    assert source.groupby("g").map_groups(Least, concurrency=1).take_all() == [{"least": 2}, {"least": 1}]
+    assert source.groupby("g").map_groups(Minimum, concurrency=1).take_all() == [{"least": 2}, {"least": 1}]
 
 
-# Two datasets
+# Joins, zips and unions
 
 
-def test_a_join_matches_no_missing_keys_and_wants_a_suffix_for_equal_names() -> None:
+def test_a_join_never_matches_null_keys_and_requires_a_suffix_for_shared_columns() -> None:
     left = data.from_items([{"id": 1, "v": "a"}, {"id": None, "v": "b"}, {"id": 2, "v": "c"}])
     right = data.from_items([{"id": 1, "v": "x"}, {"id": None, "v": "y"}])
     with pytest.raises(ValueError, match="both sides of the join have the columns v"):
@@ -314,7 +320,7 @@ def test_a_join_matches_no_missing_keys_and_wants_a_suffix_for_equal_names() -> 
     assert left.join(right, "left_anti", 2, on=("id",)).count() == 2
 
 
-def test_a_join_compares_keys_of_unlike_types_by_value() -> None:
+def test_a_join_compares_keys_of_different_types_by_value() -> None:
     left = data.from_items([{"k": 1}, {"k": 2}])
     right = data.from_items([{"k": 1.5, "w": "x"}, {"k": 2.0, "w": "y"}])
     for parts in (1, 3):
@@ -325,7 +331,7 @@ def test_a_join_compares_keys_of_unlike_types_by_value() -> None:
         left.join(data.from_items([{"k": "1"}]), "inner", on="k").take_all()
 
 
-def test_zip_and_union() -> None:
+def test_zip_appends_columns_and_union_appends_rows() -> None:
     zipped = data.range(5, override_num_blocks=2).zip(data.range(5, override_num_blocks=3))
     assert zipped.take_all() == [{"id": number, "id_1": number} for number in range(5)]
     with pytest.raises(ValueError, match="the same number of rows; got 5 and 4"):
@@ -333,33 +339,33 @@ def test_zip_and_union() -> None:
     assert data.range(2).union(data.range(2), data.range(1)).count() == 5
 
 
-def test_types_widen_and_else_are_an_error_that_names_them() -> None:
+def test_a_union_widens_compatible_types_and_names_incompatible_ones() -> None:
     mixed = data.from_items([{"a": None}]).union(data.from_items([{"a": 1}]), data.from_items([{"a": 2.5}]))
     assert mixed.to_pandas()["a"].tolist()[1:] == [1.0, 2.5]
     with pytest.raises(SchemaError, match="the column 'a' is int64 in one block of from_items and string in another"):
         data.from_items([{"a": 1}]).union(data.from_items([{"a": "x"}])).sort("a").take_all()
 
 
-# Take and split
+# Iterating and splitting
 
 
-def test_a_sort_cuts_blocks_that_are_alike_into_equal_parts() -> None:
-    """Of many parts some were twice as large as meant, and others nearly empty."""
+def test_sort_boundaries_divide_identical_blocks_evenly() -> None:
+    """If all blocks were sampled at the same ranks, some partitions would be oversized and others nearly empty."""
     table = pa.table({"key": range(10_000)})
     order = Order(["key"], [False])
     samples = [order.sample(table, number * len(table), exchange.SAMPLES) for number in range(50)]
-    borders = sorted(order.boundaries(samples, 500).keys["key"].to_pylist())
-    assert max(np.diff([0, *borders, len(table)])) < 2 * len(table) / 500
+    boundaries = sorted(order.boundaries(samples, 500).keys["key"].to_pylist())
+    assert max(np.diff([0, *boundaries, len(table)])) < 2 * len(table) / 500
 
 
-def test_batches_have_exact_sizes_over_the_borders_of_blocks() -> None:
+def test_batches_have_the_exact_size_across_block_boundaries() -> None:
     source = data.range(100, override_num_blocks=7)
     batches = source.iter_batches(batch_size=30)
     for _ in range(2):  # epochs
         assert [len(batch["id"]) for batch in batches] == [30, 30, 30, 10]
     assert [len(batch["id"]) for batch in source.iter_batches(batch_size=30, drop_last=True)] == [30, 30, 30]
-    mixed = [*source.iter_batches(batch_size=10, local_shuffle_buffer_size=20, local_shuffle_seed=3)]
-    ids = np.concatenate([batch["id"] for batch in mixed]).tolist()
+    shuffled = [*source.iter_batches(batch_size=10, local_shuffle_buffer_size=20, local_shuffle_seed=3)]
+    ids = np.concatenate([batch["id"] for batch in shuffled]).tolist()
     assert ids != sorted(ids) == list(range(100))
 
 
@@ -371,7 +377,7 @@ def test_columns_of_equally_long_lists_become_tensors() -> None:
         list(data.from_items([{"tokens": [1, 2]}, {"tokens": [3]}]).iter_torch_batches())
 
 
-def test_parts() -> None:
+def test_splits_have_the_requested_sizes() -> None:
     source = data.range(10, override_num_blocks=3)
     assert [part.count() for part in source.split(3, equal=True)] == [3, 3, 3]
     assert [part.count() for part in source.split_at_indices([2, 5])] == [2, 3, 5]
@@ -385,7 +391,7 @@ def test_parts() -> None:
     ] == [4, 4, 2]
 
 
-def test_readers_share_the_rows_though_one_reads_all_epochs_before_the_other() -> None:
+def test_streaming_split_divides_the_rows_even_if_one_reader_is_epochs_ahead() -> None:
     @zmesh.remote(num_cpus=0)
     def read(part: Any) -> list[int]:
         return [sum(len(batch["id"]) for batch in part.iter_batches()) for _ in range(3)]
@@ -395,59 +401,63 @@ def test_readers_share_the_rows_though_one_reads_all_epochs_before_the_other() -
     assert zmesh.get([read.remote(part) for part in source.streaming_split(2, equal=True)]) == [[10] * 3] * 2
 
 
-def test_a_reader_waits_for_a_slow_one_and_says_so(
+def test_a_split_reader_waits_for_a_lagging_one_and_logs_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(_split, "STALL_WARNING_S", 0.01)
     options = data.DataContext.get_current().execution_options
     monkeypatch.setattr(options, "resource_limits", options.resource_limits.copy(object_store_memory=1))
-    splitter = _split.SplitCoordinator(data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current())
+    coordinator = _split.SplitCoordinator(
+        data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current()
+    )
 
     async def read() -> None:
-        fast, slow = splitter.read(1, "fast"), splitter.read(0, "slow")
+        fast, slow = coordinator.read(1, "fast"), coordinator.read(0, "slow")
         waiting = asyncio.ensure_future(anext(fast))
         while not caplog.messages:
             await asyncio.sleep(0)
         await anext(slow)
         assert (await waiting).rows == 2
         for name, stream in (("slow", slow), ("fast", fast)):
-            await splitter.leave(name)
+            await coordinator.leave(name)
             await stream.aclose()
 
     asyncio.run(read())
     assert "reader 1 of streaming_split is waiting for reader 0; all must read concurrently" in caplog.messages
 
 
-def test_a_reader_that_dies_between_epochs_is_an_error_of_the_next_unless_another_process_goes_on(
+def test_a_reader_that_dies_between_epochs_fails_the_next_one_unless_it_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_split, "STALL_WARNING_S", 0.01)
-    splitter = _split.SplitCoordinator(data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current())
+    coordinator = _split.SplitCoordinator(
+        data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current()
+    )
 
     async def rows(reader: int) -> int:
-        return sum([block.rows async for block in splitter.read(reader, "epoch")])
+        return sum([block.rows async for block in coordinator.read(reader, "epoch")])
 
-    async def end(is_death: bool) -> None:
-        process = splitter.heartbeat(1, "process")
-        await anext(process)
+    async def end_process(is_death: bool) -> None:
+        heartbeat = coordinator.heartbeat(1, "process")
+        await anext(heartbeat)
         if not is_death:
-            await splitter.leave("process")
-        await process.aclose()
+            await coordinator.leave("process")
+        await heartbeat.aclose()
 
     async def read() -> None:
         assert [await rows(0), await rows(1)] == [2, 2]
-        await end(is_death=False)
+        await end_process(is_death=False)
         assert [await rows(0), await rows(1)] == [2, 2]
-        await end(is_death=True)
+        await end_process(is_death=True)
         assert [await rows(1), await rows(0)] == [2, 2]
-        await end(is_death=True)
+        await end_process(is_death=True)
         with pytest.raises(OwnerDiedError, match="reader 1 of streaming_split has died"):
             await rows(0)
 
     asyncio.run(read())
 
 
-def test_a_list_of_lists_is_one_array_for_functions_and_stays_a_list() -> None:
+def test_nested_lists_convert_to_arrays_in_functions_and_round_trip_as_lists() -> None:
     rows = [{"boxes": [[1, 2], [3, 4]]}, {"boxes": [[5, 6]]}, {"boxes": None}, {"boxes": [[7], [8, 9]]}]
     for batch_format in ("numpy", "pandas"):
 
@@ -455,34 +465,36 @@ def test_a_list_of_lists_is_one_array_for_functions_and_stays_a_list() -> None:
             assert np.array(batch["boxes"][0], dtype="float32").sum() == 10
             return batch
 
-        made = data.from_items(rows, override_num_blocks=1).map_batches(check, batch_format=batch_format)
-        assert made.take_all() == rows
+        mapped = data.from_items(rows, override_num_blocks=1).map_batches(check, batch_format=batch_format)
+        assert mapped.take_all() == rows
 
 
 # Files
 
 
-def test_parquet_comes_back_with_the_names_of_directories(tmp_path: pathlib.Path) -> None:
+def test_partitioned_parquet_is_read_back_with_its_partition_columns(tmp_path: pathlib.Path) -> None:
     data.from_items(ITEMS).write_parquet(tmp_path / "out", partition_cols=["kind"])
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["kind=a", "kind=b"]
-    back = data.read_parquet(tmp_path / "out")
-    assert back.count() == 10
-    assert back.sort("n").take_all() == [{"n": row["n"], "x": row["x"], "kind": row["kind"]} for row in ITEMS]
-    assert back.filter(expr=col("n") > 7).select_columns(["kind"]).take_all() == [{"kind": "a"}, {"kind": "b"}]
-    assert back.select_columns(["kind", "n"]).filter(expr="kind == 'b' and n > 8").take_all() == [{"kind": "b", "n": 9}]
+    restored = data.read_parquet(tmp_path / "out")
+    assert restored.count() == 10
+    assert restored.sort("n").take_all() == [{"n": row["n"], "x": row["x"], "kind": row["kind"]} for row in ITEMS]
+    assert restored.filter(expr=col("n") > 7).select_columns(["kind"]).take_all() == [{"kind": "a"}, {"kind": "b"}]
+    assert restored.select_columns(["kind", "n"]).filter(expr="kind == 'b' and n > 8").take_all() == [
+        {"kind": "b", "n": 9}
+    ]
     rows = [{"n": 1, "kind": None}, {"n": 2, "kind": "a b"}]
     data.from_items(rows).write_parquet(tmp_path / "missing", partition_cols="kind")  # type: ignore[arg-type]
     assert data.read_parquet(tmp_path / "missing").sort("n").take_all() == rows
-    assert back.select_columns(["n"]).select_columns(["n"]).sum() == 45
+    assert restored.select_columns(["n"]).select_columns(["n"]).sum() == 45
     with pytest.raises(KeyError, match="has no column 'price'; available columns: 'n', 'x'"):
-        data.read_parquet(back.input_files()).select_columns("price").take_all()
-    few = data.read_parquet(str(tmp_path / "out"), columns=["n"], include_paths=True).take(1)[0]
-    assert list(few) == ["n", "path"]
+        data.read_parquet(restored.input_files()).select_columns("price").take_all()
+    first_row = data.read_parquet(str(tmp_path / "out"), columns=["n"], include_paths=True).take(1)[0]
+    assert list(first_row) == ["n", "path"]
     high = data.read_parquet(tmp_path / "out", columns=["x"], include_paths=True, filter=compute.field("n") > 7)
     assert [(*row, row["x"]) for row in high.take_all()] == [("x", "path", 4.0), ("x", "path", 4.5)]
 
 
-def test_directories_become_columns_as_a_partitioning_says(tmp_path: pathlib.Path) -> None:
+def test_partitioning_turns_directories_into_typed_columns(tmp_path: pathlib.Path) -> None:
     for kind, year in (("cat", 2025), ("dog", 2026)):
         data.range(1).write_csv(tmp_path / kind / str(year))
     names = {"field_names": ["kind", "year"], "field_types": {"year": int}}
@@ -496,29 +508,29 @@ def test_directories_become_columns_as_a_partitioning_says(tmp_path: pathlib.Pat
     assert typed.sum("n") == 45
 
 
-def test_a_filter_of_directories_says_which_files_are_read(tmp_path: pathlib.Path) -> None:
+def test_a_partition_filter_selects_the_files_to_read(tmp_path: pathlib.Path) -> None:
     data.from_items(ITEMS, override_num_blocks=1).write_parquet(tmp_path, partition_cols=["kind"])
-    only_a = PathPartitionFilter.of(lambda found: found["kind"] == "a")
+    only_a = PathPartitionFilter.of(lambda partitions: partitions["kind"] == "a")
     assert data.read_parquet(tmp_path, partition_filter=only_a).unique("kind") == ["a"]
     assert len(data.read_binary_files(tmp_path, partition_filter=only_a).input_files()) == 1
 
 
-def test_files_of_csv_need_no_ending(tmp_path: pathlib.Path) -> None:
+def test_csv_files_need_no_extension(tmp_path: pathlib.Path) -> None:
     (tmp_path / "part-0").write_text("a\n1\n")
     (tmp_path / "notes.md").write_text("of no use")
     assert data.read_csv(tmp_path).take_all() == [{"a": 1}]
 
 
 class Numbered(FilenameProvider):
-    """Names that do not tell the run."""
+    """Returns the same file names in every write."""
 
     def get_filename_for_task(self, write_uuid: str, task_index: int) -> str:
         return f"out-{task_index}.{self.file_format}"
 
 
-def test_files_have_the_names_that_a_provider_gives(tmp_path: pathlib.Path) -> None:
+def test_a_filename_provider_names_the_files(tmp_path: pathlib.Path) -> None:
     source = data.range(6, override_num_blocks=2)
-    for _ in range(2):  # those of the first time are replaced, not removed after the second
+    for _ in range(2):  # the second write reuses the names, so its cleanup must not delete its own files
         source.write_csv(tmp_path / "a", filename_provider=Numbered(file_format="csv"), mode="overwrite")
     assert sorted(path.name for path in (tmp_path / "a").iterdir()) == ["out-0.csv", "out-1.csv"]
     source.write_csv(tmp_path / "b", filename_provider=Numbered(file_format="csv"), max_rows_per_file=2)
@@ -526,7 +538,7 @@ def test_files_have_the_names_that_a_provider_gives(tmp_path: pathlib.Path) -> N
     assert FilenameProvider("x", "csv").get_filename_for_task("y", 3) == "x_y_000003.csv"
 
 
-def test_types_of_parquet_are_those_of_arrow_whatever_wrote_it(tmp_path: pathlib.Path) -> None:
+def test_parquet_columns_have_standard_arrow_types_whichever_library_wrote_them(tmp_path: pathlib.Path) -> None:
     polars, parquet = pytest.importorskip("polars"), pytest.importorskip("pyarrow.parquet")
     polars.DataFrame({"n": [2, 1], "t": ["x", "y"], "s": [{"a": "x"}, None]}).write_parquet(tmp_path / "a.parquet")
     source = data.read_parquet(tmp_path / "a.parquet")
@@ -537,15 +549,16 @@ def test_types_of_parquet_are_those_of_arrow_whatever_wrote_it(tmp_path: pathlib
     assert table.to_pylist() == [{"t": "x", "n": 2}, {"t": "y", "n": 1}]
 
 
-def test_row_groups_without_wanted_rows_are_not_read(tmp_path: pathlib.Path) -> None:
+def test_row_groups_without_matching_rows_are_not_read(tmp_path: pathlib.Path) -> None:
     parquet = pytest.importorskip("pyarrow.parquet")
     parquet.write_table(pa.table({"n": range(100), "t": ["x"] * 100}), tmp_path / "a.parquet", row_group_size=10)
     source = data.read_parquet(tmp_path / "a.parquet")
-    for text, rows, read in (("n > 84 and t == 'x'", 15, 20), ("n == 7 or n < 3", 4, 10), ("n > 100", 0, 0)):
-        found = source.filter(expr=text)
-        assert found.count() == rows
-        assert known_row_count(optimize(found._node).input) == read  # type: ignore[union-attr]
-    assert source.filter(expr="t > 3 or n > 98").input_files()  # a text is not compared with a number here
+    for text, rows, rows_read in (("n > 84 and t == 'x'", 15, 20), ("n == 7 or n < 3", 4, 10), ("n > 100", 0, 0)):
+        filtered = source.filter(expr=text)
+        assert filtered.count() == rows
+        assert known_row_count(optimize(filtered._node).input) == rows_read  # type: ignore[union-attr]
+    mismatched = source.filter(expr="t > 3 or n > 98")  # string statistics cannot rule out a match with a number
+    assert known_row_count(optimize(mismatched._node).input) == 100
 
 
 def test_a_dataset_without_rows_keeps_its_columns_in_a_file(tmp_path: pathlib.Path) -> None:
@@ -567,7 +580,7 @@ def test_a_write_that_fails_leaves_nothing(tmp_path: pathlib.Path) -> None:
     assert not (tmp_path / "none").exists()
 
 
-def test_files_with_other_columns_give_rows_with_the_same(tmp_path: pathlib.Path) -> None:
+def test_files_with_different_columns_are_read_with_a_unified_schema(tmp_path: pathlib.Path) -> None:
     for name, columns in {"a": {"n": [1, 2]}, "b": {"n": [1.5], "t": ["x"]}}.items():
         data.from_arrow(pa.table(columns)).write_parquet(tmp_path / name)
     paths = [tmp_path / "a", tmp_path / "b"]
@@ -584,63 +597,63 @@ def test_files_with_other_columns_give_rows_with_the_same(tmp_path: pathlib.Path
     assert together.columns() == ["a", "b"]
 
 
-def test_modes_of_writing(tmp_path: pathlib.Path) -> None:
-    place = tmp_path / "out"
+def test_save_modes_append_ignore_overwrite_or_raise(tmp_path: pathlib.Path) -> None:
+    target = tmp_path / "out"
     for mode in ("append", data.SaveMode.APPEND, "ignore"):
-        data.range(3).write_csv(place, mode=mode)
-    assert data.read_csv(place).count() == 6
-    data.range(5).write_csv(place, mode="overwrite")
-    assert data.read_csv(place).count() == 5
+        data.range(3).write_csv(target, mode=mode)
+    assert data.read_csv(target).count() == 6
+    data.range(5).write_csv(target, mode="overwrite")
+    assert data.read_csv(target).count() == 5
     with pytest.raises(FileExistsError, match="mode='overwrite'"):
-        data.range(3).write_csv(place, mode="error")
+        data.range(3).write_csv(target, mode="error")
 
 
-def test_overwritten_files_stay_until_all_others_are_written(tmp_path: pathlib.Path) -> None:
-    place = tmp_path / "out"
+def test_overwrite_keeps_the_old_files_until_all_new_ones_are_written(tmp_path: pathlib.Path) -> None:
+    target = tmp_path / "out"
     rows = data.from_items([{"n": number, "part": number % 2} for number in range(4)], override_num_blocks=4)
-    rows.write_parquet(place, partition_cols=["part"])
+    rows.write_parquet(target, partition_cols=["part"])
     rows.write_csv(tmp_path / "elsewhere")
-    (place / "link").symlink_to(tmp_path / "elsewhere")
+    (target / "link").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(ZeroDivisionError):
-        rows.map(lambda row: {"n": 1 // (3 - row["n"])}).write_parquet(place, mode="overwrite")
-    assert sorted(data.read_parquet(place).unique("n")) == [0, 1, 2, 3]
-    data.read_parquet(place).map(lambda row: {"n": row["n"] + 1}).write_parquet(place, mode="overwrite")
-    assert sorted(data.read_parquet(place).unique("n")) == [1, 2, 3, 4]
-    assert not list(place.glob("part=*"))
+        rows.map(lambda row: {"n": 1 // (3 - row["n"])}).write_parquet(target, mode="overwrite")
+    assert sorted(data.read_parquet(target).unique("n")) == [0, 1, 2, 3]
+    data.read_parquet(target).map(lambda row: {"n": row["n"] + 1}).write_parquet(target, mode="overwrite")
+    assert sorted(data.read_parquet(target).unique("n")) == [1, 2, 3, 4]
+    assert not list(target.glob("part=*"))
     assert data.read_csv(tmp_path / "elsewhere").count() == 4
 
 
-def test_a_large_file_is_read_in_parts_at_the_ends_of_lines(tmp_path: pathlib.Path) -> None:
+def test_a_large_text_file_is_split_at_line_boundaries(tmp_path: pathlib.Path) -> None:
     rows = [{"n": number, "text": "x" * (number % 40)} for number in range(2000)]
     (tmp_path / "a.csv").write_text("n,text\n" + "".join(f"{row['n']},{row['text']}\n" for row in rows))
     source = data.read_csv(tmp_path / "a.csv", override_num_blocks=7)
     assert source.num_blocks() == 7
     assert [row["n"] for row in source.iter_rows()] == list(range(2000))
-    reading = arrow_csv.ReadOptions(skip_rows_after_names=1500)
-    assert data.read_csv(tmp_path / "a.csv", read_options=reading, override_num_blocks=7).count() == 500
+    read_options = arrow_csv.ReadOptions(skip_rows_after_names=1500)
+    assert data.read_csv(tmp_path / "a.csv", read_options=read_options, override_num_blocks=7).count() == 500
     data.from_items(rows).write_json(tmp_path / "json")
     assert data.read_json(tmp_path / "json", lines=True, override_num_blocks=5).sum("n") == 1999000
     assert data.read_json(tmp_path / "json").count() == 2000
     assert data.read_text(tmp_path / "a.csv", override_num_blocks=3).count() == 2001
 
 
-def test_values_of_csv_with_ends_of_lines_are_never_cut(tmp_path: pathlib.Path) -> None:
+def test_csv_files_are_never_split_inside_a_quoted_value(tmp_path: pathlib.Path) -> None:
     data.from_items([{"n": 1, "text": 'a\n,"b"'}] * 99, override_num_blocks=1).write_csv(tmp_path / "lines")
     assert data.read_csv(tmp_path / "lines", override_num_blocks=7).take_all() == [{"n": 1, "text": 'a\n,"b"'}] * 99
-    parsing = arrow_csv.ParseOptions(newlines_in_values=True)
-    assert data.read_csv(tmp_path / "lines", override_num_blocks=7, parse_options=parsing).count() == 99
+    parse_options = arrow_csv.ParseOptions(newlines_in_values=True)
+    assert data.read_csv(tmp_path / "lines", override_num_blocks=7, parse_options=parse_options).count() == 99
     (tmp_path / "inches.csv").write_text("n,text\n" + '1,5" long\n' * 99)
     assert data.read_csv(tmp_path / "inches.csv", override_num_blocks=7).count() == 99
 
 
-def test_options_that_cannot_be_pickled_are_made_where_files_are_written(tmp_path: pathlib.Path) -> None:
+def test_arrow_csv_args_fn_supplies_options_that_cannot_be_pickled(tmp_path: pathlib.Path) -> None:
     options = {"arrow_csv_args_fn": lambda: {"write_options": arrow_csv.WriteOptions(include_header=False)}}
     data.range(2).write_csv(tmp_path, **options)
     assert sorted(path.read_text() for path in tmp_path.iterdir()) == ["0\n", "1\n"]
 
 
 def test_json_is_written_without_nan(tmp_path: pathlib.Path) -> None:
-    """JSON has none, and no reader but Python's takes it."""
+    """NaN is not valid JSON, and most parsers reject it."""
     row = {"x": float("nan"), "deep": {"y": [1.5, float("inf")]}, "array": np.array([[np.nan, 1.0]])}
     data.from_items([row, {"x": 0.1, "deep": None, "array": np.array([[2.0, 1.0]])}]).write_json(tmp_path / "out")
     assert data.read_json(tmp_path / "out").take_all() == [
@@ -651,7 +664,7 @@ def test_json_is_written_without_nan(tmp_path: pathlib.Path) -> None:
     assert next((tmp_path / "ascii").iterdir()).read_text() == '{"item": "\\u00fc"}\n'
 
 
-def test_lists_of_json_may_begin_with_null(tmp_path: pathlib.Path) -> None:
+def test_json_lists_may_begin_with_null(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.json").write_text('{"x": [null, 1.5]}\n{"x": [2.0]}\n')
     assert data.read_json(tmp_path / "a.json").take_all() == [{"x": [None, 1.5]}, {"x": [2.0]}]
 
@@ -666,7 +679,7 @@ def test_many_small_files_are_read_together(tmp_path: pathlib.Path) -> None:
     assert words.count() == 120
 
 
-def test_other_files(tmp_path: pathlib.Path) -> None:
+def test_json_numpy_image_binary_and_sql_sources_are_read(tmp_path: pathlib.Path) -> None:
     image = pytest.importorskip("PIL.Image")
     (tmp_path / "list.json").write_text('[{"a": 1}, {"a": 2}]')
     assert data.read_json(tmp_path / "list.json").sum("a") == 3
@@ -678,27 +691,30 @@ def test_other_files(tmp_path: pathlib.Path) -> None:
     data.read_images(tmp_path).write_images(tmp_path / "out", "image")
     assert data.read_images(tmp_path / "out", mode="L").take(1)[0]["image"].shape == (6, 8)
     assert len(data.read_binary_files(tmp_path / "list.json").take(1)[0]["bytes"]) == 20
-    base = str(tmp_path / "a.db")
-    with sqlite3.connect(base) as connection:
+    database = str(tmp_path / "a.db")
+    with sqlite3.connect(database) as connection:
         connection.execute("create table t (day text, n int)")
         connection.execute("insert into t values ('mon', 3), ('tue', 4)")
-    days = data.read_sql("select * from t", lambda: sqlite3.connect(base))
+    days = data.read_sql("select * from t", lambda: sqlite3.connect(database))
     assert days.sum("n") == 7
-    days.write_sql("insert into t values (?, ?)", lambda: sqlite3.connect(base))
+    days.write_sql("insert into t values (?, ?)", lambda: sqlite3.connect(database))
     assert days.sum("n") == 14
 
 
-def test_expressions_reach_into_lists_and_dicts() -> None:
+def test_expressions_access_list_items_and_struct_fields() -> None:
     source = data.from_items([{"words": ["a", "b", "c"], "user": {"age": 5}}, {"words": None, "user": None}])
     words, age = col("words").list, col("user").struct["age"]
-    made = source.with_columns({"count": words.len(), "first": words[0], "rest": words[1:3], "age": age})
-    assert [tuple(row.values())[2:] for row in made.take_all()] == [(3, "a", ["b", "c"], 5), (None, None, None, None)]
+    extracted = source.with_columns({"count": words.len(), "first": words[0], "rest": words[1:3], "age": age})
+    assert [tuple(row.values())[2:] for row in extracted.take_all()] == [
+        (3, "a", ["b", "c"], 5),
+        (None, None, None, None),
+    ]
     assert source.filter(expr=age > 4).count() == 1
     with pytest.raises(TypeError, match="udf requires a function, but dict is a class"):
         udf()(dict)
 
 
-def test_parquet_is_read_with_the_schema_that_is_asked_for(tmp_path: pathlib.Path) -> None:
+def test_read_parquet_applies_an_explicit_schema(tmp_path: pathlib.Path) -> None:
     for kind, values in (("a", [1, 2]), ("b", ["3", "4"])):
         data.from_items([{"n": value, "other": 0} for value in values]).write_parquet(tmp_path / f"kind={kind}")
     with pytest.raises(SchemaError, match="'n' is"):
@@ -710,36 +726,36 @@ def test_parquet_is_read_with_the_schema_that_is_asked_for(tmp_path: pathlib.Pat
     assert source.select_columns("kind").take(1) == [{"kind": "a"}]
 
 
-def test_a_seed_may_give_another_order_in_each_run() -> None:
+def test_random_seed_config_differs_between_executions_but_is_reproducible() -> None:
     orders = []
     for _ in range(2):  # as in two programs
         source = data.range(20).random_shuffle(seed=data.RandomSeedConfig(7))
         orders.append([[row["id"] for row in source.take_all()] for _ in range(2)])
     assert orders[0] == orders[1]
     assert orders[0][0] != orders[0][1]
-    some = data.range(20).random_sample(0.5, seed=data.RandomSeedConfig(7))
-    assert some.take_all() != some.take_all()
+    sample = data.range(20).random_sample(0.5, seed=data.RandomSeedConfig(7))
+    assert sample.take_all() != sample.take_all()
 
 
-def test_a_name_is_shown_and_goes_on() -> None:
+def test_a_dataset_name_is_inherited_and_shown() -> None:
     source = data.range(3)
     source.set_name("numbers")
-    again = source.map(dict)
-    again.take_all()
-    assert again.name == "numbers"
-    assert repr(again) == "Dataset(name=numbers, num_rows=?)\nmap(dict)\n  +- range"
-    assert "Dataset numbers: " in again.stats()
-    assert repr(again.materialize()) == "MaterializedDataset(name=numbers, num_rows=3, schema={id: int64})"
+    derived = source.map(dict)
+    derived.take_all()
+    assert derived.name == "numbers"
+    assert repr(derived) == "Dataset(name=numbers, num_rows=?)\nmap(dict)\n  +- range"
+    assert "Dataset numbers: " in derived.stats()
+    assert repr(derived.materialize()) == "MaterializedDataset(name=numbers, num_rows=3, schema={id: int64})"
 
 
-def test_an_iterator_tells_its_columns_and_what_it_did() -> None:
+def test_an_iterator_reports_its_schema_and_stats() -> None:
     for part in (data.range(3).iterator(), data.range(3).streaming_split(1)[0]):
         assert part.schema().names == ["id"]
         assert len(list(part.iter_rows())) == 3
         assert "3 rows" in part.stats()
 
 
-def test_what_is_absent_has_an_error_that_says_what_to_do(tmp_path: pathlib.Path) -> None:
+def test_errors_for_missing_attributes_and_columns_suggest_a_fix(tmp_path: pathlib.Path) -> None:
     with pytest.raises(AttributeError, match="pass the class to map_batches"):
         data.llm  # noqa: B018
     (tmp_path / "a.csv").write_text("name;price\nx;1\n")
@@ -747,7 +763,7 @@ def test_what_is_absent_has_an_error_that_says_what_to_do(tmp_path: pathlib.Path
         data.read_csv(tmp_path, delimiter=",").select_columns("price").take_all()
 
 
-def test_expressions_join_texts_of_pandas_and_compare_times_with_texts() -> None:
+def test_expressions_concatenate_pandas_strings_and_compare_times_with_strings() -> None:
     pandas = pytest.importorskip("pandas")
     frame = pandas.DataFrame({"name": ["a", "b"], "day": pandas.to_datetime(["2026-01-01", "2026-01-02"])})
     late = data.from_pandas(frame).filter(expr=col("day") > "2026-01-01")
@@ -757,12 +773,12 @@ def test_expressions_join_texts_of_pandas_and_compare_times_with_texts() -> None
         data.from_items({"a": [1]})
 
 
-def test_tabs_and_equal_names_in_csv(tmp_path: pathlib.Path) -> None:
+def test_read_csv_detects_tabs_and_numbers_duplicate_columns(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.tsv").write_text("id\tn\tn\n1\t2\t3\n")
     assert data.read_csv(tmp_path).take_all() == [{"id": 1, "n": 2, "n_1": 3}]
 
 
-def test_the_mean_of_times_is_a_time_and_counts_can_be_subtracted() -> None:
+def test_the_mean_of_durations_is_a_duration_and_counts_are_signed() -> None:
     waits = data.from_items([{"wait": datetime.timedelta(hours=hours)} for hours in (1, 2, 6)])
     assert waits.mean("wait") == datetime.timedelta(hours=3)
     with pytest.raises(TypeError, match="std requires numbers"):
@@ -771,7 +787,7 @@ def test_the_mean_of_times_is_a_time_and_counts_can_be_subtracted() -> None:
     assert counts.schema().types == [pa.int64()] * 3, "unsigned numbers wrap in numpy"
 
 
-def test_times_stay_times(tmp_path: pathlib.Path) -> None:
+def test_dates_and_times_keep_their_types(tmp_path: pathlib.Path) -> None:
     rows = [{"day": datetime.date(2026, 1, day)} for day in (1, 2, 3)]
     data.from_items(rows).write_parquet(tmp_path / "out")
     late = data.read_parquet(tmp_path / "out").filter(expr=col("day") >= datetime.date(2026, 1, 2))
@@ -783,10 +799,10 @@ def test_times_stay_times(tmp_path: pathlib.Path) -> None:
     ]
 
 
-# Wrong arguments
+# Errors and reports
 
 
-def test_mistakes_are_said_at_once(tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_arguments_raise_before_execution(tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture) -> None:
     class Model:
         def __call__(self, batch: Any) -> Any:
             return batch
@@ -821,9 +837,9 @@ def test_mistakes_are_said_at_once(tmp_path: pathlib.Path, caplog: pytest.LogCap
         source.groupby("id").aggregate("sum")  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="datasets as separate arguments"):
         source.union([source])  # type: ignore[arg-type]
-    for wrong in (lambda: source.split(0), lambda: source.repartition(0)):
+    for invalid_call in (lambda: source.split(0), lambda: source.repartition(0)):
         with pytest.raises(ValueError, match="a positive integer"):
-            wrong()
+            invalid_call()
     with pytest.raises(TypeError, match="map_batches has no option 'batchsize': did you mean 'batch_size'"):
         source.map_batches(dict, batchsize=3)
     with pytest.raises(ConfigError, match="num_cpus must be a number"):
@@ -854,8 +870,8 @@ def test_an_error_of_a_function_says_where(tmp_path: pathlib.Path) -> None:
         data.range(3).map_batches(lambda batch: {"a": [1], "b": [1, 2]}).take_all()
 
 
-def test_errors_say_the_row_in_its_own_file(tmp_path: pathlib.Path) -> None:
-    """However files are read together or cut into pieces; where steps before it have moved the rows, the row itself."""
+def test_errors_give_the_row_number_within_its_file(tmp_path: pathlib.Path) -> None:
+    """This holds whether files are bundled or split. After a step that drops rows, the error shows the row instead."""
     (tmp_path / "small").mkdir()
     for number in range(6):
         (tmp_path / "small" / f"{number}.csv").write_text("n\n1\n1\n" + ("0\n" if number == 4 else "1\n"))
@@ -867,18 +883,18 @@ def test_errors_say_the_row_in_its_own_file(tmp_path: pathlib.Path) -> None:
         return {"x": 1 // row["n"]}
 
     def rows(source: Any) -> list[tuple[str, int | None, str]]:
-        done = source.map(inverse, on_error="skip").materialize()
-        return [(error["file"].rpartition("/")[2], error["row"], error["text"][19:]) for error in done.errors()]
+        materialized = source.map(inverse, on_error="skip").materialize()
+        return [(error["file"].rpartition("/")[2], error["row"], error["text"][19:]) for error in materialized.errors()]
 
     text = "integer division or modulo by zero"
     assert rows(data.read_csv(tmp_path / "small", override_num_blocks=2)) == [("4.csv", 2, text)]
     large = data.read_parquet(tmp_path / "large", override_num_blocks=3)
     assert [row for _, row, _ in rows(large)] == [57, 58]
-    moved = rows(large.filter(lambda row: row["n"] == 0))
-    assert [row[1:] for row in moved] == [(None, f"{text} at {{'n': 0}}")] * 2
+    after_filter = rows(large.filter(lambda row: row["n"] == 0))
+    assert [row[1:] for row in after_filter] == [(None, f"{text} at {{'n': 0}}")] * 2
 
 
-def test_what_is_broken_is_left_out_and_listed(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_error_skip_drops_and_lists_bad_input(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data.range(3).write_parquet(tmp_path / "out")
     (tmp_path / "out" / "zero.parquet").write_text("no parquet")
     (tmp_path / "a.csv").write_text("n,m\n1,2\n3\n5,6\n")
@@ -888,9 +904,9 @@ def test_what_is_broken_is_left_out_and_listed(tmp_path: pathlib.Path, monkeypat
         (data.read_csv(tmp_path / "a.csv", on_error="skip"), {"sum(n)": 6, "sum(m)": 8}, 3),
         (data.read_json(tmp_path / "a.json", on_error="skip"), 6, 1),
     ):
-        done = source.materialize()
-        assert done.sum() == total
-        (error,) = done.errors()
+        materialized = source.materialize()
+        assert materialized.sum() == total
+        (error,) = materialized.errors()
         assert (pathlib.Path(error["file"]).parent.parent in (tmp_path, tmp_path.parent), error["row"]) == (True, row)
 
     def inverse(row: dict[str, Any]) -> dict[str, Any]:
@@ -903,14 +919,14 @@ def test_what_is_broken_is_left_out_and_listed(tmp_path: pathlib.Path, monkeypat
     assert len(batches.take_all()) == 2
     monkeypatch.setattr(data.DataContext.get_current(), "max_errored_blocks", 1)
     assert data.range(3, override_num_blocks=3).map(inverse).take_all() == [{"x": 2}, {"x": 1}]
-    assert [one["text"][:17] for one in batches.errors()] == ["ZeroDivisionError"]
+    assert [entry["text"][:17] for entry in batches.errors()] == ["ZeroDivisionError"]
     with pytest.raises(ValueError, match="on_error must be 'raise' or 'skip'"):
         source.map(inverse, on_error="ignore")
 
 
-def test_a_source_of_your_own() -> None:
+def test_a_custom_datasource_is_read() -> None:
     class Letters(data.Datasource):
-        def get_read_tasks(self, parallelism: int, *others: Any, **more: Any) -> list[data.ReadTask]:
+        def get_read_tasks(self, parallelism: int, *args: Any, **kwargs: Any) -> list[data.ReadTask]:
             return [data.ReadTask(lambda part=part: [{"n": [part]}, {"n": [part]}]) for part in range(parallelism)]
 
     source = data.read_datasource(Letters(), override_num_blocks=3)
@@ -918,7 +934,7 @@ def test_a_source_of_your_own() -> None:
     assert source.stats().startswith("Operator 0 read: 3 tasks, 6 rows")
 
 
-def test_a_line_on_the_terminal_says_who_waits_for_what(
+def test_the_status_line_shows_progress_and_is_erased(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
@@ -926,47 +942,47 @@ def test_a_line_on_the_terminal_says_who_waits_for_what(
     data.range(4).map(dict).sort("id").take_all()
     lines = capsys.readouterr().err.split("\r\x1b[K")
     assert any("map(dict): " in line for line in lines)
-    assert all(line.endswith("\r") for line in lines if line)  # what a task prints erases it, and is not glued to it
-    assert lines[-1] == ""  # nothing of it stays
+    assert all(line.endswith("\r") for line in lines if line)  # so that a task's output overwrites the status line
+    assert lines[-1] == ""  # the line is erased at the end
 
 
-def test_what_it_does_can_be_seen(capsys: pytest.CaptureFixture[str]) -> None:
+def test_explain_and_stats_describe_the_operators(capsys: pytest.CaptureFixture[str]) -> None:
     source = data.range(10).map(dict).sort("id")
     source.explain()
     assert capsys.readouterr().out.splitlines() == ["sort(id)", "  +- map(dict)", "    +- range"]
     source.take_all()
     assert "map(dict): 2 tasks, 10 rows" in source.stats()
-    waiting = data.range(10).map(dict, num_cpus=0.5)
-    waiting.take_all()
-    assert "map(dict): 4 tasks" in waiting.stats(), "as many as may run at once on 2 CPUs"
+    half_cpu = data.range(10).map(dict, num_cpus=0.5)
+    half_cpu.take_all()
+    assert "map(dict): 4 tasks" in half_cpu.stats(), "as many as may run at once on 2 CPUs"
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv"])
-def test_only_columns_that_are_needed_are_read(kind: str, tmp_path: pathlib.Path, monkeypatch: Any) -> None:
+def test_only_the_needed_columns_are_read(kind: str, tmp_path: pathlib.Path, monkeypatch: Any) -> None:
     getattr(data.from_items([row | {"text": "long"} for row in ITEMS]), f"write_{kind}")(tmp_path / "year=7")
     source = getattr(data, f"read_{kind}")(tmp_path, concurrency=2)
     read: set[str] = set()
     with_extra = files.with_extra
 
-    def noted(table: Any, file: Any) -> Any:
+    def record_columns(table: Any, file: Any) -> Any:
         read.update(kernels.as_table(table).column_names if len(table) else ())
         return with_extra(table, file)
 
-    def columns_for(got: Any, wanted: Any) -> list[str]:
-        assert got == wanted
-        found = sorted(read)
+    def columns_for(actual: Any, expected: Any) -> list[str]:
+        assert actual == expected
+        names = sorted(read)
         read.clear()
-        return found
+        return names
 
-    monkeypatch.setattr(files, "with_extra", noted)
+    monkeypatch.setattr(files, "with_extra", record_columns)
     assert columns_for(source.sum("n"), 45) == ["n"]
     assert columns_for(source.filter(expr="x > 3").count(), 3) == ["x"]
     twice = source.with_column("twice", col("n") * 2).filter(expr="kind == 'a'").limit(4)
     assert columns_for(twice.select_columns("twice").sum("twice"), 24) == ["kind", "n"]
     assert columns_for(source.with_column("n", col("x")).max("n"), 4.5) == ["x"]
     joined = source.join(data.from_items([{"n": 2, "price": 9}]), "inner", on=("n",)).groupby("kind").sum("price")
-    wanted = ["kind", "n"]
-    assert columns_for(joined.take_all(), [{"kind": "a", "sum(price)": 9}]) == wanted
+    expected = ["kind", "n"]
+    assert columns_for(joined.take_all(), [{"kind": "a", "sum(price)": 9}]) == expected
     assert columns_for(len(twice.take(1)[0]), 6) == ["kind", "n", "text", "x"]
     assert [row["count()"] for row in source.groupby("year").count().take_all()] == [10]
     assert source.with_column("one", lit(1)).sum("one") == 10
@@ -975,16 +991,16 @@ def test_only_columns_that_are_needed_are_read(kind: str, tmp_path: pathlib.Path
         source.sum("test")
 
 
-def test_a_column_that_was_not_asked_for_is_not_read_after_all(tmp_path: pathlib.Path) -> None:
+def test_a_column_excluded_by_the_reader_cannot_be_selected(tmp_path: pathlib.Path) -> None:
     data.from_items(ITEMS).write_parquet(tmp_path)
     with pytest.raises(KeyError, match="no column 'x'"):
         data.read_parquet(tmp_path, columns=["n"]).select_columns("x").take_all()
 
 
-def test_pieces_are_small_unless_they_become_files_or_would_be_very_many(
+def test_read_tasks_are_small_unless_they_feed_a_write_or_would_be_too_many(
     tmp_path: pathlib.Path, monkeypatch: Any
 ) -> None:
-    (tmp_path / "in.txt").write_text(f"{'x' * 99}\n" * 320)  # 64,000 bytes in memory, as it is guessed
+    (tmp_path / "in.txt").write_text(f"{'x' * 99}\n" * 320)  # estimated at 64,000 bytes in memory
     monkeypatch.setattr(executor, "PIECE_BYTES", 2000)
     monkeypatch.setattr(executor, "LARGE_PIECE_BYTES", 16_000)
     source = data.read_text(tmp_path / "in.txt")
@@ -995,12 +1011,12 @@ def test_pieces_are_small_unless_they_become_files_or_would_be_very_many(
     assert source.num_blocks() == 8
 
 
-@pytest.mark.parametrize(("rows", "share", "last"), [(100, 0.29, 29), (6, 0.25, 2)])
-def test_the_share_for_a_test_is_rounded_up(rows: int, share: float, last: int) -> None:
-    assert data.range(rows).train_test_split(share)[1].count() == last
+@pytest.mark.parametrize(("rows", "fraction", "test_rows"), [(100, 0.29, 29), (6, 0.25, 2)])
+def test_a_fractional_test_size_is_rounded_up(rows: int, fraction: float, test_rows: int) -> None:
+    assert data.range(rows).train_test_split(fraction)[1].count() == test_rows
 
 
-def test_whole_numbers_of_numpy_are_whole_numbers() -> None:
+def test_numpy_integers_are_accepted_as_counts() -> None:
     two: Any = np.int64(2)
     source = data.range(5, override_num_blocks=1)
     assert len(source.take(two)) == 2

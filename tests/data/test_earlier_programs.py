@@ -1,4 +1,4 @@
-"""Programs that were right on release 0.2.0 or on 0.3.0, where the two differ."""
+"""Where releases 0.2.0 and 0.3.0 differ, programs written for either still work, or get a warning."""
 
 import contextlib
 import copy
@@ -52,7 +52,7 @@ def test_arithmetic_after_a_row_function_does_not_overflow(kind):
     )
     for rows in (data.from_arrow(table).map(dict), data.from_arrow(table).flat_map(lambda row: [row])):
         result = rows.map_batches(
-            lambda batch: {name: [(1 - one * one).sum() for one in batch[name]] for name in batch}
+            lambda batch: {name: [(1 - cell * cell).sum() for cell in batch[name]] for name in batch}
         )
         assert [{*row.values()} for row in result.take_all()] == [{1 - large * large}, {0}]
 
@@ -65,7 +65,7 @@ def test_a_row_function_keeps_the_other_types():
         "facts": pa.array([{"a": 1, "b": 0.5}], pa.struct({"a": pa.int8(), "b": pa.float32()})),
     }
     *types, facts = data.from_arrow(pa.table(columns)).map(dict).schema().types
-    assert types == [one.type for one in columns.values()][:3]
+    assert types == [column.type for column in columns.values()][:3]
     assert facts == pa.struct({"a": pa.int64(), "b": pa.float32()})
 
 
@@ -90,7 +90,7 @@ def test_a_kept_type_that_changes_arithmetic_is_reported_once(value, kind, count
     assert len(warnings()) == count
 
 
-# The index of pandas
+# pandas indexes
 
 
 def frame():
@@ -125,8 +125,8 @@ def test_an_index_that_becomes_a_column_is_reported_once(make, warnings):
 
 
 def test_other_indexes_are_not_reported(warnings):
-    for one in (frame(), frame().set_index("customer", drop=False), frame().set_index("customer").reset_index()):
-        data.from_pandas(one)
+    for unindexed in (frame(), frame().set_index("customer", drop=False), frame().set_index("customer").reset_index()):
+        data.from_pandas(unindexed)
     assert in_batches(lambda part: part.groupby("shop")[["x"]].sum()).take(1) == [{"x": 3.0, "shop": "a"}]
     assert not warnings()
 
@@ -149,7 +149,7 @@ def union():
         lambda rows: rows.union(data.from_items([{"z": 1}])).limit(2),
     ],
 )
-def test_in_tells_the_inputs_of_a_union_apart(step, warnings):
+def test_the_in_operator_distinguishes_the_inputs_of_a_union(step, warnings):
     rows = step(union())
     seen = rows.map(lambda row: {"seen": ["a" in row, "b" in row, row.get("b", 0) == 0, row["b"] is None]})
     assert [row["seen"] for row in seen.take_all()] == [[True, False, True, True], [False, True, False, False]]
@@ -158,7 +158,7 @@ def test_in_tells_the_inputs_of_a_union_apart(step, warnings):
     assert len(warnings()) == 1
 
 
-@pytest.mark.parametrize("place", ["program", "map"])
+@pytest.mark.parametrize("reader", ["program", "map"])
 @pytest.mark.parametrize(
     ("read", "expected", "count"),
     [
@@ -176,16 +176,16 @@ def test_in_tells_the_inputs_of_a_union_apart(step, warnings):
         (lambda row: "b" in row.__ior__({"b": None}), True, 0),
     ],
 )
-def test_a_hidden_key_is_reported_if_the_releases_disagree(place, read, expected, count, warnings):
+def test_access_to_a_padded_union_column_warns_if_the_releases_disagree(reader, read, expected, count, warnings):
     rows = union().limit(1)
     for _ in range(2):
-        row = rows.map(lambda row: {"x": read(row)}).take(1)[0] if place == "map" else {"x": read(rows.take(1)[0])}
+        row = rows.map(lambda row: {"x": read(row)}).take(1)[0] if reader == "map" else {"x": read(rows.take(1)[0])}
         assert row == {"x": expected}
     assert len(warnings()) == count
 
 
 @pytest.mark.parametrize("value", [5, "text"])
-def test_a_column_that_is_filled_in_place_is_present(value, warnings):
+def test_a_padded_column_that_is_filled_in_place_is_present(value, warnings):
     def fill(batch):
         batch["b"][:] = value
         return {"b": batch.get("b", [None])}
@@ -205,7 +205,7 @@ def test_a_column_that_is_filled_in_place_is_present(value, warnings):
         lambda rows: rows.map_batches(lambda batch: batch.update(b=[None]) or batch),
     ],
 )
-def test_a_null_of_its_own_is_never_hidden(step, warnings):
+def test_an_explicit_null_is_not_treated_as_union_padding(step, warnings):
     rows = data.range(1).union(data.from_arrow(pa.table({"id": [1], "b": pa.array([None], "int64")})))
     assert "b" in step(rows).take_all()[1]
     assert not warnings()
@@ -256,7 +256,7 @@ FACTS = [{"page": "a", "items": [{"n": 1}]}, {"page": "b", "coupon": "X", "items
 
 
 def events():
-    return data.from_items([{"facts": one} for one in FACTS], override_num_blocks=2)
+    return data.from_items([{"facts": facts} for facts in FACTS], override_num_blocks=2)
 
 
 def test_an_optional_key_is_none_wherever_a_dict_reaches_user_code():
@@ -268,13 +268,13 @@ def test_an_optional_key_is_none_wherever_a_dict_reaches_user_code():
         return {"facts": row["facts"]}
 
     def read_batch(batch):
-        return {"read": [read(one) for one in batch["facts"]]}
+        return {"read": [read(cell) for cell in batch["facts"]]}
 
     expected = [[True] * 3, [False] * 3]
     for rows in (events(), events().map(dict), events().map(edit), events().repartition(1)):
         copies = copy.deepcopy(rows.take_all()), zmesh.get(zmesh.put(rows.take()))
-        for given in (rows.take_all(), *copies):
-            assert [read(row["facts"].copy()) for row in given] == expected
+        for received in (rows.take_all(), *copies):
+            assert [read(row["facts"].copy()) for row in received] == expected
         assert [row["facts"]["coupon"] for row in rows.iter_rows()] == [None, "X"]
         for batch in (rows.take_batch(), rows.to_pandas()):
             assert read_batch(batch)["read"] == expected
@@ -350,7 +350,7 @@ def test_a_broken_link_without_an_extension_is_skipped(kind, tmp_path, caplog):
 
 
 @pytest.mark.parametrize("suffix", ["#2", "?"])
-def test_the_place_where_an_earlier_release_cut_a_url_is_named(suffix, tmp_path, warnings):
+def test_urls_that_an_earlier_release_truncated_are_reported_with_the_old_path(suffix, tmp_path, warnings):
     data.range(1).write_parquet(f"file://{tmp_path}/other{suffix}")
     assert data.read_parquet(f"file://{tmp_path}/other{suffix}").count() == 1
     assert not warnings()

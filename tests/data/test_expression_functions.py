@@ -17,18 +17,20 @@ A, DAY = col("a"), datetime.date(2026, 1, 1)
 MOMENT = NOON.replace(second=5, microsecond=1020)
 
 
-def test_functions_of_texts_times_and_lists() -> None:
+def test_string_time_and_list_functions_return_the_expected_values() -> None:
     row = {"text": "AbA", "time": datetime.datetime(2020, 1, 2, 3), "numbers": [1, None, 2]}
     text = col("text").str
-    wanted = [
+    cases = [
         *((text.strip("A"), "b"), (text.lstrip(), "AbA"), (text.lpad(4, "0"), "0AbA"), (text.repeat(2), "AbAAbA")),
         *((text.pad(5, "-", side="both"), "-AbA-"), (text.contains("B", ignore_case=True), True)),
         *((text.replace_regex("^A", "x"), "xbA"), (text.extract("(?P<low>[a-z])").struct["low"], "b")),
         (col("time").dt.floor("day"), datetime.datetime(2020, 1, 2)),
         (col("numbers").list.sort(order="descending"), [2, 1, None]),
     ]
-    (found,) = data.from_items([row]).with_columns({repr(one): one for one, _ in wanted}).take_all()
-    assert [found[repr(one)] for one, _ in wanted] == [value for _, value in wanted]
+    (result,) = (
+        data.from_items([row]).with_columns({repr(expression): expression for expression, _ in cases}).take_all()
+    )
+    assert [result[repr(expression)] for expression, _ in cases] == [value for _, value in cases]
 
 
 @pytest.mark.parametrize(

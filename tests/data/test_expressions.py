@@ -45,11 +45,11 @@ def evaluate(expression, cells):
         (a.is_in(["2026-01-01"]), [dt.date(2026, 1, 1), dt.date(2026, 1, 2)], [True, False]),
     ],
 )
-def test_values(expression, cells, expected):
+def test_conditions_categories_lists_and_times_evaluate_correctly(expression, cells, expected):
     assert evaluate(expression, cells).to_pylist() == expected
 
 
-def test_bad_cases_are_refused():
+def test_when_rejects_non_boolean_conditions_and_mixed_value_types():
     with pytest.raises(TypeError, match="boolean condition"):
         evaluate(when(a).then(1), [1])
     with pytest.raises(SchemaError, match=r"int64.*string"):
@@ -60,7 +60,7 @@ def test_lists_are_sliced_as_in_python():
     lists, ends = [[1, 2, 3, 4], None, [], [5]], (None, -9, -2, 0, 1, 9)
     for span in itertools.starmap(slice, itertools.product(ends, ends, (1, 2))):
         assert a.list[span].compute(lambda _: pa.chunked_array([lists])).to_pylist() == [
-            one and one[span] for one in lists
+            cell and cell[span] for cell in lists
         ]
 
 
@@ -81,7 +81,7 @@ def test_times_are_rounded_on_the_local_clock(zone, time, how, unit, expected):
     assert evaluate(getattr(a.dt, how)(unit), cells)[0].as_py().isoformat(timespec="minutes") == expected
 
 
-def test_a_string_is_in_the_zone_of_the_column():
+def test_a_string_is_parsed_in_the_time_zone_of_the_column():
     cells = pa.array([dt.datetime(2026, 10, 24, 22, tzinfo=dt.UTC)], pa.timestamp("s", "Europe/Berlin"))
     assert evaluate((a == "2026-10-25") & (a == "2026-10-24T22:00Z"), cells).to_pylist() == [True]
     with pytest.raises(ValueError, match="ambiguous"):
@@ -90,8 +90,8 @@ def test_a_string_is_in_the_zone_of_the_column():
 
 def test_expressions_may_have_thousands_of_terms():
     assert evaluate(sum([a] * 2000), [2]).to_pylist() == [4000]
-    wanted = functools.reduce(operator.or_, [col("id") == 2 * number for number in range(1500)])
-    assert data.range(10).filter(expr=wanted).count() == 5
+    condition = functools.reduce(operator.or_, [col("id") == 2 * number for number in range(1500)])
+    assert data.range(10).filter(expr=condition).count() == 5
 
 
 def test_aggregations_take_expressions():
@@ -117,7 +117,7 @@ def test_intermediate_values_may_exceed_256_bits():
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/Sao_Paulo"])  # the second skips this midnight
-def test_a_date_begins_in_the_zone_of_the_times_it_is_compared_with(zone, tmp_path):
+def test_a_date_starts_at_midnight_in_the_time_zone_of_the_column(zone, tmp_path):
     day = dt.date(2017, 10, 15)
     times = pa.array(range(1507939200, 1508112000, 3600), pa.timestamp("s", zone))
     later = [{"a": time} for time in times.to_pylist() if time.date() >= day]
@@ -128,10 +128,10 @@ def test_a_date_begins_in_the_zone_of_the_times_it_is_compared_with(zone, tmp_pa
     assert source.filter(expr=a.cast("date32") <= a).count() == len(times)
 
 
-@pytest.mark.parametrize("filler", ["2026-01-31", dt.date(2026, 1, 31), dt.datetime(2026, 1, 31)])
-def test_a_filler_without_a_zone_is_in_that_of_the_column(filler):
+@pytest.mark.parametrize("fill_value", ["2026-01-31", dt.date(2026, 1, 31), dt.datetime(2026, 1, 31)])
+def test_a_naive_fill_value_is_in_the_time_zone_of_the_column(fill_value):
     source = data.from_arrow(pa.table({"a": pa.array([None], pa.timestamp("s", "Asia/Tokyo"))}))
-    assert str(source.with_column("a", a.fill_null(filler)).take()[0]["a"]) == "2026-01-31 00:00:00+09:00"
+    assert str(source.with_column("a", a.fill_null(fill_value)).take()[0]["a"]) == "2026-01-31 00:00:00+09:00"
 
 
 @pytest.mark.parametrize("value", [0.1, 0.7, 2**24 + 1, 2**24, 1e300, 1e-300, Decimal("0.1"), np.float32(0.1)])
@@ -154,6 +154,6 @@ def test_numpy_days_are_literals():
         assert where(condition, table, None) == table[1:]
 
 
-def test_cases_of_different_types_are_named():
+def test_the_error_for_mixed_when_values_names_their_types():
     with pytest.raises(SchemaError, match=r"when.*'x' is string, 1 is int64"):
         where(when(a > 0).then("x").otherwise(1).is_null(), pa.table({"a": [1]}), None)

@@ -27,7 +27,7 @@ TABLE = pa.table(
 BUFFER = np.zeros(1)
 
 
-def reusing(group):
+def reuse_buffer(group):
     BUFFER[0] = group["key"][0]
     return {"key": BUFFER.copy() if group["key"][0] == 0 else BUFFER}
 
@@ -46,15 +46,15 @@ FUNCTIONS = {
 
 
 @pytest.mark.parametrize("name", FUNCTIONS)
-def test_runs_give_the_results_of_single_groups(name, monkeypatch):
+def test_converting_groups_together_or_singly_gives_the_same_result(name, monkeypatch):
     def result():
         return pa.table(data.from_arrow(TABLE).groupby("key").map_groups(FUNCTIONS[name]))
 
     monkeypatch.setattr(steps, "ROWS_MAX", 10)
-    found = result()
+    actual = result()
     monkeypatch.setattr(group_runs.GroupRun, "converts_at_once", False)
     expected = result()
-    assert (found.schema, found.to_pylist()) == (expected.schema, expected.to_pylist())
+    assert (actual.schema, actual.to_pylist()) == (expected.schema, expected.to_pylist())
 
 
 @pytest.mark.parametrize("first_key", [0, 4])
@@ -67,21 +67,21 @@ def test_a_column_that_is_copied_within_the_batch_keeps_its_type(take, first_key
 
     grades = pa.DictionaryArray.from_arrays(pa.array([row % 2 for row in ROWS], pa.int8()), ["lo", "hi"], ordered=True)
     table = TABLE.append_column("grade", grades)
-    found = pa.table(data.from_arrow(table).groupby("key").map_groups(copy))
-    found, expected = (one.sort_by("x") for one in (found, table))
+    actual = pa.table(data.from_arrow(table).groupby("key").map_groups(copy))
+    actual, expected = (unsorted.sort_by("x") for unsorted in (actual, table))
     copied = np.asarray(expected["key"]) >= first_key
-    assert found["when"].filter(copied).equals(expected["at"].filter(copied))
-    assert found["level"].filter(copied).to_pylist() == expected["grade"].filter(copied).to_pylist()
-    assert found["level"].type.ordered
+    assert actual["when"].filter(copied).equals(expected["at"].filter(copied))
+    assert actual["level"].filter(copied).to_pylist() == expected["grade"].filter(copied).to_pylist()
+    assert actual["level"].type.ordered
 
 
 def test_many_groups_take_few_conversions(monkeypatch):
     tables, original = [], steps.BatchInput
     monkeypatch.setattr(steps, "BatchInput", lambda table, *a, **k: tables.append(table) or original(table, *a, **k))
-    assert data.from_arrow(TABLE).groupby("key").map_groups(reusing).sum("key") == sum(range(30))
+    assert data.from_arrow(TABLE).groupby("key").map_groups(reuse_buffer).sum("key") == sum(range(30))
     assert len(tables) == 3
 
 
-def test_an_error_names_its_group():
+def test_an_error_names_the_first_row_of_its_group():
     with pytest.raises(ZeroDivisionError, match="starting at row 60 "):
         data.from_arrow(TABLE).groupby("key").map_groups(lambda g: {"y": [1 / int(g["key"][0] - 20)]}).take_all()

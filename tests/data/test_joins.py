@@ -15,20 +15,20 @@ from zmesh import data  # noqa: E402
 from zmesh.data._engine import exchange  # noqa: E402
 
 
-def test_an_array_that_an_outer_join_lacks_is_none() -> None:
+def test_an_outer_join_fills_unmatched_array_cells_with_none() -> None:
     pictures = data.from_items([{"id": 1, "picture": np.ones((2, 2))}])
-    lacking, whole = data.range(2).join(pictures, "left_outer").take_all()
-    assert lacking["picture"] is None
-    assert whole["picture"].shape == (2, 2)
+    unmatched, matched = data.range(2).join(pictures, "left_outer").take_all()
+    assert unmatched["picture"] is None
+    assert matched["picture"].shape == (2, 2)
 
 
 @pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("rows", [3, 500])
 def test_a_side_of_a_join_may_have_neither_rows_nor_columns(rows: int) -> None:
-    some = data.range(rows)
-    for nothing in (data.from_items([]), some.limit(0), some.filter(lambda row: False).map(dict)):
-        assert some.join(nothing, "left_anti").count() == nothing.join(some, "full_outer").count() == rows
-        assert some.join(nothing, "inner").count() == nothing.join(nothing, "left_outer").count() == 0
+    numbers = data.range(rows)
+    for empty in (data.from_items([]), numbers.limit(0), numbers.filter(lambda row: False).map(dict)):
+        assert numbers.join(empty, "left_anti").count() == empty.join(numbers, "full_outer").count() == rows
+        assert numbers.join(empty, "inner").count() == empty.join(empty, "left_outer").count() == 0
 
 
 def test_a_column_with_a_suffix_keeps_its_arrays_and_objects() -> None:
@@ -44,35 +44,35 @@ def test_a_column_with_a_suffix_keeps_its_arrays_and_objects() -> None:
     ("how", "expected"),
     [("right_outer", {"q_l": "left", "k_r": "right", "q": 1}), ("left_outer", {"k": 1, "q": "left", "k_r": "right"})],
 )
-def test_a_column_with_the_name_of_the_other_side_s_key_gets_no_suffix_but_those_given(how: str, expected: Any) -> None:
+def test_a_column_named_like_the_other_key_gets_only_the_given_suffixes(how: str, expected: Any) -> None:
     left, right = data.from_items([{"k": 1, "q": "left"}]), data.from_items([{"k": "right", "q": 1}])
     assert left.join(right, how, on="k", right_on="q", left_suffix="_l", right_suffix="_r").take_all() == [expected]
 
 
-def test_nan_joins_nothing() -> None:
+def test_nan_keys_match_nothing() -> None:
     keys = data.from_numpy(np.array([1, np.nan, np.nan]))
     assert keys.join(keys, "inner", on="data").count() == 1
 
 
 @pytest.mark.parametrize("how", exchange.JOIN_TYPES)
 @pytest.mark.parametrize("part_bytes", [1 << 20, 300])
-def test_a_join_in_small_blocks_gives_what_one_gives(
+def test_a_skewed_join_gives_the_same_rows_in_small_blocks(
     monkeypatch: pytest.MonkeyPatch, how: str, part_bytes: int
 ) -> None:
-    """Most rows have one key, or none. With small parts, the partitions of those are too large on both sides."""
+    """Most rows have the key 1 or null, so with a small `part_bytes` those partitions are oversized on both sides."""
     keys = [1] * 40 + [None] * 40
     left = data.from_items([{"k": key, "v": f"l{n}"} for n, key in enumerate([*keys, 2, 3, 3, 4])], parallelism=4)
     right = data.from_items([{"j": key, "v": n} for n, key in enumerate([4, 4, 5, 6, *keys])], parallelism=4)
     joined = left.join(right, how, on="k", right_on="j", right_suffix="_r")
-    whole = sorted(map(str, joined.take_all()))
+    expected = sorted(map(str, joined.take_all()))
     monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", part_bytes)
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 2000)
-    done = joined.materialize()
-    assert sorted(map(str, done.take_all())) == whole
-    assert max(block.bytes for block in done._materialized_blocks()) <= 4000
-    assert sorted(map(str, joined.map(dict).take_all())) == whole
+    materialized = joined.materialize()
+    assert sorted(map(str, materialized.take_all())) == expected
+    assert max(block.bytes for block in materialized._materialized_blocks()) <= 4000
+    assert sorted(map(str, joined.map(dict).take_all())) == expected
 
 
-def test_keys_may_be_views_of_texts() -> None:
+def test_join_keys_may_be_string_views() -> None:
     views = data.from_arrow(pa.table({"k": pa.array(["a"], pa.string_view())}))
     assert views.join(data.from_items([{"k": "a"}]), "inner", on="k", partition_size_hint=10).count() == 1

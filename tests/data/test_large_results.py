@@ -1,4 +1,4 @@
-"""Operators that make ten times the store of little, or of one key: blocks stay small, and so does memory."""
+"""Blocks and memory stay small when a tiny input, or a single key, expands to ten times the object store."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -18,13 +18,15 @@ from zmesh.data.expressions import col, lit  # noqa: E402
 STORE_BYTES = 32 << 20
 GROWTH_BYTES = 160 << 20  # half of the data; a fresh worker takes most of it for its imports
 CELLS = 10_240
-ROWS = 10 * STORE_BYTES // (8 * CELLS)  # 64 times 64
+ROWS = 10 * STORE_BYTES // (8 * CELLS)  # 4,096, which `pairs` builds as 64 times 64
 
 
 @pytest.fixture(scope="module", autouse=True)
 def small_store() -> Iterator[None]:
     with zmesh.init("local", num_cpus=2, object_store_memory=STORE_BYTES):
-        wide(10).sort("id").join(data.range(10), "inner").count()  # workers start, and import
+        wide(10).sort("id").join(
+            data.range(10), "inner"
+        ).count()  # start the workers and load their imports before measuring
         yield
 
 
@@ -84,27 +86,27 @@ IN_ANY_ORDER: dict[str, Callable[[], Any]] = {
 
 
 @pytest.mark.parametrize("name", [*IN_ORDER, *IN_ANY_ORDER])
-def test_ten_times_the_store_comes_in_small_blocks_and_little_memory(name: str) -> None:
-    found = []
+def test_output_of_ten_times_the_store_streams_in_small_blocks_and_bounded_memory(name: str) -> None:
+    ids = []
     with growth_below(GROWTH_BYTES):
         for table in (IN_ORDER | IN_ANY_ORDER)[name]().iter_batches(batch_size=None, batch_format="pyarrow"):
             assert len(table) * 8 * CELLS <= table.nbytes <= STORE_BYTES / 4
-            found += table["id"].to_pylist()
-    assert (found if name in IN_ORDER else sorted(found)) == list(range(ROWS))
+            ids += table["id"].to_pylist()
+    assert (ids if name in IN_ORDER else sorted(ids)) == list(range(ROWS))
 
 
-def test_one_batch_that_is_larger_than_the_store_is_cut() -> None:
-    made = data.range(ROWS // 8, override_num_blocks=1).map_batches(filled).materialize()
-    assert [row["id"] for row in made.iter_rows()] == list(range(ROWS // 8))
+def test_a_batch_larger_than_the_store_is_split() -> None:
+    materialized = data.range(ROWS // 8, override_num_blocks=1).map_batches(filled).materialize()
+    assert [row["id"] for row in materialized.iter_rows()] == list(range(ROWS // 8))
 
 
-def test_what_one_call_yields_is_written_in_its_order(tmp_path: Any) -> None:
+def test_batches_yielded_by_one_call_are_written_in_order(tmp_path: Any) -> None:
     with growth_below(GROWTH_BYTES):
         data.range(1).map_batches(all_batches).write_parquet(tmp_path)
     assert [row["id"] for row in data.read_parquet(tmp_path, columns=["id"]).iter_rows()] == list(range(ROWS))
 
 
-def test_a_slow_reader_stops_a_join_of_many_with_many() -> None:
+def test_a_many_to_many_join_does_not_run_far_ahead_of_its_consumer() -> None:
     joined = pairs()
     for _ in joined.iter_batches(batch_size=1):
         break

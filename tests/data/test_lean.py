@@ -1,4 +1,4 @@
-"""What spares imports and memory gives the same as Arrow and polars do, and does spare them."""
+"""The shortcuts that avoid imports and save memory take effect, and give the same results as Arrow and polars."""
 
 import datetime
 import pathlib
@@ -44,15 +44,15 @@ ARRAYS = [
 
 
 @pytest.mark.parametrize("values", [*LISTS, *ARRAYS], ids=lambda values: ascii(values)[:40])
-def test_arrays_are_those_of_arrow_both_ways(values: Any) -> None:
-    made = arrow_numpy.array(values)
-    made.validate(full=True)
-    assert made.equals(pa.array(values))
-    for part in (made, made[1:], made[9:11]):
+def test_numpy_conversions_agree_with_arrow_in_both_directions(values: Any) -> None:
+    array = arrow_numpy.array(values)
+    array.validate(full=True)
+    assert array.equals(pa.array(values))
+    for part in (array, array[1:], array[9:11]):
         ours, theirs = arrow_numpy.to_numpy(part), part.to_numpy(zero_copy_only=False)
         assert (ours.dtype, repr(ours.tolist())) == (theirs.dtype, repr(theirs.tolist()))
         assert ours.flags.writeable == theirs.flags.writeable
-    table = pa.table({"a": made})
+    table = pa.table({"a": array})
     assert allocators.size_of(table) == table.nbytes
 
 
@@ -66,28 +66,30 @@ def test_floats_with_nulls_keep_their_width() -> None:
     assert arrow_numpy.to_numpy(pa.array([1, None], pa.float32())).dtype == "float32"
 
 
-def test_tensors_are_those_of_arrow() -> None:
+def test_tensor_columns_agree_with_arrow() -> None:
     values = np.arange(24).reshape(2, 3, 4).transpose(0, 2, 1)
-    made = build_column(values, "a", "test")
-    assert made.equals(pa.FixedShapeTensorArray.from_numpy_ndarray(np.ascontiguousarray(values)))
+    column = build_column(values, "a", "test")
+    assert column.equals(pa.FixedShapeTensorArray.from_numpy_ndarray(np.ascontiguousarray(values)))
 
 
 @pytest.mark.parametrize("how", ["inner", "left_outer"])
 @pytest.mark.parametrize(
-    ("dtype", "least"), [("int32", -3), ("int32", 2**31 - 9), ("int64", -(2**63)), ("int64", 2**63 - 9)]
+    ("dtype", "base"), [("int32", -3), ("int32", 2**31 - 9), ("int64", -(2**63)), ("int64", 2**63 - 9)]
 )
-def test_a_join_with_a_bitmap_gives_what_polars_does(
-    how: str, dtype: str, least: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ends = np.iinfo(dtype)
-    keys = [least + 8, None, least + 1, least, ends.min, ends.max, least + 8, 77, least + 5]
+def test_a_bitmap_join_agrees_with_polars(how: str, dtype: str, base: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = np.iinfo(dtype)
+    keys = [base + 8, None, base + 1, base, limits.min, limits.max, base + 8, 77, base + 5]
     left = pa.table({"key": pa.array(keys, dtype), "id": range(9)})
-    right = pa.table({"id": pa.array([least + 5, least, least + 8], dtype), "name": ["a", None, "c"]})
+    right = pa.table({"id": pa.array([base + 5, base, base + 8], dtype), "name": ["a", None, "c"]})
     join = joins.Join(how, ["key"], ["id"], (None, None), 1 << 20)
     monkeypatch.setattr(joins, "STREAMED_ROWS", 4)
 
     def joined() -> list[Any]:
-        sides = [(one, other) for one in (left, left.drop_null(), left[:0]) for other in (right, right.select(["id"]))]
+        sides = [
+            (left_side, right_side)
+            for left_side in (left, left.drop_null(), left[:0])
+            for right_side in (right, right.select(["id"]))
+        ]
         return [concat_tables([*map(kernels.as_table, computed(join.run(*pair)))]) for pair in sides]
 
     with_bitmap = joined()
@@ -104,17 +106,19 @@ class Model:
     ("options", "cpus", "chains"),
     [({"concurrency": 2}, 2, 1), ({}, 8, 1), ({"concurrency": 2}, 3, 2), ({"concurrency": 2, "num_gpus": 1}, 2, 2)],
 )
-def test_only_actors_that_take_all_cpus_read_for_themselves(options: dict[str, Any], cpus: int, chains: int) -> None:
+def test_reads_are_fused_into_actors_only_if_those_take_all_cpus(
+    options: dict[str, Any], cpus: int, chains: int
+) -> None:
     node = zmesh.data.range(10).map_batches(Model, batch_size=2, **options)._node
     assert len(fuse(node, cpus)[1]) == chains
 
 
-def test_tasks_read_for_actors_if_the_rows_of_the_source_are_not_known(tmp_path: pathlib.Path) -> None:
+def test_reads_are_not_fused_into_actors_if_the_row_count_is_unknown(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.txt").write_text("a\n")
     assert len(fuse(zmesh.data.read_text(tmp_path).map_batches(Model)._node, 2)[1]) == 2
 
 
-def test_pandas_is_preloaded_for_plans_that_convert_other_values_than_numbers(tmp_path):
+def test_pandas_is_preloaded_only_for_plans_that_convert_non_numeric_values(tmp_path):
     def is_needed(dataset):
         source, chains = fuse(optimize(dataset._node), 2)
         return needs_pandas(source, [step for chain in chains for step in chain.steps])
@@ -123,13 +127,13 @@ def test_pandas_is_preloaded_for_plans_that_convert_other_values_than_numbers(tm
     parquet.write_table(table, tmp_path / "a.parquet")
     (tmp_path / "a.csv").write_text("id\n1\n")
     numbers, mixed = zmesh.data.range(1), zmesh.data.read_parquet(tmp_path / "a.parquet")
-    without = [
+    without_pandas = [
         numbers.map_batches(dict),
         mixed.filter(expr=col("id").is_in([1, 2.5, None])).sort("text"),
         mixed.map_batches(dict, batch_format="pyarrow"),
         mixed.select_columns("id").map_batches(dict),
     ]
-    needing = [
+    with_pandas = [
         numbers.map(dict),
         numbers.map_batches(dict, batch_format="pandas"),
         mixed.map_batches(dict),
@@ -139,8 +143,8 @@ def test_pandas_is_preloaded_for_plans_that_convert_other_values_than_numbers(tm
         zmesh.data.read_csv(tmp_path / "a.csv").sort("id"),
         zmesh.data.read_text(tmp_path / "a.csv"),
     ]
-    assert [*map(is_needed, without)] == [False] * len(without)
-    assert [*map(is_needed, needing)] == [True] * len(needing)
+    assert [*map(is_needed, without_pandas)] == [False] * len(without_pandas)
+    assert [*map(is_needed, with_pandas)] == [True] * len(with_pandas)
 
 
 PROGRAM = """
@@ -169,9 +173,9 @@ show(found)
 def test_a_numeric_run_imports_only_the_packages_that_it_needs(tmp_path: pathlib.Path) -> None:
     rows = [{"id": n, "odd": n % 2, "day": 1 + n} for n in range(9)]
     parquet.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
-    done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == [
+    process = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, check=False)
+    assert process.stdout.splitlines() == [
         "|",
         "[{'odd': 0, 'sum(day)': 12}, {'odd': 1, 'sum(day)': 6}] 2",
         "polars pyarrow.compute pyarrow.parquet | pyarrow.compute pyarrow.parquet",
-    ], done.stderr
+    ], process.stderr

@@ -34,8 +34,10 @@ def test_parts_have_their_sizes_and_as_many_local_rows_as_possible(seed):
     assert sorted(row for part in parts for row in rows(part)) == sorted(rows(blocks))
     stored = Counter(ref[0] for ref, _ in rows(blocks))
     for host in filter(None, hosts):
-        own = [row for part, its_host in zip(parts, hosts, strict=True) if its_host == host for row in rows(part)]
-        assert sum(ref[0] == host for ref, _ in own) == min(stored[host], len(own))
+        host_rows = [
+            row for part, part_host in zip(parts, hosts, strict=True) if part_host == host for row in rows(part)
+        ]
+        assert sum(ref[0] == host for ref, _ in host_rows) == min(stored[host], len(host_rows))
 
 
 def test_a_reader_gets_the_blocks_of_its_host_only_until_it_is_far_ahead():

@@ -1,4 +1,4 @@
-"""Datasets run in a mesh with hosts of two releases, whichever the driver has."""
+"""Datasets run in a mesh with hosts of two releases, whichever release the driver runs."""
 
 import pytest
 
@@ -51,5 +51,5 @@ def test_a_dataset_runs_during_a_rolling_upgrade(host, commit, tmp_path):
     assert "this dataset needs a host with zmesh" in host.python(CURRENT, "-c", PROGRAM, "old").stderr
     host.up(CURRENT, "new", "--join", "old", "--resources", '{"new": 1}')
     for release, node in (released, "new"), (CURRENT, "old"):  # tasks prefer the driver's node
-        done = host.python(release, "-c", PROGRAM, node)
-        assert done.returncode == 0, done.stderr
+        process = host.python(release, "-c", PROGRAM, node)
+        assert process.returncode == 0, process.stderr

@@ -55,8 +55,8 @@ def test_scalers_agree_with_scikit_learn(name):
 @pytest.mark.parametrize("norm", ["l1", "l2", "max"])
 def test_the_normalizer_agrees_with_scikit_learn(norm):
     frame = NUMBERS[["a", "b"]].fillna(0)
-    found = preprocessors.Normalizer(["a", "b"], norm).transform(blocks_of(frame)).to_pandas()
-    np.testing.assert_allclose(found, reference.normalize(frame, norm))
+    normalized = preprocessors.Normalizer(["a", "b"], norm).transform(blocks_of(frame)).to_pandas()
+    np.testing.assert_allclose(normalized, reference.normalize(frame, norm))
 
 
 def test_encoders_number_the_categories_in_sorted_order():
@@ -126,8 +126,8 @@ def test_discretizers_agree_with_pandas():
         (preprocessors.UniformKBinsDiscretizer, 3),
         (preprocessors.CustomKBinsDiscretizer, [0, 3, 9]),
     ):
-        found = discretizer(["a"], bins).fit_transform(ds).to_pandas()["a"]
-        np.testing.assert_equal(found.to_numpy(float), pd.cut(NUMBERS["a"], bins, labels=False).to_numpy())
+        indexes = discretizer(["a"], bins).fit_transform(ds).to_pandas()["a"]
+        np.testing.assert_equal(indexes.to_numpy(float), pd.cut(NUMBERS["a"], bins, labels=False).to_numpy())
 
 
 def test_a_chain_fits_each_step_to_the_output_of_those_before():

@@ -1,4 +1,4 @@
-"""Datasets in workers of their own: actors, readers, and what happens when something dies."""
+"""Datasets in real worker processes: actor pools, streaming splits, backpressure and failures."""
 
 import asyncio
 import contextlib
@@ -31,7 +31,7 @@ from zmesh.data.expressions import col  # noqa: E402
 
 
 class Model:
-    """Counts the batches that its process has seen. The second one waits for another process."""
+    """Counts the batches that its process has seen. From the second batch on, it waits for a second actor."""
 
     def __init__(self, bias: int, folder: pathlib.Path) -> None:
         self.bias, self.folder, self.calls = bias, folder, 0
@@ -51,18 +51,18 @@ def mesh() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("mesh")
-def test_a_class_is_built_once_in_each_actor_and_books_no_cpu_that_readers_need(tmp_path: pathlib.Path) -> None:
+def test_a_class_is_instantiated_once_per_actor_and_leaves_cpus_for_read_tasks(tmp_path: pathlib.Path) -> None:
     source = zmesh.data.range(400, override_num_blocks=40)
-    given = {"fn_constructor_args": (1, tmp_path), "batch_size": 10, "num_cpus": 1, "concurrency": 2}
-    done = source.map_batches(Model, **given).take_all()
-    assert [row["id"] for row in done] == list(range(1, 401))
-    calls = {(row["pid"], row["call"]) for row in done}
+    options = {"fn_constructor_args": (1, tmp_path), "batch_size": 10, "num_cpus": 1, "concurrency": 2}
+    rows = source.map_batches(Model, **options).take_all()
+    assert [row["id"] for row in rows] == list(range(1, 401))
+    calls = {(row["pid"], row["call"]) for row in rows}
     assert len({pid for pid, _ in calls}) == 2
     assert len(calls) == 40
 
 
 @pytest.mark.usefixtures("mesh")
-def test_an_error_while_a_class_is_built_is_raised_as_itself() -> None:
+def test_a_constructor_error_is_raised_unwrapped() -> None:
     class Broken:
         def __init__(self) -> None:
             raise LookupError("no weights")
@@ -81,10 +81,10 @@ def test_two_readers_share_the_rows_of_each_epoch() -> None:
         return [[int(n) for batch in part.iter_batches(batch_size=7) for n in batch["id"]] for _ in range(2)]
 
     parts = zmesh.data.range(101).streaming_split(2, equal=True)
-    (one, again), (other, other_again) = zmesh.get([read.remote(part) for part in parts])
-    for mine, others in ((one, other), (again, other_again)):
-        assert len(mine) == len(others) == 50
-        assert len({*mine, *others}) == 100
+    (first, first_again), (second, second_again) = zmesh.get([read.remote(part) for part in parts])
+    for first_ids, second_ids in ((first, second), (first_again, second_again)):
+        assert len(first_ids) == len(second_ids) == 50
+        assert len({*first_ids, *second_ids}) == 100
 
 
 @pytest.mark.usefixtures("mesh")
@@ -101,16 +101,16 @@ def test_readers_that_hold_all_cpus_get_their_rows() -> None:
 
 
 @pytest.mark.usefixtures("mesh")
-def test_a_reader_that_dies_is_an_error_of_the_others_and_no_wait() -> None:
+def test_a_dead_split_reader_makes_the_others_raise_instead_of_hang() -> None:
     @zmesh.remote(num_cpus=0, max_retries=0)
-    def read(part: Any, is_last: bool) -> None:
+    def read(part: Any, dies: bool) -> None:
         while True:
             for _ in part.iter_batches(batch_size=10):
-                if is_last:
+                if dies:
                     os.kill(os.getpid(), signal.SIGKILL)
 
     parts = zmesh.data.range(100).streaming_split(2)
-    refs = [read.remote(part, is_last) for part, is_last in zip(parts, (False, True), strict=True)]
+    refs = [read.remote(part, dies) for part, dies in zip(parts, (False, True), strict=True)]
     with pytest.raises(OwnerDiedError) as caught:
         zmesh.get(refs[0])
     assert "reader 1 of streaming_split has died" in "".join(traceback.format_exception(caught.value))
@@ -123,12 +123,15 @@ def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memor
 
 
 def map_sort_join_and_write(tmp_path: pathlib.Path) -> None:
-    """The store has 64 MiB, the data 640. The budget is 16 MiB, and so is the largest block. A worker may take 3."""
+    """Process 640 MiB with a store of 64 MiB.
+
+    The budget for blocks in flight and the maximum block size are both 16 MiB. Each worker may hold three blocks.
+    """
 
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 20_000))}
 
-    def filled_by_both(batch):  # the later steps of a small dataset may all run in one worker
+    def warm_up_both_workers(batch):  # the later steps of a small dataset may all run in one worker
         for name in ("polars", "pyarrow.parquet", "pandas"):  # pyarrow imports pandas if it is installed
             with contextlib.suppress(ModuleNotFoundError):
                 __import__(name)
@@ -139,39 +142,41 @@ def map_sort_join_and_write(tmp_path: pathlib.Path) -> None:
 
     with zmesh.init("local", num_cpus=2, object_store_memory=64 << 20):
         names = zmesh.data.range(4001).with_column("name", col("id") * 2)
-        few = zmesh.data.range(60, override_num_blocks=12).map_batches(filled_by_both)  # the baseline has imports
+        few = zmesh.data.range(60, override_num_blocks=12).map_batches(warm_up_both_workers)  # warm up the imports
         few.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "few")
         with growth_below((16 + 2 * 3 * 16) << 20):
-            made = zmesh.data.range(4001).map_batches(filled, batch_size=20)
-            made.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "out")
-        back = zmesh.data.read_parquet(tmp_path / "out").select_columns(["id", "name"])
-        assert [(row["id"], row["name"]) for row in back.iter_rows()] == [(one, 2 * one) for one in range(4001)]
+            large = zmesh.data.range(4001).map_batches(filled, batch_size=20)
+            large.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "out")
+        restored = zmesh.data.read_parquet(tmp_path / "out").select_columns(["id", "name"])
+        assert [(row["id"], row["name"]) for row in restored.iter_rows()] == [
+            (number, 2 * number) for number in range(4001)
+        ]
 
 
 @pytest.mark.usefixtures("mesh")
-def test_a_slow_reader_stops_the_tasks(tmp_path: pathlib.Path) -> None:
-    """Blocks may take 16 MiB, and rows have 1 MB."""
+def test_a_slow_consumer_applies_backpressure_to_the_tasks(tmp_path: pathlib.Path) -> None:
+    """The budget for blocks in flight is 16 MiB, and each row has 1 MB."""
     log = tmp_path / "log"
 
-    def noted(row: dict[str, Any]) -> dict[str, Any]:
+    def log_call(row: dict[str, Any]) -> dict[str, Any]:
         with log.open("a") as file:
             file.write("x")
         return {"cells": np.zeros(125_000)}
 
-    rows = zmesh.data.range(200, override_num_blocks=50).map(noted).iter_batches(batch_size=1)
+    rows = zmesh.data.range(200, override_num_blocks=50).map(log_call).iter_batches(batch_size=1)
     ahead = [log.stat().st_size - taken for taken, _ in enumerate(rows)]
     assert len(ahead) == 200
     assert max(ahead) < 60
 
 
 @pytest.mark.usefixtures("mesh")
-def test_a_worker_that_is_killed_while_it_writes_leaves_no_half_file(tmp_path: pathlib.Path) -> None:
+def test_a_worker_killed_during_a_write_leaves_no_partial_file(tmp_path: pathlib.Path) -> None:
     killed: list[int] = []
 
     def kill() -> None:
         while len(killed) < 2:
-            begun = glob.glob(f"{tmp_path}/out/.*") or threading.Event().wait(0.002)
-            for path in map(pathlib.Path, glob.glob("/proc/[0-9]*/fd/*")) if begun else ():  # processes may end
+            is_writing = glob.glob(f"{tmp_path}/out/.*") or threading.Event().wait(0.002)
+            for path in map(pathlib.Path, glob.glob("/proc/[0-9]*/fd/*")) if is_writing else ():  # a process may exit
                 with contextlib.suppress(OSError):
                     file = os.readlink(path)
                     if file.startswith(f"{tmp_path}/out/.") and int(path.parts[2]) not in killed:
@@ -181,7 +186,7 @@ def test_a_worker_that_is_killed_while_it_writes_leaves_no_half_file(tmp_path: p
 
     thread = threading.Thread(target=kill, daemon=True)
     thread.start()
-    while thread.is_alive():  # until it has met two of them
+    while thread.is_alive():  # until it has killed two workers
         source = zmesh.data.range(400_000, override_num_blocks=8).map_batches(lambda batch: {"id": -batch["id"]})
         source.write_json(tmp_path / "out", mode="overwrite")
     assert len([*(tmp_path / "out").iterdir()]) == 8
@@ -196,12 +201,12 @@ def test_a_worker_that_is_killed_changes_no_result(tmp_path: pathlib.Path) -> No
             os.kill(os.getpid(), signal.SIGKILL)
         return {"id": 2 * row["id"]}
 
-    done = zmesh.data.range(100).map(fragile).random_shuffle(seed=1).sort("id").take_all()
-    assert [row["id"] for row in done] == list(range(0, 200, 2))
+    rows = zmesh.data.range(100).map(fragile).random_shuffle(seed=1).sort("id").take_all()
+    assert [row["id"] for row in rows] == list(range(0, 200, 2))
 
 
 @pytest.mark.usefixtures("mesh")
-def test_a_batch_at_which_each_actor_dies_is_an_error_and_no_wait(tmp_path: pathlib.Path) -> None:
+def test_a_batch_that_kills_every_actor_raises_after_four_attempts(tmp_path: pathlib.Path) -> None:
     class Fragile:
         def __call__(self, batch: dict[str, Any]) -> dict[str, Any]:
             if batch["id"][0] == 2:
@@ -217,23 +222,23 @@ def test_a_batch_at_which_each_actor_dies_is_an_error_and_no_wait(tmp_path: path
 
 
 @pytest.mark.usefixtures("mesh")
-def test_leaving_a_loop_ends_the_tasks(tmp_path: pathlib.Path) -> None:
+def test_leaving_a_loop_cancels_the_tasks(tmp_path: pathlib.Path) -> None:
     log = tmp_path / "log"
     log.touch()
 
-    def noted(row: dict[str, Any]) -> dict[str, Any]:
+    def log_call(row: dict[str, Any]) -> dict[str, Any]:
         with log.open("a") as file:
             file.write("x")
         return {"cells": np.zeros(1_000_000)}
 
-    for _ in zmesh.data.range(500, override_num_blocks=500).map(noted).iter_batches(batch_size=1):
+    for _ in zmesh.data.range(500, override_num_blocks=500).map(log_call).iter_batches(batch_size=1):
         break
     until(lambda: zmesh.status()["store"]["used"] < 20 << 20)
     assert len(log.read_text()) < 100
 
 
 @pytest.mark.usefixtures("mesh")
-def test_leaving_a_loop_ends_a_task_that_has_not_given_its_first_batch(tmp_path: pathlib.Path) -> None:
+def test_interrupting_a_loop_cancels_a_task_before_its_first_batch(tmp_path: pathlib.Path) -> None:
     def endless(row: dict[str, Any]) -> dict[str, Any]:
         (tmp_path / "began").touch()
         threading.Event().wait()
@@ -249,12 +254,12 @@ def test_leaving_a_loop_ends_a_task_that_has_not_given_its_first_batch(tmp_path:
     until(lambda: zmesh.available_resources().get("CPU") == 2)
 
 
-def test_blocks_of_one_call_outlive_its_host(
+def test_the_blocks_of_one_call_survive_the_death_of_its_host(
     nodes: Nodes,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: pathlib.Path,
 ) -> None:
-    def many(_: Any) -> Iterator[dict[str, Any]]:
+    def many_batches(_: Any) -> Iterator[dict[str, Any]]:
         with (tmp_path / "hosts").open("a") as log:
             print(zmesh.get_runtime_context().get_node_id(), file=log)
         return ({"id": np.arange(start, start + 20_000)} for start in range(0, 200_000, 20_000))
@@ -264,12 +269,12 @@ def test_blocks_of_one_call_outlive_its_host(
     nodes.await_members(nodes.all[0], 3)
     zmesh.init(nodes.all[0].name)
     monkeypatch.setattr(zmesh.data.DataContext.get_current(), "target_max_block_size", 200_000)
-    there = NodeAffinitySchedulingStrategy(nodes.all[2].id, soft=True)
-    done = zmesh.data.range(1).map_batches(many, scheduling_strategy=there).materialize()
-    assert done.num_blocks() > 5
+    on_third_node = NodeAffinitySchedulingStrategy(nodes.all[2].id, soft=True)
+    materialized = zmesh.data.range(1).map_batches(many_batches, scheduling_strategy=on_third_node).materialize()
+    assert materialized.num_blocks() > 5
     assert (tmp_path / "hosts").read_text().split() == [nodes.all[2].id]
     os.kill(nodes.all[2].pid, signal.SIGKILL)
-    assert done.to_pandas()["id"].tolist() == list(range(200_000))
+    assert materialized.to_pandas()["id"].tolist() == list(range(200_000))
 
 
 def test_a_host_that_dies_in_a_sort_and_a_write_changes_no_result(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
@@ -279,34 +284,34 @@ def test_a_host_that_dies_in_a_sort_and_a_write_changes_no_result(nodes: Nodes, 
     zmesh.init(nodes.all[0].name)
     victim = nodes.all[2]
 
-    def pairs(batch: dict[str, Any]) -> dict[str, Any]:
+    def scramble(batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] * 7919 % 100_003, "pad": np.zeros((len(batch["id"]), 20))}
 
-    def late(batch: dict[str, Any]) -> dict[str, Any]:
+    def kill_host_once(batch: dict[str, Any]) -> dict[str, Any]:
         if not (tmp_path / "killed").exists():
             (tmp_path / "killed").touch()
             os.kill(victim.pid, signal.SIGKILL)
         return {"id": batch["id"]}
 
-    source = zmesh.data.range(100_003, override_num_blocks=12).map_batches(pairs)
-    source.map_batches(Shifted, concurrency=2).sort("id").map_batches(late).write_parquet(tmp_path / "out")
-    done = zmesh.data.read_parquet(tmp_path / "out").to_pandas()
-    assert done["id"].tolist() == list(range(1, 100_004))
-    assert not [*(tmp_path / "out").glob(".*")]  # what the lost tasks had begun
+    source = zmesh.data.range(100_003, override_num_blocks=12).map_batches(scramble)
+    source.map_batches(Shifted, concurrency=2).sort("id").map_batches(kill_host_once).write_parquet(tmp_path / "out")
+    frame = zmesh.data.read_parquet(tmp_path / "out").to_pandas()
+    assert frame["id"].tolist() == list(range(1, 100_004))
+    assert not [*(tmp_path / "out").glob(".*")]  # the partial files of the lost tasks
 
 
 class Shifted:
-    """A class, so that what actors gave is among what is lost."""
+    """Runs in actors, so that the lost blocks include actor output."""
 
     def __call__(self, batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] + 1, "pad": batch["pad"]}
 
 
 @pytest.mark.usefixtures("mesh")
-def test_a_reader_that_leaves_its_loop_is_no_error_of_the_others() -> None:
+def test_a_split_reader_may_leave_its_loop_early_without_failing_the_others() -> None:
     @zmesh.remote
-    def read(part: Any, most: int) -> list[int]:
-        return [len([*zip(range(most), part.iter_batches(batch_size=10), strict=False)]) for _ in range(3)]
+    def read(part: Any, max_batches: int) -> list[int]:
+        return [len([*zip(range(max_batches), part.iter_batches(batch_size=10), strict=False)]) for _ in range(3)]
 
     for _ in range(3):
         parts = zmesh.data.range(1000, override_num_blocks=50).streaming_split(2, equal=True)
@@ -314,7 +319,7 @@ def test_a_reader_that_leaves_its_loop_is_no_error_of_the_others() -> None:
 
 
 @pytest.mark.usefixtures("mesh")
-def test_a_row_that_is_larger_than_the_store_is_an_error_that_names_the_operator() -> None:
+def test_a_row_larger_than_the_store_raises_an_error_that_names_the_operator() -> None:
     def large(row: Any) -> dict[str, Any]:
         return {"a": np.zeros(70 << 20, "uint8")}
 
@@ -323,18 +328,18 @@ def test_a_row_that_is_larger_than_the_store_is_an_error_that_names_the_operator
     assert "while running map(large)" in "".join(traceback.format_exception(caught.value))
 
 
-class Same:
+class Identity:
     def __call__(self, batch: Any) -> Any:
         return batch
 
 
 @pytest.mark.usefixtures("mesh")
-def test_actors_of_all_steps_and_runs_leave_cpus_to_the_largest_task() -> None:
-    source, each = zmesh.data.range(100, override_num_blocks=20), {"num_cpus": 1, "concurrency": 1}
-    assert source.map_batches(Same, **each).map_batches(Same, **each).sum("id") == 4950
-    assert source.map_batches(dict, num_cpus=2).sort("id").map_batches(Same, **each).sum("id") == 4950
-    one = source.map_batches(Same, **each)
-    assert all(here == there for here, there in zip(one.iter_rows(), one.iter_rows(), strict=True))
+def test_actor_pools_of_all_steps_and_runs_leave_enough_cpus_for_the_largest_task() -> None:
+    source, options = zmesh.data.range(100, override_num_blocks=20), {"num_cpus": 1, "concurrency": 1}
+    assert source.map_batches(Identity, **options).map_batches(Identity, **options).sum("id") == 4950
+    assert source.map_batches(dict, num_cpus=2).sort("id").map_batches(Identity, **options).sum("id") == 4950
+    mapped = source.map_batches(Identity, **options)
+    assert all(first == second for first, second in zip(mapped.iter_rows(), mapped.iter_rows(), strict=True))
 
 
 @pytest.mark.usefixtures("mesh")

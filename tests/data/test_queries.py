@@ -1,4 +1,4 @@
-"""The steps of a task run as one lazy polars query, with the results and errors that they have one by one."""
+"""The steps of a task run as one lazy polars query, with the same results and errors as if they ran separately."""
 
 import datetime as dt
 import itertools
@@ -51,8 +51,8 @@ def count_translated(table, expressions):
             frame = lazy.with_columns(c=polars_expressions.translate(expression, table.schema)).collect()
         except (queries.UnsupportedError, pl.exceptions.InvalidOperationError):
             continue
-        found, expected = kernels.as_table(frame)["c"], with_columns({"c": expression}, table, None)["c"]
-        assert (found.type, str(found.to_pylist())) == (expected.type, str(expected.to_pylist())), expression
+        actual, expected = kernels.as_table(frame)["c"], with_columns({"c": expression}, table, None)["c"]
+        assert (actual.type, str(actual.to_pylist())) == (expected.type, str(expected.to_pylist())), expression
         count += 1
     return count
 
@@ -76,7 +76,7 @@ def test_polars_agrees_with_arrow_on_two_columns(name):
     count = 0
     for other in COLUMNS.values():
         left, right = zip(
-            *itertools.product(*([*range(len(one)), None] for one in (COLUMNS[name], other))), strict=True
+            *itertools.product(*([*range(len(column)), None] for column in (COLUMNS[name], other))), strict=True
         )
         table = pa.table({"a": COLUMNS[name].take([*left]), "b": other.take([*right])})
         count += count_translated(table, expressions)
@@ -105,7 +105,7 @@ def test_polars_agrees_with_arrow_on_random_patterns():
 
 
 @pytest.mark.parametrize("name", COLUMNS)
-def test_aggregates_of_a_query_are_those_of_a_table(name):
+def test_lazy_aggregates_agree_with_eager_ones(name):
     values = COLUMNS[name][1:] if name == "huge" else COLUMNS[name][:-1]
     values = pa.concat_arrays([values, values[-1:], pa.nulls(2, values.type)])
     table = pa.table({"a": values, "key": [*(row % 2 for row in range(len(values) - 1)), None]})
@@ -113,13 +113,18 @@ def test_aggregates_of_a_query_are_those_of_a_table(name):
     kinds += {"text": [], "date": [aggregate.Mean], "int64": [aggregate.Sum], "time": [], "utc": []}.get(
         name, [aggregate.Sum, aggregate.Mean, aggregate.AbsMax]
     )
-    wanted = [kind("a", ignore_nulls=skips, alias_name=f"{kind} {skips}") for kind in kinds for skips in (False, True)]
+    aggs = [
+        kind("a", ignore_nulls=ignore_nulls, alias_name=f"{kind} {ignore_nulls}")
+        for kind in kinds
+        for ignore_nulls in (False, True)
+    ]
     for rows, keys in itertools.product((table, table[:0]), ([], ["key"])):
-        lazy = grouping.aggregate_query(keys, wanted, queries.Query.of(kernels.as_frame(rows)))
-        found, expected = (
-            grouping.merge_aggregates(one, keys, wanted) for one in (lazy, grouping.aggregate_block(rows, keys, wanted))
+        lazy = grouping.aggregate_query(keys, aggs, queries.Query.of(kernels.as_frame(rows)))
+        actual, expected = (
+            grouping.merge_aggregates(partials, keys, aggs)
+            for partials in (lazy, grouping.aggregate_block(rows, keys, aggs))
         )
-        assert (found.schema, str(found.to_pylist())) == (expected.schema, str(expected.to_pylist()))
+        assert (actual.schema, str(actual.to_pylist())) == (expected.schema, str(expected.to_pylist()))
 
 
 @pytest.fixture
@@ -150,7 +155,7 @@ def test_a_scan_a_filter_a_join_and_an_aggregate_are_one_query(scan, monkeypatch
     )
     totals = rows.groupby(["year", "town"]).aggregate(aggregate.Sum(a * a, alias_name="total"))
     assert totals.take_all() == [{"year": "2026", "town": "Ulm", "total": Decimal("0.045")}]
-    (plan,) = (one for one in plans if "Parquet" in one)
+    (plan,) = (text for text in plans if "Parquet" in text)
     assert all(word in plan for word in ("FILTER", "JOIN", "AGGREGATE"))
 
 
@@ -165,14 +170,14 @@ def test_a_query_that_fails_is_run_step_by_step(scan):
 
 
 @pytest.mark.parametrize("name", COLUMNS)
-def test_the_top_rows_of_a_scan_are_those_of_a_sort(name, scan, monkeypatch):
+def test_top_k_in_a_scan_agrees_with_a_full_sort(name, scan, monkeypatch):
     monkeypatch.setattr("zmesh.data._engine.sorting.SCAN_ROWS_PER_TOP_ROW", 1)
     values = pa.concat_arrays([pa.nulls(2, COLUMNS[name].type), COLUMNS[name], COLUMNS[name]])
     source = scan(a=values, b=range(len(values)))
-    for down in (False, True):
-        rows = source.sort("a", down).materialize().select_columns("b").take_all()
+    for descending in (False, True):
+        rows = source.sort("a", descending).materialize().select_columns("b").take_all()
         for count in (1, 3, len(values) - 3, len(values)):
-            (table,) = source.sort("a", down).limit(count).iter_batches(batch_size=count, batch_format="pyarrow")
+            (table,) = source.sort("a", descending).limit(count).iter_batches(batch_size=count, batch_format="pyarrow")
             assert table.select(["b"]).to_pylist() == rows[:count]
 
 
@@ -194,12 +199,12 @@ def test_the_files_of_a_task_are_aggregated_together(scan, tmp_path):
     assert "aggregate: 1 task, 2 rows" in groups.stats()
 
 
-def test_statistics_do_not_hide_nan(scan):
+def test_parquet_statistics_do_not_prune_rows_with_nan(scan):
     source = scan(a=[1.0, NAN, None])
-    assert [source.filter(expr=one).count() for one in (a != 1, ~(a < 5), a > 0, a == NAN)] == [1, 1, 1, 0]
+    assert [source.filter(expr=condition).count() for condition in (a != 1, ~(a < 5), a > 0, a == NAN)] == [1, 1, 1, 0]
 
 
-def test_long_chains_and_expressions(scan):
+def test_plans_and_expressions_may_exceed_the_limits_of_one_query(scan):
     source = scan(a=[1, 2])
     for _ in range(2 * queries.STEPS_MAX):
         source = source.with_column("a", a + 1)
@@ -231,7 +236,7 @@ def test_timestamps_and_categories_are_scanned_by_polars_and_keep_their_types(sc
 
 
 @pytest.mark.parametrize("zone", ["+05:30", "Nowhere/Town"])
-def test_categories_are_read_beside_a_column_that_polars_cannot_read(scan, zone):
+def test_categories_are_read_from_a_file_with_a_column_that_polars_cannot_read(scan, zone):
     source = scan(at=pa.array([0], pa.timestamp("ms", zone)), kind=pa.array(["x"]).dictionary_encode())
     assert source.groupby("kind").count().take_all() == [{"kind": "x", "count()": 1}]
 

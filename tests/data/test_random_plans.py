@@ -1,4 +1,4 @@
-"""Random plans over random tables give the result of DuckDB, whatever the limits, the blocks and the optimizer.
+"""Random plans over random tables agree with DuckDB, whatever the limits, the blocks and the optimizer.
 
 To try other seeds: `ZMESH_SEEDS=100:2000 pytest tests/data/test_random_plans.py -m ''`.
 """
@@ -103,7 +103,7 @@ class Query:
 
 
 def sql(*names):
-    """Return the names of columns in DuckDB, which has no empty names."""
+    """Return quoted column names for DuckDB. They get a prefix, because DuckDB rejects empty names."""
     return ", ".join('"_' + name.replace('"', '""') + '"' for name in names)
 
 
@@ -123,14 +123,14 @@ class Generator:
         return self.odd_names.pop() if self.odd_names and self.rng.random() < 0.6 else f"c{next(self.numbers)}"
 
     def new_columns(self, count):
-        weights = [len(one.variants) for one in self.domains]  # each type is equally likely
-        return {self.name(): one for one in self.rng.choices(self.domains, weights, k=count)}
+        weights = [len(domain.variants) for domain in self.domains]  # each type is equally likely
+        return {self.name(): domain for domain in self.rng.choices(self.domains, weights, k=count)}
 
-    def some(self, names, most):
-        return self.rng.sample(list(names), min(len(names), self.rng.randint(1, most)))
+    def subset(self, names, max_count):
+        return self.rng.sample(list(names), min(len(names), self.rng.randint(1, max_count)))
 
-    def keys(self, query, most=2):
-        return self.some([name for name, domain in query.columns.items() if domain.is_key], most)
+    def keys(self, query, max_count=2):
+        return self.subset([name for name, domain in query.columns.items() if domain.is_key], max_count)
 
     def store(self, statement, parameters=()):
         table = f"t{next(self.numbers)}"
@@ -151,7 +151,7 @@ class Generator:
         return replace(query, build=lambda rng: step(query.build(rng)), table=table, **changes)
 
     def plan(self):
-        number = self.rng.choice([one for one in DOMAINS if one.is_number])
+        number = self.rng.choice([domain for domain in DOMAINS if domain.is_number])
         query = self.source(self.new_columns(self.rng.randint(1, 4)) | {self.name(): number})
         steps = [self.filter, self.join, self.group, self.sort, self.identity] * 2
         steps += [self.distinct, self.compute, self.project, self.rename, self.union, self.top, self.redistribute]
@@ -167,21 +167,23 @@ class Generator:
         sections, expected = [], []
         for rows in rng.choices(self.sizes, k=rng.randint(1, 2)):
             positions = {name: random_positions(rng, domain, rows) for name, domain in columns.items()}
-            section = {name: take(rng.choice(columns[name].variants), one) for name, one in positions.items()}
+            section = {name: take(rng.choice(columns[name].variants), indexes) for name, indexes in positions.items()}
             if sections and len(sections[0]) and len(columns) > 1 and rng.random() < 0.3:
                 missing = rng.choice(list(columns))
                 positions[missing] = pa.nulls(rows, pa.int64())
                 del section[missing]
                 self.is_uneven = True
             sections.append(pa.table(section))
-            expected.append(pa.table({f"_{name}": columns[name].for_duckdb(one) for name, one in positions.items()}))
+            expected.append(
+                pa.table({f"_{name}": columns[name].for_duckdb(indexes) for name, indexes in positions.items()})
+            )
         if rng.random() < 0.5:
             sections, expected = sections[::-1], expected[::-1]
-        in_files = all(one.in_parquet for one in columns.values()) and rng.random() < self.file_share
-        print("files" if in_files else "memory", [(len(one), *map(str, one.schema.types)) for one in sections])
+        in_files = all(domain.in_parquet for domain in columns.values()) and rng.random() < self.file_share
+        print("files" if in_files else "memory", [(len(table), *map(str, table.schema.types)) for table in sections])
 
         def build(layout):
-            tables = [part for one in sections for part in random_slices(layout, one, layout.randint(0, 2))]
+            tables = [part for section in sections for part in random_slices(layout, section, layout.randint(0, 2))]
             if not in_files:
                 return data.from_arrow(tables)
             folder = self.folder / str(next(self.numbers))
@@ -194,14 +196,16 @@ class Generator:
         return Query(build, self.store(f"select {sql(*columns)} from source"), columns)
 
     def condition(self, query, depth=2):
-        """Return an expression, its SQL and the parameters of that."""
+        """Return an expression, its SQL, and the SQL parameters."""
         rng = self.rng
         if depth and rng.random() < 0.45:
-            (one, left, first), (two, right, second) = (self.condition(query, depth - 1) for _ in range(2))
-            both, form = rng.choice(
-                [(one & two, "({} and {})"), (one | two, "({} or {})"), (~one & two, "(not {} and {})")]
+            (left, left_sql, left_parameters), (right, right_sql, right_parameters) = (
+                self.condition(query, depth - 1) for _ in range(2)
             )
-            return both, form.format(left, right), first + second
+            combined, template = rng.choice(
+                [(left & right, "({} and {})"), (left | right, "({} or {})"), (~left & right, "(not {} and {})")]
+            )
+            return combined, template.format(left_sql, right_sql), left_parameters + right_parameters
         name, domain = rng.choice(list(query.columns.items()))
         if not domain.is_key or (domain.is_coded and domain.name not in ("ordered", "duration")) or rng.random() < 0.2:
             if rng.random() < 0.3:
@@ -222,31 +226,35 @@ class Generator:
     def compute(self, query):
         """Add a column, or replace one."""
         (value, text, parameters), domain = self.condition(query), BY_NAME["boolean"]
-        numbers = [name for name, one in query.columns.items() if one.is_number]
+        numbers = [name for name in query.columns if query.columns[name].is_number]
         if numbers and self.rng.random() < 0.7:
-            one = self.rng.choice(numbers)
-            value, text, parameters = 3 - col(one).fill_null(1) * 2, f"3 - coalesce({sql(one)}, 1) * 2::bigint", []
-            domain = BY_NAME["integer"] if query.columns[one].name == "unsigned" else query.columns[one]
+            column = self.rng.choice(numbers)
+            value, text, parameters = (
+                3 - col(column).fill_null(1) * 2,
+                f"3 - coalesce({sql(column)}, 1) * 2::bigint",
+                [],
+            )
+            domain = BY_NAME["integer"] if query.columns[column].name == "unsigned" else query.columns[column]
             if self.rng.random() < 0.5:
                 condition, test, parameters = self.condition(query)
                 value, text = when(condition).then(value).otherwise(0), f"if({test}, {text}, 0)"
         name = self.rng.choice([self.name(), self.rng.choice(list(query.columns))])
         columns = query.columns | {name: domain}
-        items = ", ".join(f"{text} as {sql(one)}" if one == name else sql(one) for one in columns)
+        items = ", ".join(f"{text} as {sql(column)}" if column == name else sql(column) for column in columns)
         statement = f"select {items} from {query.table}"
         return self.derive(
             query, lambda ds: ds.with_column(name, value), statement, parameters, columns=columns, sorted_by=()
         )
 
     def project(self, query):
-        kept = {name: query.columns[name] for name in self.some(query.columns, 4)}
+        kept = {name: query.columns[name] for name in self.subset(query.columns, 4)}
         dropped = [name for name in query.columns if name not in kept]
         step = self.rng.choice([lambda ds: ds.select_columns(list(kept)), lambda ds: ds.drop_columns(dropped)])
         sorted_by = tuple(name for name in query.sorted_by if name in kept)
         return self.derive(query, step, f"select {sql(*kept)} from {query.table}", columns=kept, sorted_by=sorted_by)
 
     def rename(self, query):
-        old = self.some(query.columns, 2)
+        old = self.subset(query.columns, 2)
         new = dict(zip(old, old[::-1] if len(old) == 2 else [self.name()], strict=True))
         items = ", ".join(f"{sql(name)} as {sql(new.get(name, name))}" for name in query.columns)
         columns = {new.get(name, name): domain for name, domain in query.columns.items()}
@@ -275,7 +283,9 @@ class Generator:
     def sort(self, query, keys=None):
         keys = keys or self.keys(query)
         descending = [self.rng.random() < 0.5 for _ in keys]
-        order = ", ".join(f"{sql(key)} {'desc' * down} nulls last" for key, down in zip(keys, descending, strict=True))
+        order = ", ".join(
+            f"{sql(key)} {'desc' * is_desc} nulls last" for key, is_desc in zip(keys, descending, strict=True)
+        )
         statement = f"from {query.table} order by {order}, rowid"
         return self.derive(query, lambda ds: ds.sort(keys, descending), statement, sorted_by=tuple(keys))
 
@@ -302,7 +312,7 @@ class Generator:
     def group(self, query):
         keys = self.keys(query) if self.rng.random() < 0.85 or not self.count(query) else []
         columns, items, aggregates = {key: query.columns[key] for key in keys}, [*map(sql, keys)], []
-        for name in self.some(query.columns, 3):
+        for name in self.subset(query.columns, 3):
             domain, integer = query.columns[name], BY_NAME["integer"]
             choices = [(aggregate.Count, "count({})", integer)]
             if domain.is_key:
@@ -327,7 +337,7 @@ class Generator:
         rng, on = self.rng, self.keys(left)
         right_on = on if rng.random() < 0.5 else [self.name() for _ in on]
         shared = [name for name in left.columns if name not in on and rng.random() < 0.2]
-        keys = {there: left.columns[here] for here, there in zip(on, right_on, strict=True)}
+        keys = {right_key: left.columns[left_key] for left_key, right_key in zip(on, right_on, strict=True)}
         right = self.source(
             keys | self.new_columns(rng.randint(0, 2)) | {name: rng.choice(self.domains) for name in shared}
         )
@@ -337,7 +347,7 @@ class Generator:
         side, kind = rng.choice(("left", "right")), rng.choice(("inner", "inner", "outer", "full", "semi", "anti"))
         how = {"inner": "inner", "full": "full_outer"}.get(kind, f"{side}_{kind}")
         pairs, suffix = dict(zip(on, right_on, strict=True)), f"_{next(self.numbers)}"
-        matches = " and ".join(f"l.{sql(here)} = r.{sql(there)}" for here, there in pairs.items())
+        matches = " and ".join(f"l.{sql(left_key)} = r.{sql(right_key)}" for left_key, right_key in pairs.items())
         tables = [f"{left.table} l", f"{right.table} r"]
         if kind in ("semi", "anti"):
             columns = (left if side == "left" else right).columns
@@ -353,8 +363,8 @@ class Generator:
                 result = name + suffix * (name in shared)
                 columns[result] = right.columns[name]
                 items.append(f"r.{sql(name)} as {sql(result)}")
-            words = how.replace("_", " ")
-            statement = f"select {', '.join(items)} from {tables[0]} {words} join {tables[1]} on {matches}"
+            sql_join_type = how.replace("_", " ")
+            statement = f"select {', '.join(items)} from {tables[0]} {sql_join_type} join {tables[1]} on {matches}"
 
         def build(layout):
             return left.build(layout).join(right.build(layout), how, on=on, right_on=right_on, right_suffix=suffix)
@@ -392,8 +402,12 @@ class PlainGenerator(Generator):
 
     def __init__(self, seed, folder, database):
         super().__init__(seed, folder, database, sizes=(1, 6, 20, 30, 30))
-        plain = [(one, [v for v in one.variants if _is_for_polars(pa.field("a", v.type))]) for one in DOMAINS]
-        self.domains = [replace(one, variants=[self.rng.choice(own)]) for one, own in plain if own and not one.is_coded]
+        plain = [(domain, [v for v in domain.variants if _is_for_polars(pa.field("a", v.type))]) for domain in DOMAINS]
+        self.domains = [
+            replace(domain, variants=[self.rng.choice(variants)])
+            for domain, variants in plain
+            if variants and not domain.is_coded
+        ]
 
     def plan(self):
         query = self.source(self.new_columns(4))
@@ -432,14 +446,14 @@ def shrink_limits(patch, rng, part_bytes=(8000,)):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_plan_gives_the_rows_of_duckdb(seed, tmp_path, database):
+def test_a_random_plan_agrees_with_duckdb(seed, tmp_path, database):
     generator = Generator(seed, tmp_path, database)
     check(generator, generator.plan())
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_plan_of_lazy_queries_gives_the_rows_of_duckdb(seed, tmp_path, database, monkeypatch):
-    """Few plans over all types have files that polars scans, and joins with unique keys."""
+def test_a_random_plan_of_lazy_queries_agrees_with_duckdb(seed, tmp_path, database, monkeypatch):
+    """The general generator rarely produces files that polars scans, or joins with unique keys."""
     for name in ("formats.parquet.POLARS_ROWS_MIN", "streamed_joins.STREAMED_ROWS_MIN", "steps.QUERY_ROWS_MIN"):
         monkeypatch.setattr(f"zmesh.data._engine.{name}", 1)
     generator = PlainGenerator(seed, tmp_path, database)
@@ -449,9 +463,10 @@ def test_a_plan_of_lazy_queries_gives_the_rows_of_duckdb(seed, tmp_path, databas
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["sort", "group", "join"])
 @pytest.mark.parametrize(
-    ("key", "seed"), [(one.name, seed) for one in DOMAINS if one.is_key for seed in range(len(one.variants))]
+    ("key", "seed"),
+    [(domain.name, seed) for domain in DOMAINS if domain.is_key for seed in range(len(domain.variants))],
 )
-def test_every_type_works_as_a_key_of_partitions(key, seed, step, tmp_path, database):
+def test_every_type_works_as_a_partition_key(key, seed, step, tmp_path, database):
     generator = Generator(
         f"{key} {seed} {step}", tmp_path, database, sizes=[16], domains=[replace(BY_NAME["large"], is_key=False)]
     )
@@ -480,27 +495,27 @@ def check(generator, query, modes=MODES, part_bytes=(100, 250, 600)):
         assert cells(rows, ordered) == cells(expected, ordered)
 
 
-MOVES = {
+SHUFFLES = {
     "sort": lambda ds: ds.sort("id"),
     "join": lambda ds: ds.join(data.range(40), "left_outer").sort("id"),
 }
 
 
 @pytest.mark.parametrize("is_tiny", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("step", [*IDENTITIES, *MOVES])
+@pytest.mark.parametrize("step", [*IDENTITIES, *SHUFFLES])
 def test_untouched_columns_keep_their_values_and_types(step, is_tiny, monkeypatch):
     rng = random.Random(step)
     columns = {"id": pa.array(range(40))}
     for domain in DOMAINS:
         for number, values in enumerate(domain.variants):
             columns[f"{domain.name} {number}"] = take(values, random_positions(rng, domain, 40))
-    if step in MOVES:
+    if step in SHUFFLES:
         del columns["string 3"]  # categories without an order become their values
     table = pa.table(columns)
     if is_tiny:
         shrink_limits(monkeypatch, rng)
     source = data.from_arrow(random_slices(rng, table, 2))
-    result = (IDENTITIES | MOVES)[step](source).take_batch(40, batch_format="pyarrow")
+    result = (IDENTITIES | SHUFFLES)[step](source).take_batch(40, batch_format="pyarrow")
     assert result.column_names == table.column_names
     fields = zip(canonical_schema(table.schema), canonical_schema(result.schema), strict=True)
     changed = {"view 0": pa.list_(pa.int8()), "runs 0": pa.int64()}

@@ -29,21 +29,21 @@ def test_rows_in_memory_show_their_count_and_types():
     assert "schema={data: double[3, 2]}" in repr(data.from_numpy(np.zeros((5, 3, 2))))
 
 
-def test_steps_show_the_whole_plan_and_only_what_stays_known():
+def test_a_transformed_dataset_shows_its_plan_and_only_what_is_still_known():
     doubled = data.range(5).with_column("twice", col("id") * 2)
     assert repr(doubled) == "Dataset(num_rows=5, columns=[id, twice])\nwith_column(twice)\n  +- range"
     expected = "Dataset(num_rows=?)\nflat_map(list)\n  +- with_column(twice)\n    +- range"
     assert repr(doubled.flat_map(list)) == expected
 
 
-def test_csv_shows_its_columns_also_below_a_function(tmp_path):
+def test_a_csv_source_shows_its_columns_even_after_a_user_function(tmp_path):
     (tmp_path / "sales.csv").write_text("shop,amount\nnorth,3\n")
     text = repr(data.read_csv(tmp_path).map(dict))
     assert text.startswith("Dataset(num_rows=?, num_files=1)\nmap(dict)\n")
     assert text.endswith("shop: string, amount: int64")
 
 
-def test_parquet_shows_what_the_footers_of_a_few_files_say(tmp_path):
+def test_a_few_parquet_files_show_the_row_count_and_schema_from_their_footers(tmp_path):
     write_parquet(tmp_path, 2)
     expected = "Dataset(num_rows=4, num_files=2, schema={shop: string, amount: double})\nread_parquet"
     assert repr(data.read_parquet(tmp_path)) == expected

@@ -12,45 +12,45 @@ from zmesh.data import aggregate as agg  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
 
-def test_boundaries_rise_and_are_of_the_first_key() -> None:
+def test_sort_boundaries_are_ascending_values_of_the_first_key() -> None:
     source = data.range(10).with_column("other", col("id"))
-    falling = source.sort("id", descending=True, boundaries=[2.5, 6.5]).iter_batches(batch_size=None)
-    assert [list(batch["id"]) for batch in falling] == [[9, 8, 7], [6, 5, 4, 3], [2, 1, 0]]
-    by_two = source.sort(["id", "other"], boundaries=[3]).iter_batches(batch_size=None)
-    assert [len(batch["id"]) for batch in by_two] == [3, 7]
+    descending = source.sort("id", descending=True, boundaries=[2.5, 6.5]).iter_batches(batch_size=None)
+    assert [list(batch["id"]) for batch in descending] == [[9, 8, 7], [6, 5, 4, 3], [2, 1, 0]]
+    by_two_keys = source.sort(["id", "other"], boundaries=[3]).iter_batches(batch_size=None)
+    assert [len(batch["id"]) for batch in by_two_keys] == [3, 7]
 
 
-def test_objects_are_not_sorted_or_aggregated_by_their_pickles() -> None:
+def test_python_objects_cannot_be_sorted_grouped_or_aggregated() -> None:
     source = data.from_items([{"n": 1, "o": range(2)}, {"n": 1, "o": range(3)}])
-    for wrong in (source.sort("o"), source.groupby("o").count(), source.groupby("n").aggregate(agg.AsList("o"))):
+    for invalid in (source.sort("o"), source.groupby("o").count(), source.groupby("n").aggregate(agg.AsList("o"))):
         with pytest.raises(TypeError, match="the column 'o' holds Python objects"):
-            wrong.take_all()
+            invalid.take_all()
     assert source.sort("n").aggregate(agg.Count("o")) == {"count(o)": 2}
 
 
 @pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("descending", [False, True])
-def test_a_sort_in_parts_puts_nan_last(descending: bool) -> None:
+def test_a_partitioned_sort_puts_nan_last(descending: bool) -> None:
     rng = np.random.default_rng(0)
     values = rng.random(600)
     values[:100] = np.nan  # most of one block
     source = data.from_numpy(values).repartition(4)
-    found = [row["data"] for row in source.sort("data", descending).take_all()]
-    np.testing.assert_array_equal(found, -np.sort(-values) if descending else np.sort(values))
+    actual = [row["data"] for row in source.sort("data", descending).take_all()]
+    np.testing.assert_array_equal(actual, -np.sort(-values) if descending else np.sort(values))
 
 
 @pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("descending", [False, True])
 def test_nan_comes_after_all_numbers_and_before_nulls(descending: bool) -> None:
     values = [None if n % 10 == 0 else float("nan") if n % 3 == 0 else n - 200.0 for n in range(400)]
-    found = data.from_items([{"x": x} for x in values], override_num_blocks=4).sort("x", descending=descending)
+    ordered = data.from_items([{"x": x} for x in values], override_num_blocks=4).sort("x", descending=descending)
     numbers = sorted((x for x in values if x is not None and x == x), reverse=descending)
-    assert [str(row["x"]) for row in found.take_all()] == [*map(str, numbers), *["nan"] * 120, *["None"] * 40]
+    assert [str(row["x"]) for row in ordered.take_all()] == [*map(str, numbers), *["nan"] * 120, *["None"] * 40]
 
 
-def test_sorts_and_joins_keep_names_and_types_that_polars_would_not() -> None:
+def test_sorts_and_joins_preserve_names_and_types_that_polars_would_change() -> None:
     kinds = {"": pa.int64(), "zone": pa.timestamp("s", "+05:30"), "day": pa.date64()}
     table = pa.table({"key": [2, 1], **{name: pa.array([0, 86_400_000], kind) for name, kind in kinds.items()}})
     source = data.from_arrow(table)
-    for made in source.sort("key"), source.join(data.from_items([{"key": 1}]), "inner", on="key"):
-        assert made.take_batch(1, batch_format="pyarrow") == table.slice(1)
+    for result in source.sort("key"), source.join(data.from_items([{"key": 1}]), "inner", on="key"):
+        assert result.take_batch(1, batch_format="pyarrow") == table.slice(1)

@@ -23,7 +23,7 @@ def rows():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("one", "whole", "groups"),
+    ("agg", "overall", "groups"),
     [
         (aggregate.MissingValuePercentage("x"), pytest.approx(400 / 11), [25, 100, 0]),
         (aggregate.ZeroPercentage("x"), pytest.approx(200 / 7), [pytest.approx(100 / 3), None, 0]),
@@ -43,9 +43,9 @@ def rows():
         ),
     ],
 )
-def test_an_aggregation_of_all_rows_and_of_groups(rows, one, whole, groups):
-    assert rows.aggregate(one) == {one.name: whole}
-    assert [row[one.name] for row in rows.groupby("key").aggregate(one).take_all()] == groups
+def test_summary_aggregations_work_globally_and_by_group(rows, agg, overall, groups):
+    assert rows.aggregate(agg) == {agg.name: overall}
+    assert [row[agg.name] for row in rows.groupby("key").aggregate(agg).take_all()] == groups
 
 
 @pytest.mark.slow

@@ -28,24 +28,22 @@ def halves(source):
 
 @pytest.mark.parametrize("blocks", [1, 2])
 @pytest.mark.parametrize("length", [2, 3])
-def test_arrays_of_whole_numbers_widen_to_those_of_fractions(blocks: int, length: int) -> None:
+def test_integer_arrays_widen_to_float_arrays(blocks: int, length: int) -> None:
     cells = [np.array([1, 2]), np.full(length, 0.5)]
     source = data.range(2, override_num_blocks=blocks).map(lambda row: {"a": cells[row["id"]]})
-    found = source.repartition(1).take_batch()["a"]
-    assert [list(one) for one in found] == [[1, 2], [0.5] * length]
-    assert found.ndim == (2 if length == 2 else 1)
+    column = source.repartition(1).take_batch()["a"]
+    assert [list(cell) for cell in column] == [[1, 2], [0.5] * length]
+    assert column.ndim == (2 if length == 2 else 1)
 
 
-def test_a_number_that_no_float_holds_is_an_error_that_names_its_column() -> None:
+def test_an_integer_that_cannot_widen_to_float_raises_an_error_that_names_its_column() -> None:
     source = data.from_items([{"v": 2**60 + 1}]).union(data.from_items([{"v": 0.5}]))
     with pytest.raises(SchemaError, match="the column 'v' is double in other rows"):
         source.take_batch()
 
 
 @pytest.mark.parametrize("blocks", [1, 2])
-def test_numbers_and_texts_in_one_column_are_an_error_that_names_both_files(
-    tmp_path: pathlib.Path, blocks: int
-) -> None:
+def test_mixing_numbers_and_strings_raises_an_error_that_names_both_files(tmp_path: pathlib.Path, blocks: int) -> None:
     np.save(tmp_path / "one.npy", np.array([1]))
     np.save(tmp_path / "two.npy", np.array(["x"]))
     with pytest.raises(SchemaError, match=r"'data' is int64 in \S+one.npy and string in \S+two.npy"):
@@ -54,14 +52,14 @@ def test_numbers_and_texts_in_one_column_are_an_error_that_names_both_files(
         data.from_items([1]).union(data.from_items(["a"])).take_all()
 
 
-def test_the_types_of_a_batch_without_rows_need_not_fit() -> None:
+def test_the_types_of_an_empty_batch_are_ignored() -> None:
     source = data.range(2).map_batches(lambda batch: {"s": np.array(["a"] * batch["id"][0])}, batch_size=1)
     assert source.take_all() == [{"s": "a"}]
     assert list(source.take_batch()["s"]) == ["a"]
     assert len(source.repartition(3).sort("s").take_all()) == 1
 
 
-def test_a_column_without_values_in_one_block_is_like_any_other() -> None:
+def test_expressions_work_on_a_column_that_is_all_null_in_one_block() -> None:
     tables = [
         pa.table({"s": [None], "x": [None], "b": [None]}),
         pa.table({"s": ["a", "b"], "x": [1, 3], "b": [True, False]}),
@@ -81,16 +79,16 @@ def test_a_column_without_values_in_one_block_is_like_any_other() -> None:
     assert source.filter(expr=col("b")).count() == 1
 
 
-def test_times_of_two_zones_fit_into_one_column() -> None:
+def test_timestamps_of_two_time_zones_share_a_column() -> None:
     times = [datetime.datetime.fromisoformat(f"2026-03-29T12:00+0{hours}:00") for hours in (1, 2)]
     source = data.range(2, override_num_blocks=2).map(lambda row: {"at": times[row["id"]]})
     assert [row["at"] for row in source.sort("at").take_all()] == times[::-1]
 
 
-def test_nan_among_texts_is_null_and_categories_fit_to_texts() -> None:
-    texts = data.from_items([{"s": "b"}, {"s": float("nan")}], override_num_blocks=1)
+def test_nan_among_strings_is_null_and_categories_unify_with_strings() -> None:
+    strings = data.from_items([{"s": "b"}, {"s": float("nan")}], override_num_blocks=1)
     categories = data.from_arrow(pa.table({"s": pa.array(["a"]).dictionary_encode()}))
-    assert [row["s"] for row in texts.union(categories).sort("s").take_all()] == ["a", "b", None]
+    assert [row["s"] for row in strings.union(categories).sort("s").take_all()] == ["a", "b", None]
 
 
 def test_division_does_not_depend_on_blocks(save):

@@ -11,11 +11,11 @@ pytest.importorskip("polars", reason="in the extra `data`")
 from zmesh import data  # noqa: E402
 
 
-def test_a_loop_may_unite_many_datasets() -> None:
+def test_a_thousand_unions_can_be_chained() -> None:
     assert functools.reduce(data.Dataset.union, 1100 * [data.range(1).materialize()]).count() == 1100
 
 
-def test_a_union_has_its_columns_in_one_order() -> None:
+def test_a_union_aligns_columns_by_name() -> None:
     both = data.from_items([{"a": 1, "b": 2}]).union(data.from_items([{"b": 20, "a": 10}]))
     assert both.rename_columns(["x", "y"]).take_all() == [{"x": 1, "y": 2}, {"x": 10, "y": 20}]
 

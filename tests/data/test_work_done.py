@@ -42,7 +42,7 @@ def test_columns_and_filters_cross_joins_sorts_and_renames(shop):
     assert "top(2)" in query.stats()
 
 
-def test_a_filter_that_can_fail_or_sees_whole_batches_stays_in_place(shop):
+def test_a_filter_is_not_pushed_down_if_it_can_fail_or_would_change_a_udf_batch(shop):
     assert shop.filter(expr=12 / col("amount") > 5).count() == 2  # the join drops the row with 0
     length = udf()(lambda cells: [len(cells)] * len(cells))
     assert shop.with_column("rows", length(col("id"))).filter(expr="amount == 1").sum("rows") == 8
@@ -98,7 +98,7 @@ def test_every_actor_gets_work(source, method, tmp_path, monkeypatch):
     assert len({row["actor"] for row in tagged}) == 4
 
 
-POOL_WITHOUT_ROOM = """
+OVERSIZED_POOL = """
 import zmesh
 
 class Model:
@@ -111,12 +111,14 @@ assert zmesh.data.range(9).map_batches(Model, concurrency=2, resources={"seat": 
 
 
 @pytest.mark.slow
-def test_a_pool_runs_even_if_the_mesh_has_no_room_for_all_its_actors():
-    subprocess.run([sys.executable, "-c", POOL_WITHOUT_ROOM], check=True, timeout=300)
+def test_a_pool_runs_even_if_the_mesh_lacks_resources_for_all_its_actors():
+    subprocess.run([sys.executable, "-c", OVERSIZED_POOL], check=True, timeout=300)
 
 
 @pytest.mark.parametrize(("part_bytes", "scans"), [(1 << 20, 1), (8, 3)])
-def test_a_plan_below_both_sides_of_a_join_runs_once_if_its_result_is_small(shop, part_bytes, scans, monkeypatch):
+def test_a_subplan_shared_by_both_sides_of_a_join_runs_once_if_its_result_is_small(
+    shop, part_bytes, scans, monkeypatch
+):
     monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", part_bytes)
     rows = shop.filter(expr="amount > 3")
     query = rows.join(
@@ -128,8 +130,8 @@ def test_a_plan_below_both_sides_of_a_join_runs_once_if_its_result_is_small(shop
 
 
 def test_a_shared_plan_may_be_empty_or_filtered_further(shop):
-    nothing, rows = shop.filter(expr="amount > 99"), shop.filter(expr="amount > 3")
-    assert nothing.join(nothing.groupby("town").count(), "inner", on="town").sort("size").take_all() == []
+    empty, rows = shop.filter(expr="amount > 99"), shop.filter(expr="amount > 3")
+    assert empty.join(empty.groupby("town").count(), "inner", on="town").sort("size").take_all() == []
     assert rows.join(rows.filter(expr="amount == 4"), "left_semi", on="town").sum("amount") == 4 + 7 + 10
 
 
