@@ -18,8 +18,8 @@ duckdb = pytest.importorskip("duckdb")
 
 from zmesh.data import aggregate, expressions  # noqa: E402
 from zmesh.data._engine import kernels  # noqa: E402
-from zmesh.data._engine.expression_parser import parse_expression  # noqa: E402
 from zmesh.data._engine.grouping import aggregate_block, aggregate_groups, merge_aggregates  # noqa: E402
+from zmesh.data._engine.plan.expression_parser import parse_expression  # noqa: E402
 from zmesh.data._engine.schemas import concat_tables  # noqa: E402
 from zmesh.data.expressions import col, lit  # noqa: E402
 

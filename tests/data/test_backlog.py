@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from zmesh.data._engine import pipeline
+from zmesh.data._engine.execution import pipeline
 
 
 def test_paused_pipeline_reports_no_backlog(monkeypatch):

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
-from zmesh.data._engine import settings  # noqa: E402
+from zmesh.data._engine.execution import settings  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 from zmesh.exceptions import SchemaError  # noqa: E402
 

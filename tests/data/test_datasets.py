@@ -23,10 +23,11 @@ from pyarrow import csv as arrow_csv  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data import _split  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
-from zmesh.data._engine import exchange, executor, kernels  # noqa: E402
+from zmesh.data._engine import exchange, kernels  # noqa: E402
+from zmesh.data._engine.execution import executor  # noqa: E402
 from zmesh.data._engine.formats import files  # noqa: E402
+from zmesh.data._engine.optimizer.pushdown import optimize  # noqa: E402
 from zmesh.data._engine.plan import known_row_count  # noqa: E402
-from zmesh.data._engine.pushdown import optimize  # noqa: E402
 from zmesh.data._engine.sorting import Order  # noqa: E402
 from zmesh.data.datasource import FilenameProvider, Partitioning, PathPartitionFilter  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
@@ -237,7 +238,7 @@ def test_results_do_not_depend_on_the_number_of_partitions(monkeypatch: pytest.M
         ]  # fmt: skip
 
     unpartitioned = results()
-    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", 10_000)
+    monkeypatch.setattr("zmesh.data._engine.execution.settings.PART_BYTES", 10_000)
     assert results() == unpartitioned
     assert unpartitioned[0] == [row["v"] for row in sorted(rows, key=lambda row: (-int(row["t"][1:]), row["v"]))]
     left_keys = {row["k"] for row in rows}

@@ -65,7 +65,7 @@ def test_a_skewed_join_gives_the_same_rows_in_small_blocks(
     right = data.from_items([{"j": key, "v": n} for n, key in enumerate([4, 4, 5, 6, *keys])], parallelism=4)
     joined = left.join(right, how, on="k", right_on="j", right_suffix="_r")
     expected = sorted(map(str, joined.take_all()))
-    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", part_bytes)
+    monkeypatch.setattr("zmesh.data._engine.execution.settings.PART_BYTES", part_bytes)
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 2000)
     materialized = joined.materialize()
     assert sorted(map(str, materialized.take_all())) == expected

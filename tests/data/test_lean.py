@@ -24,9 +24,9 @@ from zmesh.data._engine import (  # noqa: E402  # noqa: E402
     kernels,
 )
 from zmesh.data._engine.block_builder import build_column  # noqa: E402
-from zmesh.data._engine.dependencies import needs_pandas  # noqa: E402
+from zmesh.data._engine.execution.dependencies import needs_pandas  # noqa: E402
 from zmesh.data._engine.optimizer import fuse  # noqa: E402
-from zmesh.data._engine.pushdown import optimize  # noqa: E402
+from zmesh.data._engine.optimizer.pushdown import optimize  # noqa: E402
 from zmesh.data._engine.queries import computed  # noqa: E402
 from zmesh.data._engine.schemas import concat_tables  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import zmesh
-from zmesh.data._engine import locality
+from zmesh.data._engine.execution import locality
 from zmesh.data._engine.pieces import Block
 
 

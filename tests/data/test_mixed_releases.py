@@ -1,8 +1,13 @@
 """Datasets run in a mesh with hosts of two releases, whichever release the driver runs."""
 
+import os
+import shutil
+import subprocess
+import sys
+
 import pytest
 
-from tests.releases.history import extract_release
+from tests.releases.history import ROOT, extract_release
 from tests.releases.host import CURRENT, SHARE_A_MESH, temporary_host
 
 pytestmark = pytest.mark.slow
@@ -53,3 +58,26 @@ def test_a_dataset_runs_during_a_rolling_upgrade(host, commit, tmp_path):
     for release, node in (released, "new"), (CURRENT, "old"):  # tasks prefer the driver's node
         process = host.python(release, "-c", PROGRAM, node)
         assert process.returncode == 0, process.stderr
+
+
+SAVE = """
+import cloudpickle, pathlib, pickle
+import memo_datasets as cases
+cloudpickle.register_pickle_by_value(cases)
+cases.write_files()
+pickles = [cloudpickle.dumps(value) for source in ("range", "parquet", "csv") for _, value in cases.values(source)]
+pathlib.Path("plans").write_bytes(pickle.dumps(pickles))
+"""
+LOAD = "import pickle; print(len([pickle.loads(plan) for plan in pickle.load(open('plans', 'rb'))]))"
+
+
+def test_the_previous_release_loads_a_dataset_that_is_passed_to_its_workers(tmp_path):
+    """The modules that a plan names must therefore keep their paths."""
+    pytest.importorskip("pandas")
+    shutil.copy(ROOT / "tests/releases/memo_datasets.py", tmp_path)
+    released = extract_release([*SHARE_A_MESH][-1], tmp_path / "release")
+    for code, path in (SAVE, ""), (LOAD, str(released)):
+        environment = os.environ | {"PYTHONPATH": path}
+        done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, capture_output=True)
+        assert done.returncode == 0, done.stderr.decode()
+    assert int(done.stdout) > 120

@@ -16,8 +16,9 @@ import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
-from zmesh.data._engine import grouping, kernels, polars_expressions, queries, streamed_joins  # noqa: E402
+from zmesh.data._engine import grouping, kernels, polars_expressions, queries  # noqa: E402
 from zmesh.data._engine.formats import parquet  # noqa: E402
+from zmesh.data._engine.optimizer import streamed_joins  # noqa: E402
 from zmesh.data.expressions import col, when, with_columns  # noqa: E402
 
 a, b = col("a"), col("b")
@@ -249,7 +250,7 @@ def test_stats_say_what_did_not_run_in_polars(scan):
 
 
 def test_groups_of_several_partitions_have_a_reproducible_order(scan, monkeypatch):
-    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", 1000)
+    monkeypatch.setattr("zmesh.data._engine.execution.settings.PART_BYTES", 1000)
     groups = scan(a=[f"key{row % 300}" for row in range(900)]).groupby("a").count()
     first = groups.take_all()
     assert sorted(row["a"] for row in first if row["count()"] == 3) == sorted(f"key{row}" for row in range(300))

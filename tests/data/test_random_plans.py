@@ -38,8 +38,8 @@ ROWS_MAX = 300
 TINY_LIMITS = {
     "_engine.arithmetic.SLICE_ROWS": 4,
     "_engine.blocks.CHUNKS_MAX": 1,
-    "_engine.chain.FIRST_ROWS": 2,
-    "_engine.chain.SLICE_ROWS_MAX": 7,
+    "_engine.execution.chain.FIRST_ROWS": 2,
+    "_engine.execution.chain.SLICE_ROWS_MAX": 7,
     "_engine.exchange.MERGED_ROWS_MIN": 1,
     "_engine.grouping.CODED_ROWS_MIN": 1,
     "_engine.grouping.SAMPLE_ROWS": 2,
@@ -50,15 +50,15 @@ TINY_LIMITS = {
     "_engine.formats.parquet.BUNDLED_FILES_MIN": 1,
     "_engine.exchange.PART_BYTES_MIN": 16,
     "_engine.exchange.SAMPLES": 3,
-    "_engine.executor.LARGE_PIECE_BYTES": 400,
-    "_engine.executor.PIECE_BYTES": 200,
-    "_engine.executor.REDUCED_PIECE_BYTES": 300,
+    "_engine.execution.executor.LARGE_PIECE_BYTES": 400,
+    "_engine.execution.executor.PIECE_BYTES": 200,
+    "_engine.execution.executor.REDUCED_PIECE_BYTES": 300,
     "_engine.formats.files.PIECE_BYTES_MIN": 1,
     "_engine.formats.files.PIECES_MAX": 3,
     "_engine.formats.parquet.POLARS_ROWS_MIN": 1,
-    "_engine.streamed_joins.STREAMED_ROWS_MIN": 8,
-    "_engine.pushdown.TOP_ROWS_MAX": 3,
-    "_engine.chain.SMALL_TABLE_BYTES": 100,
+    "_engine.optimizer.streamed_joins.STREAMED_ROWS_MIN": 8,
+    "_engine.optimizer.pushdown.TOP_ROWS_MAX": 3,
+    "_engine.execution.chain.SMALL_TABLE_BYTES": 100,
     "_engine.formats.parquet.PIECE_BYTES_MIN": 1,
     "_engine.aggregation.ORIGIN_ABOVE": 1,
     "_engine.joins.PREFILTER_RATIO": 2,
@@ -441,7 +441,7 @@ def cells(rows, names):
 def shrink_limits(patch, rng, part_bytes=(8000,)):
     for name, value in TINY_LIMITS.items():
         patch.setattr(f"zmesh.data.{name}", value)
-    patch.setattr("zmesh.data._engine.settings.PART_BYTES", rng.choice(part_bytes))
+    patch.setattr("zmesh.data._engine.execution.settings.PART_BYTES", rng.choice(part_bytes))
     patch.setattr(data.DataContext.get_current(), "target_max_block_size", rng.choice((500, 2000)))
 
 
@@ -482,8 +482,8 @@ def check(generator, query, modes=MODES, part_bytes=(100, 250, 600)):
             if is_tiny:
                 shrink_limits(patch, generator.rng, part_bytes)
             if not is_optimized:
-                patch.setattr("zmesh.data._engine.executor.optimize", lambda node: node)
-                patch.setattr("zmesh.data._engine.executor.optimize_shared", lambda *_: None)
+                patch.setattr("zmesh.data._engine.execution.executor.optimize", lambda node: node)
+                patch.setattr("zmesh.data._engine.execution.executor.optimize_shared", lambda *_: None)
             dataset = query.build(generator.rng)
             tables = zmesh.get(dataset.to_arrow_refs())
             if is_optimized and not is_tiny:

@@ -7,8 +7,8 @@ import pytest
 
 from zmesh import data
 from zmesh.data import dataset
-from zmesh.data._engine import summary
 from zmesh.data._engine.formats import parquet
+from zmesh.data._engine.plan import summary
 from zmesh.data.expressions import col
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from zmesh.data._engine.scheduler import Assignment, Scheduler, Stage
+from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
 
 
 @dataclass

@@ -14,9 +14,10 @@ import numpy as np  # noqa: E402
 import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
-from zmesh.data._engine import plan, streamed_joins  # noqa: E402
+from zmesh.data._engine import plan  # noqa: E402
 from zmesh.data._engine.formats import files  # noqa: E402
-from zmesh.data._engine.pushdown import optimize  # noqa: E402
+from zmesh.data._engine.optimizer import streamed_joins  # noqa: E402
+from zmesh.data._engine.optimizer.pushdown import optimize  # noqa: E402
 from zmesh.data.datasource import BlockMetadata, ReadTask  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 
@@ -85,7 +86,7 @@ class Tagger:
 @pytest.mark.parametrize("source", ["json", "parquet", "materialized", "sorted"])
 @pytest.mark.parametrize("method", ["map", "map_batches", "map_groups"])
 def test_every_actor_gets_work(source, method, tmp_path, monkeypatch):
-    monkeypatch.setattr("zmesh.data._engine.workers.STARTUP_GRACE_S", 600)
+    monkeypatch.setattr("zmesh.data._engine.execution.workers.STARTUP_GRACE_S", 600)
     rows = data.range(35, override_num_blocks=1)
     if source in ("json", "parquet"):
         getattr(rows, f"write_{source}")(tmp_path)
@@ -119,7 +120,7 @@ def test_a_pool_runs_even_if_the_mesh_lacks_resources_for_all_its_actors():
 def test_a_subplan_shared_by_both_sides_of_a_join_runs_once_if_its_result_is_small(
     shop, part_bytes, scans, monkeypatch
 ):
-    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", part_bytes)
+    monkeypatch.setattr("zmesh.data._engine.execution.settings.PART_BYTES", part_bytes)
     rows = shop.filter(expr="amount > 3")
     query = rows.join(
         rows.groupby("town").max("amount"), "inner", on="amount", right_on="max(amount)", right_suffix="2"

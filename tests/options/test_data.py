@@ -315,7 +315,7 @@ def test_table_formats(tmp_path, monkeypatch):
 
 
 def test_numbers_of_blocks(monkeypatch):
-    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", 8000)  # a smaller join is not partitioned
+    monkeypatch.setattr("zmesh.data._engine.execution.settings.PART_BYTES", 8000)  # a smaller join is not partitioned
     numbers = data.range(1000, override_num_blocks=2)
     each_matters(lambda **o: numbers.random_shuffle(seed=0, **o).materialize().num_blocks(), num_blocks=7)
     each_matters(lambda **o: numbers.groupby("id", **o).map_groups(dict).materialize().num_blocks(), num_partitions=17)

@@ -21,7 +21,7 @@ from zmesh import data, keys, lifecycle, serve, train, tune
 from zmesh._runtime.host import processes, rundir
 from zmesh.cluster_utils import Cluster
 from zmesh.dag import InputNode
-from zmesh.data._engine import workers
+from zmesh.data._engine.execution import workers
 from zmesh.exceptions import PlacementGroupUnschedulableError
 from zmesh.job_submission import JobSubmissionClient
 from zmesh.serve import schema

@@ -10,15 +10,15 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from zmesh._api import functions as api
-from zmesh.data._engine import locality
-from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import parse_count
-from zmesh.data._engine.dependencies import PANDAS_MODULES
-from zmesh.data._engine.executor import execute
+from zmesh.data._engine.execution import locality
+from zmesh.data._engine.execution.chain import count_live_hosts
+from zmesh.data._engine.execution.dependencies import PANDAS_MODULES
+from zmesh.data._engine.execution.executor import execute
+from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.pieces import Block, split_blocks
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
-from zmesh.data._engine.settings import RunSettings
 from zmesh.data.context import DataContext
 from zmesh.data.dataset import Dataset
 from zmesh.data.iterator import DataIterator

@@ -27,6 +27,7 @@ from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.blocks import with_vectors
 from zmesh.data._engine.columns import reorder
 from zmesh.data._engine.counts import check_number, parse_optional_count
+from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import table_formats
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
 from zmesh.data._engine.formats.paths import check_url, refuse_write_into_table, resolve_path
@@ -35,7 +36,6 @@ from zmesh.data._engine.lazy_modules import fs, pq
 from zmesh.data._engine.pieces import Block, Piece
 from zmesh.data._engine.plan import Exchange, is_uneven
 from zmesh.data._engine.schemas import is_flat
-from zmesh.data._engine.settings import RunSettings
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.data._types import (
     ParquetWriteOptions,

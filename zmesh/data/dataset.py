@@ -16,12 +16,13 @@ from zmesh._base.validation import check_integer
 from zmesh.data import _write
 from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
-from zmesh.data._engine import blocks, columns, exchange, locality, plan
+from zmesh.data._engine import blocks, columns, exchange, plan
 from zmesh.data._engine.batch_formats import BLOCK_FORMAT, check_batch_format, to_arrays, to_batch, with_structs
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import check_number, parse_count, parse_optional_count
-from zmesh.data._engine.executor import execute
-from zmesh.data._engine.expression_parser import parse_expression
+from zmesh.data._engine.execution import locality
+from zmesh.data._engine.execution.executor import execute
+from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import sinks
 from zmesh.data._engine.joins import Join
 from zmesh.data._engine.operations import Operation, Reduce
@@ -38,12 +39,12 @@ from zmesh.data._engine.plan import (
     explain_lines,
     known_row_count,
 )
+from zmesh.data._engine.plan.expression_parser import parse_expression
+from zmesh.data._engine.plan.summary import summarize
 from zmesh.data._engine.report import RunStats
 from zmesh.data._engine.schemas import concat_tables, unify_schemas
-from zmesh.data._engine.settings import RunSettings
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
-from zmesh.data._engine.summary import summarize
 from zmesh.data._identity import descriptions, recipes, released_plans
 from zmesh.data._types import (
     AddColumnOptions,

@@ -13,14 +13,14 @@ from zmesh._api import internal
 from zmesh.actor import kill
 from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.chain import count_live_hosts, run_chain
+from zmesh.data._engine.execution.chain import count_live_hosts, run_chain
+from zmesh.data._engine.execution.settings import (
+    TASKS_IN_FLIGHT,
+    RunSettings,
+)
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     load_pieces,
-)
-from zmesh.data._engine.settings import (
-    TASKS_IN_FLIGHT,
-    RunSettings,
 )
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext

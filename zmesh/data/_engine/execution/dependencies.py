@@ -11,7 +11,7 @@ from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.plan import Materialized, Node, Read, walk
 from zmesh.data._engine.steps import BatchStep, RowStep, Step
 
-BASE_MODULES = ("zmesh.data._engine.preload",)
+BASE_MODULES = ("zmesh.data._engine.execution.preload",)
 KERNEL_MODULES = (*BASE_MODULES, "polars", "pyarrow.compute", "pyarrow.parquet")
 PANDAS_MODULES = (*KERNEL_MODULES, "pandas", "pyarrow.pandas_compat")
 

@@ -10,13 +10,19 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import exchange, streamed_joins
+from zmesh.data._engine import exchange
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.columns import identity, with_nulls
-from zmesh.data._engine.dependencies import modules_to_preload
+from zmesh.data._engine.execution.dependencies import modules_to_preload
+from zmesh.data._engine.execution.pipeline import Pipeline
+from zmesh.data._engine.execution.settings import (
+    RunSettings,
+)
 from zmesh.data._engine.formats.inference import SchemaInference, scan_results
 from zmesh.data._engine.operations import Filter, Select
-from zmesh.data._engine.optimizer import Chain, fuse
+from zmesh.data._engine.optimizer import Chain, fuse, streamed_joins
+from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
+from zmesh.data._engine.optimizer.shared_plans import optimize_shared
 from zmesh.data._engine.options import Resources
 from zmesh.data._engine.pieces import (
     Block,
@@ -24,7 +30,6 @@ from zmesh.data._engine.pieces import (
     SizeHints,
     pass_through,
 )
-from zmesh.data._engine.pipeline import Pipeline
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -38,12 +43,7 @@ from zmesh.data._engine.plan import (
     task_cpus,
     with_inputs,
 )
-from zmesh.data._engine.pushdown import optimize, output_columns
 from zmesh.data._engine.schemas import as_floats, promoted_columns, unify_schemas
-from zmesh.data._engine.settings import (
-    RunSettings,
-)
-from zmesh.data._engine.shared_plans import optimize_shared
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.exceptions import (

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from zmesh.data._engine import plan, predicates
 from zmesh.data._engine.operations import Compute, Filter
+from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
 from zmesh.data._engine.plan import Apply, JoinNode, Materialized, Node, Read
-from zmesh.data._engine.pushdown import optimize, output_columns
 
 
 @dataclass(frozen=True)

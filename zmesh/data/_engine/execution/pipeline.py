@@ -8,8 +8,17 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.data._engine import release_changes
-from zmesh.data._engine.chain import TaskResult
-from zmesh.data._engine.missing_columns import ColumnTracker
+from zmesh.data._engine.execution.chain import TaskResult
+from zmesh.data._engine.execution.missing_columns import ColumnTracker
+from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
+from zmesh.data._engine.execution.settings import (
+    TASKS_IN_FLIGHT,
+    RunSettings,
+)
+from zmesh.data._engine.execution.workers import (
+    ActorPool,
+    TaskPool,
+)
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     Block,
@@ -20,17 +29,8 @@ from zmesh.data._engine.pieces import (
 )
 from zmesh.data._engine.plan import Read
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, OperatorStats, SourceWarnings
-from zmesh.data._engine.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.schemas import concat_tables
-from zmesh.data._engine.settings import (
-    TASKS_IN_FLIGHT,
-    RunSettings,
-)
 from zmesh.data._engine.task_context import TaskContext
-from zmesh.data._engine.workers import (
-    ActorPool,
-    TaskPool,
-)
 from zmesh.data._types import (
     SkippedRecord,
 )

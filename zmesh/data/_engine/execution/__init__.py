@@ -1,0 +1,1 @@
+"""Executes an optimized plan: the driver's scheduler and pipeline, and the chains of steps that workers run."""
