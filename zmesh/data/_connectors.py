@@ -1,4 +1,4 @@
-"""Readers that need a further library. Each has an extra of its own."""
+"""Readers that need an optional dependency, each of which has its own extra."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -116,13 +116,15 @@ def read_excel(
     """
     require("read_excel", "openpyxl")
     types = {name.strip().casefold(): kind for name, kind in csv_inference.parse_column_types(column_types).items()}
-    own = excel_inference.Options(sheet_name, parse_optional_count("skip_rows", skip_rows, 0), types)
+    excel_options = excel_inference.Options(sheet_name, parse_optional_count("skip_rows", skip_rows, 0), types)
     remaining: dict[str, Any] = dict(options)
     found, ordered, wanted = _pop_listing(paths, (".xlsx", ".xlsm"), remaining)
     if len(found) > 1:
-        node = _inferred_node("read_excel", excel_inference.ExcelInference(own, found, ordered, wanted))
-    else:  # it need not be read twice
-        pieces = partial(files.whole_file_pieces, partial(excel_inference.read, own, None), "excel", ordered, wanted)
+        node = _inferred_node("read_excel", excel_inference.ExcelInference(excel_options, found, ordered, wanted))
+    else:  # a single workbook needs no separate inference pass
+        pieces = partial(
+            files.whole_file_pieces, partial(excel_inference.read, excel_options, None), "excel", ordered, wanted
+        )
         node = Read("read_excel", pieces, files=lambda: [file.path for file in found])
     return recipes.with_listing(_with_read_options(node, remaining), found, ordered)
 
@@ -135,9 +137,9 @@ def read_audio(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
     See `read_parquet` for the options.
     """
     require("read_audio", "soundfile")
-    endings = (".wav", ".flac", ".ogg", ".opus", ".mp3", ".aif", ".aiff")
+    extensions = (".wav", ".flac", ".ogg", ".opus", ".mp3", ".aif", ".aiff")
     return _read_files(
-        "read_audio", paths, endings, partial(files.whole_file_pieces, media.read_audio, "audio"), options
+        "read_audio", paths, extensions, partial(files.whole_file_pieces, media.read_audio, "audio"), options
     )
 
 
@@ -161,12 +163,12 @@ def read_videos(
         options: See `read_parquet`.
     """
     require("read_videos", "av")
-    endings = (".mp4", ".m4v", ".mov", ".mkv", ".webm", ".avi", ".mpg", ".mpeg", ".flv", ".wmv", ".mts", ".m2ts")
+    extensions = (".mp4", ".m4v", ".mov", ".mkv", ".webm", ".avi", ".mpg", ".mpeg", ".flv", ".wmv", ".mts", ".m2ts")
     if fps is not None and not (isinstance(fps, int | float) and fps > 0):
         raise ValueError(f"fps must be a positive number; got {fps!r}")
     if resize is not None:
         if not isinstance(resize, tuple | list) or len(resize) != 2:
             raise ValueError(f"resize must be a pair (height, width); got {resize!r}")
         resize = parse_count("the height of resize", resize[0]), parse_count("the width of resize", resize[1])
-    own = media.VideoOptions(include_timestamps, fps, resize)
-    return _read_files("read_videos", paths, endings, partial(media.video_pieces, own), options)
+    video_options = media.VideoOptions(include_timestamps, fps, resize)
+    return _read_files("read_videos", paths, extensions, partial(media.video_pieces, video_options), options)

@@ -11,7 +11,7 @@ from zmesh.data.datasource import FileBasedDatasource
 
 
 class DefaultFileMetadataProvider:
-    """Stands for the usual way of listing files, which is the only one."""
+    """A placeholder for Ray's default file listing. Custom providers are not supported."""
 
 
 class ArrowJSONDatasource(FileBasedDatasource):

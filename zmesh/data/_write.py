@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from zmesh.data.dataset import Dataset
 
 
-LISTED_MAX = 20  # files in an error
+LISTED_MAX = 20  # files that an error message lists
 MODES = ("append", "overwrite", "error", "ignore")
 
 _log = logging.getLogger("zmesh.data")
@@ -56,7 +56,7 @@ _log = logging.getLogger("zmesh.data")
 def _encode_with_options(
     write: Any, make: Callable[[], dict[str, Any]], options: dict[str, Any], table: Table, stream: Any
 ) -> None:
-    """Write with the options that `make` returns, too: some, as pyarrow.csv.WriteOptions, cannot be pickled."""
+    """Write with `options` and those that `make` returns. Some, like pyarrow.csv.WriteOptions, cannot be pickled."""
     table = with_vectors(table) if isinstance(table, pa.Table) else table
     write({**options, **make()}, table, stream)
 
@@ -64,14 +64,14 @@ def _encode_with_options(
 def _check_spelling(options: Iterable[str]) -> None:
     """Raise a TypeError for a misspelled option of `write_parquet`. pyarrow decides about other unknown ones."""
     signatures = map(inspect.signature, (pq.write_table, pq.ParquetWriter))
-    known = {*ParquetWriteOptions.__annotations__, *(name for one in signatures for name in one.parameters)}
+    known = {*ParquetWriteOptions.__annotations__, *(name for signature in signatures for name in signature.parameters)}
     for name in options:
         if name not in known and (near := difflib.get_close_matches(name, known, 1, cutoff=0.8)):
             raise TypeError(f"write_parquet has no option {name!r}: did you mean {near[0]!r}?")
 
 
 def _align_columns(source: Iterable[Block], settings: RunSettings) -> Iterator[Piece]:
-    """Yield blocks with the columns of those before them, in that order: a statement knows values by their places."""
+    """Give each block the columns of the earlier blocks in the same order, because SQL parameters are positional."""
     names: dict[str, None] = {}
     for block in source:
         names |= dict.fromkeys(block.schema.names if block.rows else ())
@@ -88,7 +88,7 @@ def write_sql(
     """Execute a statement for each row. Tasks are not retried, because one that died may have committed its rows."""
     options = dict(options)
     options = {"max_retries": 0, **(options.pop("ray_remote_args", None) or {}), **options}
-    # Through the store, so that the tasks before may run again.
+    # The exchange separates the write from the upstream tasks, so that those can still be retried.
     source = dataset._derive(Exchange("columns in one order", (dataset._node,), _align_columns, needs_rows=False))
     written = source._add_step(
         "write_sql", partial(insert_rows, statement, connection_factory), options, whole=True, converts_objects=True
@@ -148,22 +148,22 @@ def write_files(
         OSError: The directory is not writable, or the disk is full.
     """
     options = dict(options)
-    mode, may_make = options.pop("mode", "append"), options.pop("try_create_dir", True)
-    least = options.pop("min_rows_per_file", None)
-    if least is not None:
-        check_number("min_rows_per_file", least)
-    most = parse_optional_count("max_rows_per_file", options.pop("max_rows_per_file", None), 0)  # 0 is no limit
+    mode, may_create_dir = options.pop("mode", "append"), options.pop("try_create_dir", True)
+    min_rows = options.pop("min_rows_per_file", None)
+    if min_rows is not None:
+        check_number("min_rows_per_file", min_rows)
+    max_rows = parse_optional_count("max_rows_per_file", options.pop("max_rows_per_file", None), 0)  # 0 is no limit
     resources = {"concurrency": options.pop("concurrency", None), **(options.pop("ray_remote_args", None) or {})}
-    filesystem, names = options.pop("filesystem", None), options.pop("filename_provider", None)
+    filesystem, name_provider = options.pop("filesystem", None), options.pop("filename_provider", None)
     if mode not in MODES:
         raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}; got {mode!r}")
-    if least is not None and most is not None and least > most:
-        raise ValueError(f"min_rows_per_file={least} is greater than max_rows_per_file={most}")
+    if min_rows is not None and max_rows is not None and min_rows > max_rows:
+        raise ValueError(f"min_rows_per_file={min_rows} is greater than max_rows_per_file={max_rows}")
     if function is encode_parquet:
         _check_spelling(options)
     if function in (encode_parquet, encode_csv):
         function = partial(_encode_with_options, function, options.pop(f"arrow_{ending}_args_fn", dict), options)
-        function(pa.table({}), io.BytesIO())  # a wrong option is said here, not by the first task
+        function(pa.table({}), io.BytesIO())  # raises for an invalid option now, before any task runs
     elif options:
         raise TypeError(f"unknown write option {next(iter(options))!r}")
     sink = FileSink(
@@ -171,7 +171,7 @@ def write_files(
         function,
         ending,
         filesystem,
-        **{"rows_max": most, "names": names, **attributes},
+        **{"rows_max": max_rows, "names": name_provider, **attributes},
     )
     is_new = not sink.exists()
     if not is_new and mode == "error":
@@ -180,49 +180,51 @@ def write_files(
         )
     if not is_new and mode == "ignore":
         return
-    space, root = resolve_path(sink.path, filesystem)
-    folder = OutputDirectory(space, root.rstrip("/"))
+    target_fs, root = resolve_path(sink.path, filesystem)
+    folder = OutputDirectory(target_fs, root.rstrip("/"))
     if ending == "parquet" or mode == "overwrite":
-        refuse_write_into_table(space, root, redact(sink.path))
-    if may_make:
-        space.create_dir(root, recursive=True)
-    recover_writes(space, folder.files())
-    before = folder.files() if mode == "overwrite" else []
-    waits = mode == "overwrite" or names is not None  # names of a provider may be those of files that are there
-    waiting = f"{folder.path}/{STAGING_PREFIX}{sink.run}"
+        refuse_write_into_table(target_fs, root, redact(sink.path))
+    if may_create_dir:
+        target_fs.create_dir(root, recursive=True)
+    recover_writes(target_fs, folder.files())
+    old_files = folder.files() if mode == "overwrite" else []
+    is_staged = mode == "overwrite" or name_provider is not None  # a provider's names may collide with existing files
+    staging_dir = f"{folder.path}/{STAGING_PREFIX}{sink.run}"
     try:
         sink.check_writable()
-        if waits:
-            space.create_dir(waiting)
+        if is_staged:
+            target_fs.create_dir(staging_dir)
             sink = replace(sink, staging_dir=f"{STAGING_PREFIX}{sink.run}")
-        if isinstance(space, fs.LocalFileSystem) and internal.may_use_other_hosts():
+        if isinstance(target_fs, fs.LocalFileSystem) and internal.may_use_other_hosts():
             sink = replace(sink, marker=stamps.marker(f"{folder.path}/.{sink.run}"))  # removed below, or in rollback
-        made = _run_sink(dataset, sink, least, resources)
-        there = {*folder.files(sink.run)}
-        if waits and not there >= made:
+        written = _run_sink(dataset, sink, min_rows, resources)
+        present = {*folder.files(sink.run)}
+        if is_staged and not present >= written:
             raise FileNotFoundError(
-                f"{min(made - there)} was written, but is missing on this host; all hosts must share {root}"
+                f"{min(written - present)} was written, but is missing on this host; all hosts must share {root}"
             )
-        folder.remove(one for one in there - made if os.path.basename(one).startswith("."))  # of killed tasks
-        if waits:
-            now = folder.files() if mode == "overwrite" else []  # another write may have ended meanwhile
-            replaced = {*before, *(one for one in now if "/." not in one.removeprefix(folder.path))}
-            folder.commit(sink.run, replaced - {folder.path + one.removeprefix(waiting) for one in made})
+        folder.remove(
+            file for file in present - written if os.path.basename(file).startswith(".")
+        )  # temporary files of killed tasks
+        if is_staged:
+            current_files = folder.files() if mode == "overwrite" else []  # another write may have finished meanwhile
+            replaced = {*old_files, *(file for file in current_files if "/." not in file.removeprefix(folder.path))}
+            folder.commit(sink.run, replaced - {folder.path + file.removeprefix(staging_dir) for file in written})
     except BaseException as error:
         error.add_note(_roll_back(folder, sink.run, is_new))
         raise
-    if waits:
+    if is_staged:
         try:
-            folder.apply_manifest(f"{waiting}.json")
+            folder.apply_manifest(f"{staging_dir}.json")
         except BaseException as error:
             error.add_note(
                 f"zmesh.data: all files are complete; the next read or write of {root} moves them into place"
             )
             raise
     if mode == "overwrite":
-        own = {folder.path + path.removeprefix(waiting) for path in made}
+        own_files = {folder.path + path.removeprefix(staging_dir) for path in written}
         if others := [
-            path for path in folder.files() if path not in own and "/." not in path.removeprefix(folder.path)
+            path for path in folder.files() if path not in own_files and "/." not in path.removeprefix(folder.path)
         ]:
             _log.warning("another write has added files while %s was overwritten, such as %s", root, others[0])
 
@@ -247,13 +249,13 @@ def _check_duration_units(schemas: Iterable[bytes]) -> None:
             )
 
 
-def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: dict[str, Any]) -> set[str]:
-    """Execute a dataset into a sink, and return the paths of the files. `least` is their minimum number of rows."""
+def _run_sink(dataset: "Dataset", sink: FileSink, min_rows: int | None, resources: dict[str, Any]) -> set[str]:
+    """Execute a dataset into a sink, and return the paths of the files. `min_rows` applies to each file."""
     source = dataset
-    if least is not None and sink.rows_max:
+    if min_rows is not None and sink.rows_max:
         source = dataset.repartition(target_num_rows_per_block=sink.rows_max)
-    elif least is not None:
-        source = dataset._add_exchange(f"at least {least:,} rows", partial(exchange.coalesce, least))
+    elif min_rows is not None:
+        source = dataset._add_exchange(f"at least {min_rows:,} rows", partial(exchange.coalesce, min_rows))
     written = source._add_step(
         f"write {sink.ending}",
         partial(_write_block, sink),
@@ -264,21 +266,21 @@ def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: 
         takes_frames=True,
         converts_objects=True,
     )
-    made: list[dict[str, Any]] = [
+    results: list[dict[str, Any]] = [
         sink.receive(row) | {"where": block.origin}
         for block in written._run_for(dataset)
         for row in block.table().to_pylist()
     ]
-    paths = {one["path"] for one in made}
-    if len(paths) < len(made):
+    paths = {result["path"] for result in results}
+    if len(paths) < len(results):
         raise ValueError(
             "the filename_provider returned a duplicate name, which would lose rows; include task_index in it"
         )
     if sink.ending == "parquet":
-        sink.unify_types(made)
+        sink.unify_types(results)
     elif sink.ending == "csv":
-        _check_duration_units({one["schema"] for one in made})
-    if not made and sink.ending in ("parquet", "csv", "json"):  # readers refuse a directory without files
+        _check_duration_units({result["schema"] for result in results})
+    if not results and sink.ending in ("parquet", "csv", "json"):  # readers refuse a directory without files
         schema = source.schema()
         empty = pa.table({}) if schema is None else schema.base_schema.empty_table()
         return {sink.write_file("", f"{sink.run}_000000_000000-0.{sink.ending}", empty)}
@@ -287,22 +289,24 @@ def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: 
 
 def _roll_back(folder: OutputDirectory, run: str, is_new: bool) -> str:
     """Remove the files of a failed write, and return an exception note that says which files remain."""
-    with contextlib.suppress(OSError):  # the error of the write is the one to tell
-        folder.remove(sorted(folder.files(run)), [f"{folder.path}/{STAGING_PREFIX}{run}"])  # a plan before its files
+    with contextlib.suppress(OSError):  # must not mask the error of the write
+        folder.remove(
+            sorted(folder.files(run)), [f"{folder.path}/{STAGING_PREFIX}{run}"]
+        )  # sorted, so the manifest goes first
         if is_new and folder.is_empty(folder.path):
             folder.filesystem.delete_dir(folder.path)
     try:
-        there = sorted(one.removeprefix(f"{folder.path}/") for one in folder.files())
+        remaining = sorted(path.removeprefix(f"{folder.path}/") for path in folder.files())
     except OSError:
         return f"zmesh.data: files in {folder.path} whose names begin with {run} are complete files of this write"
-    whole = [one for one in there if "/." not in f"/{one}"]
-    own, others = [one for one in whole if run in one], [one for one in whole if run not in one]
+    visible = [path for path in remaining if "/." not in f"/{path}"]
+    own, others = [path for path in visible if run in path], [path for path in visible if run not in path]
     note = f"zmesh.data: no file of this write is left in {folder.path}"
     if own:
-        note = f"zmesh.data: these files of this write are complete, and remain in {folder.path}: {_listed(own)}"
-    return f"{note}; earlier files are unchanged: {_listed(others)}" if others else note
+        note = f"zmesh.data: these files of this write are complete, and remain in {folder.path}: {_format_names(own)}"
+    return f"{note}; earlier files are unchanged: {_format_names(others)}" if others else note
 
 
-def _listed(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     more = f" and {len(names) - LISTED_MAX:,} more" if len(names) > LISTED_MAX else ""
     return ", ".join(names[:LISTED_MAX]) + more

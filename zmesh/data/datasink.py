@@ -81,7 +81,7 @@ class Datasink(Generic[T]):
 
     @property
     def min_rows_per_write(self) -> int | None:
-        """The number of rows that each `write` gets at least, if the dataset has that many; or None."""
+        """The minimum number of rows per `write` if the dataset has that many, or None for no minimum."""
         return None
 
 
@@ -93,9 +93,9 @@ def write(dataset: "Dataset", sink: Datasink[Any], options: Mapping[str, Any]) -
     options |= options.pop("ray_remote_args", None) or {}
     if not sink.supports_distributed_writes:
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), False)
-    source, least = dataset, sink.min_rows_per_write
-    if least:
-        source = dataset._add_exchange(f"at least {least:,} rows", partial(exchange.coalesce, least))
+    source, min_rows = dataset, sink.min_rows_per_write
+    if min_rows:
+        source = dataset._add_exchange(f"at least {min_rows:,} rows", partial(exchange.coalesce, min_rows))
     writer = _Writer(sink)
     source = source._derive(Exchange("start the write", (source._node,), writer.pieces, needs_rows=False))
     # The pieces do the writing. The step gives their tasks a name and options.
@@ -112,7 +112,7 @@ def write(dataset: "Dataset", sink: Datasink[Any], options: Mapping[str, Any]) -
 
 
 class _Writer:
-    """Starts a sink when the first rows arrive, and sends it to the tasks in the state that this has left it in."""
+    """Calls `on_write_start` when the first rows arrive, so that tasks get the sink with the state that it has set."""
 
     def __init__(self, sink: Datasink[Any]) -> None:
         self._sink = sink

@@ -134,7 +134,7 @@ class FileBasedDatasource(Datasource):
     ) -> list[ReadTask]:
         """Return up to `parallelism` tasks, each for consecutive files."""
         reader = copy.copy(self)
-        reader.__files = []  # a task carries only its own
+        reader.__files = []  # so that each task is pickled with only its own files
         sent = for_other_hosts(self.__files)
         total, tasks = len(sent), []
         count = min(parallelism, total)

@@ -62,10 +62,10 @@ if TYPE_CHECKING:
     from zmesh._runtime.session.object_ref import ObjectRef
 
 
-BLOCKS_MAX = 200  # at first, for what is in memory
-PIECE_BYTES_MIN, PIECE_BYTES_MAX = 1 << 20, 128 << 20  # of a piece of it
+BLOCKS_MAX = 200  # the initial number of blocks of an in-memory source, unless they would be too large
+PIECE_BYTES_MIN, PIECE_BYTES_MAX = 1 << 20, 128 << 20  # per piece of an in-memory source
 ITEMS_MAX = 100  # items of a torch or Hugging Face dataset that are converted to a table at once
-READ_OPTIONS = (  # that readers of files take out, but for those that some of them name
+READ_OPTIONS = (  # consumed by the file readers, as opposed to task options
     "concurrency",
     "file_extensions",
     "filesystem",
@@ -118,7 +118,7 @@ def _piece_rows(rows: int, size: int, wanted: int | None, sizes: SizeHints) -> l
     """Return the number of rows in each piece of an in-memory source.
 
     Pieces have 1 to 128 MiB, but there is at least one for each task that can run, because a function may be slow for
-    each row. With two for each task, uniform rows would take a tenth longer, as the last pieces run alone.
+    each row. Two pieces per task would take 10% longer on uniform rows, as the last pieces run alone.
 
     Args:
         size: The size of all rows in bytes.
@@ -135,15 +135,15 @@ def _piece_rows(rows: int, size: int, wanted: int | None, sizes: SizeHints) -> l
 
 
 def _pieces_per_table(lengths: Sequence[int], wanted: int) -> Sequence[int | None]:
-    """Return how many of `wanted` pieces each table gets: one, and of the others as its further rows ask for."""
+    """Divide `wanted` pieces among tables. Each gets one, and the rest are shared in proportion to their rows."""
     ends = [0, *itertools.accumulate(max(0, rows - 1) for rows in lengths)]
-    others = max(0, wanted - len(lengths))
-    marks = [others * end // max(1, ends[-1]) for end in ends]
-    return [1 + end - start for start, end in itertools.pairwise(marks)]
+    extra_pieces = max(0, wanted - len(lengths))
+    boundaries = [extra_pieces * end // max(1, ends[-1]) for end in ends]
+    return [1 + end - start for start, end in itertools.pairwise(boundaries)]
 
 
 class _TableSlice:
-    """Carries rows from the driver to a task. They are only copied when the task is sent; after `take`, few are."""
+    """Carries rows from the driver to a task. They are copied only when it is pickled, so `take` copies few."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
@@ -156,21 +156,25 @@ class _TableSlice:
 
 
 def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, *, are_blocks: bool = False) -> Dataset:
-    """Return the dataset of tables in the memory of this process. `are_blocks`: they are cut only if nobody sees it."""
+    """Return the dataset of tables in the memory of this process.
+
+    With `are_blocks`, each table is one block as in Ray. If the plan can observe block boundaries, a table is then
+    split only if it is too large.
+    """
 
     def pieces(sizes: SizeHints) -> Iterator[Piece]:
         shares = [None] * len(tables) if wanted is None else _pieces_per_table([len(table) for table in tables], wanted)
         for table, share in zip(tables, shares, strict=True):
             start, size = 0, allocators.size_of(table)
             if share is None and are_blocks and sizes.sees_blocks:
-                share = -(-size // min(PIECE_BYTES_MAX, 2 * sizes.max_bytes))  # a small store needs less
+                share = -(-size // min(PIECE_BYTES_MAX, 2 * sizes.max_bytes))  # less if the store is small
             for count in _piece_rows(len(table), size, share, sizes):
                 part = table.slice(start, count)
                 yield Piece(_TableSlice(part), (), count, size * count // max(1, len(table)))
                 start += count
 
     def schema() -> Any:
-        return unify_schemas([one.schema for one in tables])
+        return unify_schemas([table.schema for table in tables])
 
     names = list(dict.fromkeys(column for table in tables for column in table.schema.names))
     dataset = Dataset(
@@ -199,7 +203,7 @@ def from_items(items: Iterable[object], *, override_num_blocks: int | None = Non
     if isinstance(items, dict) or hasattr(items, "columns"):
         raise TypeError(f"from_items requires a list of rows; got {type(items).__name__}. Use from_pandas for columns")
     rows = [item if isinstance(item, dict) else {"item": item} for item in items]
-    # Rows with the same keys: one that lacks a key goes on lacking it.
+    # Each run of rows with the same keys becomes a table, so that a missing key does not turn into None.
     runs = [list(run) for _, run in itertools.groupby(rows, dict.keys)]
     if len(runs) > (override_num_blocks or BLOCKS_MAX):
         runs = [rows]
@@ -222,7 +226,7 @@ def range(n: int, *, override_num_blocks: int | None = None) -> Dataset:  # noqa
 @recipes.recorded
 def range_tensor(n: int, *, shape: tuple[int, ...] = (1,), override_num_blocks: int | None = None) -> Dataset:
     """Create a dataset of n arrays of this shape, in the column `data`. Each is filled with its row index."""
-    shape = tuple(parse_count("each of shape", one, 0) for one in shape)
+    shape = tuple(parse_count("each of shape", length, 0) for length in shape)
     size = 8 * int(np.prod(shape))
     return _from_range("range_tensor", "data", n, size, partial(_full, shape), override_num_blocks)
 
@@ -261,7 +265,7 @@ def from_arrow(
     tables: pa.Table | pa.RecordBatch | Sequence[pa.Table | pa.RecordBatch], *, override_num_blocks: int | None = None
 ) -> Dataset:
     """Create a dataset from a `pyarrow.Table` or a list of them."""
-    tables = [from_batch(one, "from_arrow") for one in _as_list(tables)]
+    tables = [from_batch(table, "from_arrow") for table in _as_list(tables)]
     return _from_tables(tables, "from_arrow", parse_num_blocks(override_num_blocks), are_blocks=True)
 
 
@@ -274,7 +278,7 @@ def from_pandas(
     and `from_numpy`, each table of up to 128 MiB is one block. `map_batches` gets all of it in one task, unless you
     pass `batch_size` or `override_num_blocks`.
     """
-    tables = [from_batch(copy.deepcopy(one), "from_pandas") for one in _as_list(dfs)]
+    tables = [from_batch(copy.deepcopy(frame), "from_pandas") for frame in _as_list(dfs)]
     return _from_tables(tables, "from_pandas", parse_num_blocks(override_num_blocks), are_blocks=True)
 
 
@@ -284,9 +288,9 @@ def from_numpy(ndarrays: "ArrayLike | Sequence[ArrayLike]", *, override_num_bloc
     Writable arrays are copied, because the program could modify them before the dataset executes. Masked values
     become null, or NaN if the rows are arrays.
     """
-    given = [one if is_masked(one) else np.asarray(one) for one in _as_list(ndarrays)]
-    arrays = [one.copy() if one.flags.writeable else one for one in given]
-    tables = [from_batch({"data": one}, "from_numpy") for one in arrays]
+    inputs = [array if is_masked(array) else np.asarray(array) for array in _as_list(ndarrays)]
+    arrays = [array.copy() if array.flags.writeable else array for array in inputs]
+    tables = [from_batch({"data": array}, "from_numpy") for array in arrays]
     return _from_tables(tables, "from_numpy", parse_num_blocks(override_num_blocks), are_blocks=True)
 
 
@@ -305,29 +309,29 @@ def from_numpy_refs(ndarrays: "ObjectRef[Any] | Sequence[ObjectRef[Any]]") -> Ma
     return _from_refs(_as_list(ndarrays), "from_numpy_refs")
 
 
-def _as_list(given: Any) -> list[Any]:
-    return list(given) if isinstance(given, list | tuple) else [given]
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, list | tuple) else [value]
 
 
 def _from_refs(refs: list[Any], caller: str | None) -> MaterializedDataset:
     convert = remote(num_returns=2, name=caller or "from_arrow_refs")(_converted)
-    made = [(ref, *convert.remote(ref, caller)) for ref in refs]
-    found = []
-    for given, block, facts in made:
-        rows, size, schema = api.get(facts)
+    conversions = [(ref, *convert.remote(ref, caller)) for ref in refs]
+    converted_blocks = []
+    for original, block, metadata in conversions:
+        rows, size, schema = api.get(metadata)
         if index := (schema.metadata or {}).get(_INDEX):
             release_changes.warn_of_index(index.decode().split("\0"))
-        found.append(
-            Block(given if caller is None else block, rows, size, schema.remove_metadata() if index else schema)
+        converted_blocks.append(
+            Block(original if caller is None else block, rows, size, schema.remove_metadata() if index else schema)
         )
-    return MaterializedDataset(Materialized(tuple(found)))
+    return MaterializedDataset(Materialized(tuple(converted_blocks)))
 
 
 def _converted(value: Any, caller: str | None) -> Any:
     if caller == "from_numpy_refs":
         value = {"data": value}
     table = from_batch(value, caller or "from_arrow_refs", warns=False)
-    names = index_columns(value)  # the driver warns; it may have another release, so the result has no field for them
+    names = index_columns(value)  # passed as schema metadata, since the driver may run another release
     schema = table.schema.with_metadata({_INDEX: "\0".join(names)}) if names else table.schema
     return None if caller is None else table, (len(table), table.nbytes, schema)
 
@@ -370,9 +374,9 @@ def from_torch(dataset: "torch.utils.data.Dataset[Any]") -> Dataset:
 
 
 def _items(dataset: Any, start: int | None = None, end: int = 0) -> Iterator[Any]:
-    items = iter(dataset) if start is None else (dataset[place] for place in builtins.range(start, end))
-    while some := list(itertools.islice(items, ITEMS_MAX)):
-        yield from_rows([{"item": item} for item in some], "from_torch")
+    items = iter(dataset) if start is None else (dataset[index] for index in builtins.range(start, end))
+    while batch := list(itertools.islice(items, ITEMS_MAX)):
+        yield from_rows([{"item": item} for item in batch], "from_torch")
 
 
 # Files
@@ -438,7 +442,7 @@ def read_parquet(
         is_parquet=True,
     )
     names = None if columns is None else tuple(parse_columns(columns))
-    needed = names if filter is None else None  # the filter may name columns that are not asked for
+    needed = names if filter is None else None  # the filter may use columns that are not selected
     ordered = shuffle_files(found, shuffle)
     source = ParquetSource(
         tuple(ordered),
@@ -462,9 +466,9 @@ def _where(dataset: Dataset, expression: Any, names: tuple[str, ...] | None) -> 
 
 def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bool = False) -> Read:
     def narrow(columns: Sequence[str]) -> Read:
-        # A column that was left out stays so: what needs it says that it is missing.
-        is_fewer = source.columns is None or set(columns) <= set(source.columns)
-        return _parquet_node(source.narrowed(columns) if is_fewer else source, may_narrow=True, is_for_one_run=True)
+        # A column that `columns=` has excluded is not added back, so a step that needs it raises an error.
+        is_subset = source.columns is None or set(columns) <= set(source.columns)
+        return _parquet_node(source.narrowed(columns) if is_subset else source, may_narrow=True, is_for_one_run=True)
 
     def prune(keep: Any) -> Read:
         return _parquet_node(replace(source, keep=keep), may_narrow=True, is_for_one_run=True)
@@ -472,9 +476,9 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
     def decoded() -> Read:
         return _parquet_node(replace(source, decodes=True), may_narrow=may_narrow, is_for_one_run=True)
 
-    paths = [one.path for one in source.files]
-    count = None if any(one.skips for one in source.files) else source.count  # only a run finds what is left out
-    if count is not None and is_for_one_run:  # every join above it asks, and the files may change before another run
+    paths = [file.path for file in source.files]
+    count = None if any(file.skips for file in source.files) else source.count  # footers do not show skipped rows
+    if count is not None and is_for_one_run:  # each join asks for it; files may change between runs
         count = functools.cache(count)
     read = Read(
         "read_parquet",
@@ -483,7 +487,7 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
         lambda: paths,
         source.schema,
         names=source.names,
-        converts_objects=any(one.extra for one in source.files),
+        converts_objects=any(file.extra for file in source.files),
         is_numeric=source.is_numeric,
         find_names=lambda: source.schema().names,
         decoded=None if source.is_schema_given else decoded,
@@ -492,7 +496,7 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
 
 
 def _check_read_options(reader: str, options: Mapping[str, Any], *, reads_files: bool) -> None:
-    """Raise TypeError unless the options are those of tasks. Those that a reader has have been taken out."""
+    """Raise TypeError unless all options are task options. The reader has already removed its own."""
     given = [name for name, value in options.items() if value is not None and name != "ray_remote_args"]
     for name in given:
         if name.startswith("partition_filter") and not reads_files:
@@ -504,7 +508,7 @@ def _check_read_options(reader: str, options: Mapping[str, Any], *, reads_files:
 
 
 def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
-    """Return the dataset of a source whose tasks have options."""
+    """Return the dataset of a source, with task options such as `num_cpus` applied to its reads."""
     given = {name: value for name, value in options.items() if value is not None}
     for name in options.keys() - given.keys():
         try:
@@ -518,7 +522,7 @@ def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
 
 
 def _pop_listing(paths: Paths, endings: Sequence[str], options: dict[str, Any], **defaults: Any) -> Listing:
-    """Take the options that choose files out of `options`. `defaults` apply unless `file_extensions` is given."""
+    """Pop the options that select files, and list the files. `defaults` apply unless `file_extensions` is given."""
     extensions = options.pop("file_extensions", None)
     found = list_files(
         paths,
@@ -546,14 +550,14 @@ def _read_files(
     """Read files that need no schema inference. `make` splits a list of files into pieces."""
     options = dict(options)
     found, ordered, wanted = _pop_listing(paths, endings, options, **defaults)
-    converts_objects = name not in ("read_images", "read_numpy") or any(one.extra for one in found)
+    converts_objects = name not in ("read_images", "read_numpy") or any(file.extra for file in found)
     node = Read(
         name,
         partial(make, ordered, wanted),
         None,
-        lambda: [one.path for one in found],
+        lambda: [file.path for file in found],
         converts_objects=converts_objects,
-        is_uneven=name == "read_json" or len({frozenset(one.extra) for one in found}) > 1,
+        is_uneven=name == "read_json" or len({frozenset(file.extra) for file in found}) > 1,
     )
     return recipes.with_listing(_with_read_options(node, options), found, ordered)
 
@@ -565,7 +569,7 @@ def _inferred_node(
     return Read(
         name,
         partial(inference.pieces, columns=columns, keep=keep),
-        files=lambda: [one.path for one in inference.found],
+        files=lambda: [file.path for file in inference.found],
         narrow=partial(_inferred_node, name, inference, keep=keep),
         prune=partial(_inferred_node, name, inference, columns),
         find_names=inference.find_names,
@@ -576,7 +580,7 @@ def _inferred_node(
 
 
 def _pop_options(options: dict[str, Any], *names: str) -> dict[str, Any]:
-    """Take these out of options, and return them."""
+    """Remove the named options, and return those that were present."""
     return {name: options.pop(name) for name in names if name in options}
 
 
@@ -594,10 +598,10 @@ def read_csv(
     column_types: Mapping[str, pa.DataType | type | str] | pa.Schema | None = None,
     **options: Unpack[CsvReadOptions],
 ) -> Dataset:
-    """Read CSV files that have a header, or those in directories.
+    """Read CSV files with a header.
 
-    What is not given is detected for each file, and `explain()` shows it. All files get one schema, in which a column
-    is converted from text only if that loses none of its values.
+    Options that are not given are detected for each file, and `explain()` shows them. All files get one schema, in
+    which a column has the narrowest type that holds all its values.
 
     Args:
         paths: Files or directories.
@@ -609,7 +613,7 @@ def read_csv(
         ragged_rows: What to do with rows that have fewer or more values than the header. "pad" fills short rows with
             nulls, and accepts long ones if their extra values are empty. "truncate" also drops any extra values.
         column_types: {column: a pyarrow type, its name, or str, int, float or bool}, or a `pyarrow.Schema`.
-        options: `read_options`, `parse_options` and `convert_options` of `pyarrow.csv`, and see `read_parquet`.
+        options: `read_options`, `parse_options` and `convert_options` of `pyarrow.csv`; see also `read_parquet`.
 
     Raises:
         FileNotFoundError: A path does not exist.
@@ -623,7 +627,7 @@ def read_csv(
             "read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)"
         )
     remaining: dict[str, Any] = dict(options)
-    own = csv_inference.build_options(
+    csv_options = csv_inference.build_options(
         delimiter=delimiter,
         encoding=encoding,
         decimal=decimal,
@@ -633,9 +637,9 @@ def read_csv(
         column_types=column_types,
         **_pop_options(remaining, "read_options", "parse_options", "convert_options"),
     )
-    sift = partial(csv_inference.exclude_non_tables, own)
+    sift = partial(csv_inference.exclude_non_tables, csv_options)
     listing = _pop_listing(paths, ("", ".csv", ".tsv", ".txt"), remaining, sift=sift, is_text=True)
-    inference = csv_inference.CsvInference(own, *listing)
+    inference = csv_inference.CsvInference(csv_options, *listing)
     dataset = _with_read_options(_inferred_node("read_csv", inference), remaining)
     return recipes.with_listing(dataset, *listing[:2], inference)
 
@@ -645,7 +649,7 @@ def read_csv(
 def read_json(
     paths: Paths, *, lines: bool = False, encoding: str | None = None, **options: Unpack[JsonReadOptions]
 ) -> Dataset:
-    """Read files with a JSON object in each line, or with an array of objects.
+    """Read files in JSON Lines format, or with an array of objects.
 
     Before the first run all files are read once to find one schema, unless `parse_options` has an `explicit_schema`.
 
@@ -653,18 +657,18 @@ def read_json(
         paths: Files or directories.
         lines: Keep strings that look like times as strings. Either form of file is recognized without it.
         encoding: See `read_csv`.
-        options: `parse_options` of `pyarrow.json`, and see `read_parquet`.
+        options: `parse_options` of `pyarrow.json`; see also `read_parquet`.
     """
     remaining: dict[str, Any] = dict(options)
     parsing = _pop_options(remaining, "read_options", "parse_options").get("parse_options")
-    own = json_files.Options(lines, _checked_encoding(encoding), parsing)
-    endings = (".json", ".jsonl", ".ndjson")
+    json_options = json_files.Options(lines, _checked_encoding(encoding), parsing)
+    extensions = (".json", ".jsonl", ".ndjson")
     if getattr(parsing, "explicit_schema", None) is not None:
-        read, cut = partial(json_files.read_with_schema, own), partial(json_files.split_offsets, own)
-        make = partial(files.line_pieces, read, "json", cut)
-        return _read_files("read_json", paths, endings, make, remaining, is_text=True)
-    listing = _pop_listing(paths, endings, remaining, is_text=True)
-    inference = JsonInference(own, *listing)
+        read, cut = partial(json_files.read_with_schema, json_options), partial(json_files.split_offsets, json_options)
+        make_pieces = partial(files.line_pieces, read, "json", cut)
+        return _read_files("read_json", paths, extensions, make_pieces, remaining, is_text=True)
+    listing = _pop_listing(paths, extensions, remaining, is_text=True)
+    inference = JsonInference(json_options, *listing)
     dataset = _with_read_options(_inferred_node("read_json", inference), remaining)
     return recipes.with_listing(dataset, *listing[:2], inference)
 
@@ -738,11 +742,11 @@ def read_images(
         if np.ndim(size) != 1 or len(size) < 2:
             raise ValueError(f"size must be (height, width); got {size!r}")
         size = parse_count("the height in size", size[0]), parse_count("the width in size", size[1])
-    endings = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".gif", ".webp")
+    extensions = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".gif", ".webp")
     return _read_files(
         "read_images",
         paths,
-        endings,
+        extensions,
         partial(files.whole_file_pieces, partial(images.read, size, mode, exif_transpose), "image"),
         options,
     )
@@ -775,9 +779,9 @@ def read_datasource(
 
     def pieces(sizes: SizeHints) -> Iterator[Piece]:
         for number, task in enumerate(datasource.get_read_tasks(override_num_blocks or 2 * sizes.cpus)):
-            known = task.metadata
-            where = ", ".join(known.input_files or ()) or f"part {number} of {datasource.get_name()}"
-            yield Piece(task, (), known.num_rows, known.size_bytes or 0, where)
+            metadata = task.metadata
+            origin = ", ".join(metadata.input_files or ()) or f"part {number} of {datasource.get_name()}"
+            yield Piece(task, (), metadata.num_rows, metadata.size_bytes or 0, origin)
 
     return _with_read_options(Read(datasource.get_name(), pieces, is_uneven=True), options)
 

@@ -1,6 +1,6 @@
 """Parses small text files of the same layout as one, because the fixed cost of a file exceeds that of its rows.
 
-This never changes a result. A format only offers files with one row in each line, and if a bundle causes any error or
+This never changes a result. Only files with one row per line are bundled, and if a bundle causes any error or
 warning, its files are read separately.
 """
 
@@ -21,7 +21,7 @@ from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.task_context import collect_diagnostics, track_files
 
 FILE_BYTES_MAX = 128 << 10
-FILES_MAX = 128  # of one bundle
+FILES_MAX = 128  # per bundle
 
 
 class Format(NamedTuple):
@@ -54,7 +54,7 @@ class _Member(NamedTuple):
     span: Span
     key: Hashable = None
     stored: bytes = b""
-    lines: bytes = b""  # with a line end after the last
+    lines: bytes = b""  # `stored`, with a final line end
 
 
 def _member(form: Format, file: File, span: Span) -> _Member:
@@ -84,10 +84,10 @@ def _parse(form: Format, members: Sequence[_Member], parse: Callable[[File], Any
     first, *others = members
     if not others:
         return None
-    bodies = (one.lines.partition(b"\n")[2] if form.has_header else one.lines for one in others)
+    bodies = (member.lines.partition(b"\n")[2] if form.has_header else member.lines for member in others)
     content = b"".join([first.lines, *bodies])
     bundle = _FileInMemory(first.file.path, len(content), first.file.filesystem, skips=True, content=content)
-    with collect_diagnostics() as notes:
+    with collect_diagnostics() as diagnostics:
         try:
             layout = form.detect(bundle)
             result = parse(replace(bundle, layout=layout))
@@ -96,8 +96,10 @@ def _parse(form: Format, members: Sequence[_Member], parse: Callable[[File], Any
     heads = (member.stored[: streams.HEAD_BYTES] for member in members)
     storages = (replace(layout.storage, head_size=len(head), head_checksum=zlib.crc32(head)) for head in heads)
     layouts = [replace(layout, storage=storage) for storage in storages]
-    has_changed = any(one.file.layout not in (None, own) for one, own in zip(members, layouts, strict=True))
-    return None if notes.skipped or notes.warnings or has_changed else (result, layouts)
+    has_changed = any(
+        member.file.layout not in (None, detected) for member, detected in zip(members, layouts, strict=True)
+    )
+    return None if diagnostics.skipped or diagnostics.warnings or has_changed else (result, layouts)
 
 
 def read(
@@ -118,19 +120,23 @@ def with_path_columns(table: Table, lengths: Iterable[tuple[File, int]]) -> Iter
     """Yield the rows of several files with the columns of their paths, given the number of rows in each file."""
     start = 0
     for _, run in itertools.groupby(lengths, lambda pair: pair[0].extra):
-        alike = list(run)
-        rows = sum(length for _, length in alike)
-        track_files((file.path, length) for file, length in alike)
-        yield files.with_extra(blocks.compact(table.slice(start, rows)), alike[0][0])
+        same_partition = list(run)
+        rows = sum(length for _, length in same_partition)
+        track_files((file.path, length) for file, length in same_partition)
+        yield files.with_extra(blocks.compact(table.slice(start, rows)), same_partition[0][0])
         start += rows
 
 
 def scan(
     form: Format, scan_span: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield (path, result) for each range that can be scanned. Results have a method `split`, for bundles."""
+    """Yield (path, result) for each range that can be scanned. A bundle's result is divided by its `split`."""
     for members in _runs(form, group):
         result, layouts = _parse(form, members, lambda file: scan_span(file, WHOLE)) or (None, ())
         results = result and result.split(layouts)
         results = results or [files.try_read(partial(scan_span, member.file, member.span)) for member in members]
-        yield from ((member.file.path, own) for member, own in zip(members, results, strict=True) if own is not None)
+        yield from (
+            (member.file.path, file_result)
+            for member, file_result in zip(members, results, strict=True)
+            if file_result is not None
+        )

@@ -1,4 +1,4 @@
-"""Finds out from the first lines how a CSV file is written: its delimiter, its header and its decimal mark."""
+"""Detects the dialect of a CSV file from its first lines: the delimiter, the header and the decimal mark."""
 
 import itertools
 import re
@@ -16,16 +16,16 @@ from zmesh.data._engine.task_context import warn
 
 DELIMITERS = (",", ";", "\t", "|")
 SAMPLE_LINES, SAMPLE_BYTES = 200, 1 << 20
-TITLE_ROWS_MAX = 5  # above a header that nothing but its words sets apart
-REGULAR = 0.9  # the share of sampled rows that must have the header's width
+TITLE_ROWS_MAX = 5  # searched for a header that no blank line or comment marks
+REGULAR_FRACTION = 0.9  # the fraction of sampled rows that must have the header's width
 BLANKS = " \t\x1a\0"  # DOS ends a file with 0x1A
 AMBIGUOUS_NUMBER = r"-?[1-9]\d{0,2}[.,]\d{3}"  # the mark may be a decimal mark or a thousands separator
 _VALUE = re.compile(r"[-+$€£]?\s?\d[\d.,:/\-+ TZeE]*[%€]?|-?\.\d+|true|false", re.IGNORECASE)
 _BARE_VALUE = re.compile(rf"{_VALUE.pattern}|-?inf|na|nan|null|\\n|", re.IGNORECASE)  # needs no quotes
 _YEAR = re.compile(r"(19|20)\d\d")
 _DATE = re.compile(r"\d+([-/])\d+(\1.*)?|\d+\.\d\d?\.\d+.*")
-_WITHOUT_HEADER = "pass read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)"
-_MISSING = ("", "na", "n/a", "nan", "null", "none", "-", "\\n")
+_NO_HEADER_ADVICE = "pass read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)"
+_NULL_MARKERS = ("", "na", "n/a", "nan", "null", "none", "-", "\\n")
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Options:
 
     @cached_property
     def is_plain(self) -> bool:
-        """Whether the options leave a file with a header and commas to be split in the usual way."""
+        """Whether a comma-separated file with a header is parsed as it would be with the default options."""
         skips = self.skip_rows or self.reading.skip_rows_after_names
         is_default = self.parsing.equals(type(self.parsing)()) and self.encoding is None
         return is_default and "," in self.delimiters and _has_header(self) and not skips
@@ -72,8 +72,8 @@ class Dialect:
         skip_rows: Lines above the header.
         is_padded: Blanks follow the delimiters, and are not part of the values.
         quotes_text: The writer quotes all text, so an empty field without quotes is null.
-        has_bare_nulls: Its first rows confirm that, so `NA`, `NULL` and `\N` without quotes are null too.
-        has_bare_values: It does not quote numbers, as `write_csv`, so `nan` and `09:30:00.5` are not text.
+        has_bare_nulls: The first rows confirm `quotes_text`, so `NA`, `NULL` and `\N` without quotes are null too.
+        has_bare_values: Numbers are unquoted, as in `write_csv`, so `nan` and `09:30:00.5` are not text.
         text_columns: Columns that such a writer has marked as text, although they look like numbers or times.
         has_backslashes: Within quotes, a backslash escapes a quote or a backslash.
         has_trailing_delimiter: The rows end in a delimiter, but the header does not.
@@ -115,15 +115,15 @@ class Record:
 
     @cached_property
     def cells(self) -> list[str]:
-        """The values, roughly: good enough to tell a header from data."""
-        return [one.strip(BLANKS).strip('"') for one in self.fields]
+        """The fields without blanks and quotes. Escapes remain, which is good enough to tell a header from data."""
+        return [written.strip(BLANKS).strip('"') for written in self.fields]
 
 
 def records(lines: Sequence[str], delimiter: str, quote: str | Literal[False]) -> Iterator[Record]:
-    """Yield the rows of lines that have their line ends. A quote that is not properly closed is an ordinary sign."""
-    text, mark, sign = "".join(lines), re.escape(delimiter), re.escape(quote or "")
-    quoted = rf" *{sign}[^{sign}]*(?:{sign}{sign}[^{sign}]*)*{sign} *(?![^{mark}\r\n])|" if quote else ""
-    pattern = re.compile(rf"{quoted}[^{mark}\r\n]*")
+    """Split lines, given with their line ends, into rows. A quote that is not properly closed is literal."""
+    text, sep, q = "".join(lines), re.escape(delimiter), re.escape(quote or "")
+    quoted = rf" *{q}[^{q}]*(?:{q}{q}[^{q}]*)*{q} *(?![^{sep}\r\n])|" if quote else ""
+    pattern = re.compile(rf"{quoted}[^{sep}\r\n]*")
     offsets = [0, *itertools.accumulate(map(len, lines))]
     number = 0
     while number < len(lines):
@@ -169,24 +169,24 @@ def detect(file: File, options: Options) -> Dialect:
     header, has_header = rows[0], _has_header(options)
     if len(header.fields) > streams.COLUMNS_MAX:
         raise ValueError(f"{file.path} has {len(header.fields):,} columns; the limit is {streams.COLUMNS_MAX:,}")
-    if has_header:  # rows that are not in the given encoding may be left out, but the header may not
+    if has_header:  # `on_error` may skip rows that are invalid in the given encoding, but never the header
         streams.to_utf8(b"".join(raw[header.start : header.end]), replace(file, skips=False), storage)
     has_backslashes = _has_backslashes("".join(lines[header.start :]), delimiter, options.parsing)
     names = _names(header, options, has_backslashes)
     body = rows[has_header:]
-    used = (header.end if has_header else header.start) + options.reading.skip_rows_after_names
-    offset += sum(map(len, itertools.islice(itertools.chain(raw, source), used)))
+    header_lines = (header.end if has_header else header.start) + options.reading.skip_rows_after_names
+    offset += sum(map(len, itertools.islice(itertools.chain(raw, source), header_lines)))
     quote = options.parsing.quote_char
-    quotes_text = has_header and bool(quote) and all(one.startswith(quote) for one in header.fields)
-    fields = [one.strip(BLANKS) for row in body for one in row.fields] if quotes_text else []
-    quoted = [one.strip(quote) for one in fields if one.startswith(quote)]
-    bare = [one for one in fields if not one.startswith(quote)]
+    quotes_text = has_header and bool(quote) and all(written.startswith(quote) for written in header.fields)
+    fields = [written.strip(BLANKS) for row in body for written in row.fields] if quotes_text else []
+    quoted = [written.strip(quote) for written in fields if written.startswith(quote)]
+    bare = [written for written in fields if not written.startswith(quote)]
     return Dialect(
         storage,
         delimiter,
         names,
         data_start=offset,
-        data_line=skipped + used + 1,
+        data_line=skipped + header_lines + 1,
         skip_rows=skipped + header.start,
         decimal=options.decimal or (_decimal(body, file) if delimiter == ";" else "."),
         is_padded=has_header and len(names) > 1 and _is_padded(header),
@@ -201,7 +201,7 @@ def detect(file: File, options: Options) -> Dialect:
 
 
 def plain_layout(lines: bytes, options: Options) -> tuple[bytes, bool] | None:
-    """Return all that `detect` depends on if a file is plain: its header, and whether quotes mark its text.
+    """Return (header, whether text is quoted) for a plain file, else None. These two determine its dialect.
 
     A plain file has commas and no other delimiter, names that begin with a letter, and a number in its first row. No
     row is empty, ragged or longer than a line. If the names are in quotes, then so is all text, and nothing else.
@@ -242,7 +242,7 @@ def _lines(file: File, storage: Storage) -> Iterator[bytes]:
 
 
 def _sample(source: Iterator[bytes]) -> list[bytes]:
-    """Take the first lines; blank ones do not count."""
+    """Consume and return the first `SAMPLE_LINES` lines, not counting blank ones."""
     lines: list[bytes] = []
     count = size = 0
     for line in source:
@@ -260,14 +260,14 @@ def _decoded(line: bytes, file: File, storage: Storage) -> str:
 
 
 def _quoted_numbers(names: Sequence[str], rows: Sequence[Record], quote: str) -> tuple[str, ...]:
-    """Return the columns with numbers in quotes, if others have them without. R's unnamed row numbers do not count."""
+    """Return the columns of quoted numbers, if other columns have unquoted ones. R's row names are excluded."""
     number = re.compile(r"-?\d+(\.\d+)?|true|false")
     quoted, is_selective = [], False
     below = [row.fields for row in rows if len(row.fields) == len(names)]
     for name, column in zip(names, zip(*below, strict=True), strict=False):
         if any(map(number.fullmatch, column)):
             is_selective = True
-        elif name and any(number.fullmatch(one.strip(quote)) for one in column):
+        elif name and any(number.fullmatch(written.strip(quote)) for written in column):
             quoted.append(name)
     return tuple(quoted) if is_selective else ()
 
@@ -282,14 +282,14 @@ def _quoted_times(names: Sequence[str], rows: Sequence[Record], quote: str) -> I
 
 
 def _has_backslashes(text: str, delimiter: str, parsing: Any) -> bool:
-    """Return whether rows stay regular for longer if a backslash escapes a quote than if quotes are doubled."""
+    """Return whether more of the text parses with backslash escapes than with doubled quotes."""
     if not parsing.quote_char or parsing.escape_char or f"\\{parsing.quote_char}" not in text:
         return False
-    q, edge = re.escape(parsing.quote_char), rf"{re.escape(delimiter)}\r\n"
+    q, boundary = re.escape(parsing.quote_char), rf"{re.escape(delimiter)}\r\n"
 
     def regular_length(inner: str) -> int:
-        found = re.match(rf"(?s)(?:(?: *{q}(?:{inner})*+{q} *|[^{q}{edge}]*+)(?:[{edge}]|\Z))*+", text)
-        return found.end() if found else 0
+        match = re.match(rf"(?s)(?:(?: *{q}(?:{inner})*+{q} *|[^{q}{boundary}]*+)(?:[{boundary}]|\Z))*+", text)
+        return match.end() if match else 0
 
     doubled, escaped = regular_length(f"[^{q}]|{q}{q}"), regular_length(rf"[^{q}\\]|\\.")
     return f"\\{parsing.quote_char}" in text[doubled:escaped]
@@ -327,57 +327,61 @@ def _ends_in_delimiter(row: Record, width: int) -> bool:
 def _find_table(
     lines: Sequence[str], delimiters: Sequence[str], options: Options, file: File
 ) -> tuple[str, list[Record]]:
-    """Return the delimiter, and the rows from the header on without the empty ones."""
+    """Return the delimiter, and the non-empty rows starting with the header."""
     default, text = delimiters[0], "".join(lines)
     tables = {
-        one: [row for row in records(lines, one, options.parsing.quote_char) if _has_content(row, options)]
-        for one in delimiters
-        if one == default or one in text
+        candidate: [row for row in records(lines, candidate, options.parsing.quote_char) if _has_content(row, options)]
+        for candidate in delimiters
+        if candidate == default or candidate in text
     }
     if not all(tables.values()):
         return default, []
     if not _has_header(options):
         width = len(options.reading.column_names)
-        fitting = (one for one, rows in tables.items() if len(rows[0].fields) == width or (not width and _fit(rows)))
-        found = next(fitting, default)
+        fitting = (
+            candidate
+            for candidate, rows in tables.items()
+            if len(rows[0].fields) == width or (not width and _regularity(rows))
+        )
+        chosen = next(fitting, default)
         for other in fitting:
-            if _fit(tables[other]) >= REGULAR:
-                warn("delimiter", f"{file.path} was split at {found!r}, but {other!r} fits too; pass delimiter=")
-        return found, tables[found]
+            if _regularity(tables[other]) >= REGULAR_FRACTION:
+                warn("delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter=")
+        return chosen, tables[chosen]
 
-    titles = {one: title_rows(rows) if options.skip_rows is None else 0 for one, rows in tables.items()}
-    bodies = {one: rows[titles[one] :] for one, rows in tables.items()}
-    regular = [one for one, rows in bodies.items() if _fit(rows) >= REGULAR]
+    titles = {candidate: title_rows(rows) if options.skip_rows is None else 0 for candidate, rows in tables.items()}
+    bodies = {candidate: rows[titles[candidate] :] for candidate, rows in tables.items()}
+    regular = [candidate for candidate, rows in bodies.items() if _regularity(rows) >= REGULAR_FRACTION]
     if regular:
-        found = max(regular, key=lambda one: len(bodies[one][0].fields))
+        chosen = max(regular, key=lambda candidate: len(bodies[candidate][0].fields))
         for other in regular:
-            if other != found and not titles[other]:
-                warn("delimiter", f"{file.path} was split at {found!r}, but {other!r} fits too; pass delimiter=")
+            if other != chosen and not titles[other]:
+                warn("delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter=")
     else:
-        found = max(bodies, key=lambda one: (_fit(bodies[one]), len(bodies[one][0].fields)))
-        if not _fit(bodies[found]) and len(delimiters) > 1:
+        chosen = max(bodies, key=lambda candidate: (_regularity(bodies[candidate]), len(bodies[candidate][0].fields)))
+        if not _regularity(bodies[chosen]) and len(delimiters) > 1:
             _check_other_delimiters(lines, delimiters, options, file)
-            return _one_column(tables, default, options, file)
-    if titles[found]:
-        count = bodies[found][0].start
+            return _single_column_table(tables, default, options, file)
+    if titles[chosen]:
+        count = bodies[chosen][0].start
         warn(
             "title",
             f"{file.path}: skipped a title or comment above the header in line {count + 1}; "
             f"pass skip_rows={count} to confirm that, or skip_rows=0 to keep it",
         )
     elif options.skip_rows is None:
-        check_title(bodies[found], file)
-    check_names(bodies[found], file)
-    return found, bodies[found]
+        check_title(bodies[chosen], file)
+    check_names(bodies[chosen], file)
+    return chosen, bodies[chosen]
 
 
 def _has_content(row: Record, options: Options) -> bool:
-    is_filled = any(one.strip(BLANKS + '"') for one in row.fields)
+    is_filled = any(written.strip(BLANKS + '"') for written in row.fields)
     return is_filled or (len(row.fields) > 1 and not _has_header(options)) or row.fields == ['""']
 
 
-def _fit(rows: Sequence[Record]) -> float:
-    """Return the share of rows that are as wide as the first, or 0 if that has only one field."""
+def _regularity(rows: Sequence[Record]) -> float:
+    """Return the fraction of rows that are as wide as the first, or 0 if that has only one field."""
     width = len(rows[0].fields)
     fitting = sum(len(row.fields) == width or _ends_in_delimiter(row, width) for row in rows)
     return fitting / len(rows) if width > 1 else 0
@@ -388,7 +392,7 @@ def _check_other_delimiters(lines: Sequence[str], tried: Sequence[str], options:
     for other in DELIMITERS:
         if other not in tried:
             rows = [row for row in records(lines, other, options.parsing.quote_char) if _has_content(row, options)]
-            if rows and _fit(rows) >= REGULAR:
+            if rows and _regularity(rows) >= REGULAR_FRACTION:
                 warn(
                     "delimiter",
                     f"{file.path} seems to be separated by {other!r}, but parse_options has a comma; "
@@ -396,10 +400,10 @@ def _check_other_delimiters(lines: Sequence[str], tried: Sequence[str], options:
                 )
 
 
-def _one_column(
+def _single_column_table(
     tables: Mapping[str, list[Record]], default: str, options: Options, file: File
 ) -> tuple[str, list[Record]]:
-    """Return `_find_table` for a file whose first line has no delimiter."""
+    """Return the result of `_find_table` for a file whose first line has no delimiter."""
     rows = tables[default]
     if default == "," and any(len(row.fields) > 1 for row in rows):
         if all(re.fullmatch(r"-?\d+(,\d+)?", ",".join(row.fields)) for row in rows[1:]):
@@ -430,16 +434,20 @@ def _one_column(
     return default, rows
 
 
-def _table_below(rows: Sequence[Record], least: int) -> Record | None:
-    """Return the first row with a delimiter, if a regular table of `least` or more rows begins there."""
+def _table_below(rows: Sequence[Record], min_rows: int) -> Record | None:
+    """Return the first row with a delimiter, if a regular table of at least `min_rows` rows begins there."""
     index = next((index for index, row in enumerate(rows) if len(row.fields) > 1), len(rows))
-    return rows[index] if len(rows) - index >= max(least, index) and _fit(rows[index:]) >= REGULAR else None
+    return (
+        rows[index]
+        if len(rows) - index >= max(min_rows, index) and _regularity(rows[index:]) >= REGULAR_FRACTION
+        else None
+    )
 
 
 def title_rows(rows: Sequence[Record]) -> int:
-    """Return how many rows stand above the header. Without evidence for a later header, it is the first row."""
+    """Return the number of rows above the header. This is 0 unless there is evidence of a title."""
     widths = Counter(len(row.fields) for row in rows)
-    width = max(widths, key=lambda one: (one > 1, one * widths[one]))
+    width = max(widths, key=lambda count: (count > 1, count * widths[count]))
 
     if len(rows[0].fields) == width and _is_written_header(rows[0]):
         return 0
@@ -451,9 +459,11 @@ def title_rows(rows: Sequence[Record]) -> int:
 
     index = next((index for index, row in enumerate(rows) if not is_title(row)), 0)
     if index and rows[index - 1].cells[0].startswith("#") and len(rows[index - 1].fields) == width:
-        index -= not _heads_values(rows[index], rows[index + 1 :])  # the header itself begins with "#"
-    if not index and _after_gaps(rows) == [1] and len(rows[1].fields) == width > 1:  # a title with a delimiter
-        return int(_heads_values(rows[1], rows[2:]))
+        index -= not _labels_numeric_column(rows[index], rows[index + 1 :])  # the header itself begins with "#"
+    if (
+        not index and _rows_after_blank_lines(rows) == [1] and len(rows[1].fields) == width > 1
+    ):  # a title with a delimiter
+        return int(_labels_numeric_column(rows[1], rows[2:]))
     if not index or width == 1:
         return 0
     header, above = rows[index], rows[index - 1]
@@ -463,21 +473,23 @@ def title_rows(rows: Sequence[Record]) -> int:
         return 0
     is_named = not _VALUE.fullmatch(header.cells[0]) and len(header.fields) == width and header.cells[-1]
     is_narrow = all(len(row.fields) < width or not row.cells[-1] or row.cells[0][:1] == "#" for row in rows[:index])
-    return index if _heads_values(header, rows[index + 1 :]) or (is_set_apart and is_named and is_narrow) else 0
+    return (
+        index if _labels_numeric_column(header, rows[index + 1 :]) or (is_set_apart and is_named and is_narrow) else 0
+    )
 
 
 def is_table(rows: Sequence[Record], header: Record, is_set_apart: bool) -> bool:
-    """Return whether the rows above a header hold data, as in a log that has gained a column, and so are no title."""
+    """Return whether the rows above a header are data and not a title, as in a log that has gained a column."""
     rows = [row for row in rows if not row.cells[0].startswith(("#", "//"))]
     for _, run in itertools.groupby(rows, lambda row: len(row.fields)):
         first, *others = run
         names = {*first.cells} - {""}
         shares_names = 2 * len(names & {*header.cells}) > len(names)
-        if others and shares_names and (len(names) > 1 or (_heads_values(first, others) and not is_set_apart)):
+        if others and shares_names and (len(names) > 1 or (_labels_numeric_column(first, others) and not is_set_apart)):
             return True
         if len(names) > 1:
             are_numbered = len(others) > 1 and all(_VALUE.fullmatch(row.cells[0]) for row in others)
-            is_long = len(others) > TITLE_ROWS_MAX and (_heads_values(first, others) or len(names) > 2)
+            is_long = len(others) > TITLE_ROWS_MAX and (_labels_numeric_column(first, others) or len(names) > 2)
             if are_numbered or is_long:
                 return True
     return False
@@ -485,18 +497,18 @@ def is_table(rows: Sequence[Record], header: Record, is_set_apart: bool) -> bool
 
 def _is_written_header(row: Record) -> bool:
     """Return whether a row is like a header of `write_csv`: distinct names, all in quotes."""
-    return len({*row.fields}) == len(row.fields) and all(one.startswith('"') for one in row.fields)
+    return len({*row.fields}) == len(row.fields) and all(written.startswith('"') for written in row.fields)
 
 
-def _heads_values(header: Record, rows: Sequence[Record]) -> bool:
-    """Return whether a row has only words, and one of them stands above a column of numbers or dates."""
+def _labels_numeric_column(header: Record, rows: Sequence[Record]) -> bool:
+    """Return whether a row has only words, and one of them is above a column of numbers or dates."""
     names = header.cells
     if any(map(_VALUE.fullmatch, names)):
         return False
     below = [row.cells for row in rows if len(row.fields) == len(names)]
     for name, column in zip(names, zip(*below, strict=True), strict=False):
-        values = [cell for cell in column if cell.lower() not in _MISSING]
-        if name.lower() not in _MISSING and values and all(map(_VALUE.fullmatch, values)):
+        values = [cell for cell in column if cell.lower() not in _NULL_MARKERS]
+        if name.lower() not in _NULL_MARKERS and values and all(map(_VALUE.fullmatch, values)):
             return True
     return False
 
@@ -521,7 +533,7 @@ def has_only_words(row: Record) -> bool:
     return not any(map(_VALUE.fullmatch, row.cells))
 
 
-def check_names(rows: Sequence[Record], file: File, advice: str = _WITHOUT_HEADER) -> None:
+def check_names(rows: Sequence[Record], file: File, advice: str = _NO_HEADER_ADVICE) -> None:
     """Warn if the header may be the first row of data."""
     if not _is_written_header(rows[0]) and resembles_data(rows[0], rows[1:]):
         warn("header", f"{file.path}: the header looks like a row of data; if the file has no header, {advice}")
@@ -539,8 +551,8 @@ def resembles_data(header: Record, rows: Sequence[Record]) -> bool:
     below = [row.cells for row in rows if len(row.fields) >= len(names)]
     has_value = False
     for name, column in zip(names, zip(*below, strict=False), strict=False):
-        values = [cell for cell in column if cell.lower() not in _MISSING]
-        if name.lower() in _MISSING or not values:
+        values = [cell for cell in column if cell.lower() not in _NULL_MARKERS]
+        if name.lower() in _NULL_MARKERS or not values:
             continue
         if _VALUE.fullmatch(name):
             shape = next((shape for shape in (_YEAR, _DATE) if shape.fullmatch(name)), _VALUE)
@@ -550,16 +562,18 @@ def resembles_data(header: Record, rows: Sequence[Record]) -> bool:
     return has_value
 
 
-def _after_gaps(rows: Sequence[Record]) -> list[int]:
+def _rows_after_blank_lines(rows: Sequence[Record]) -> list[int]:
     """Return the indexes of the rows that follow an empty line."""
     return [index for index in range(1, len(rows)) if rows[index - 1].end < rows[index].start]
 
 
 def later_header(rows: Sequence[Record]) -> Record | None:
-    """Return a row of names that follows a comment, a preamble or a row with few names, or that heads numbers."""
-    names, gaps = rows[0].cells, _after_gaps(rows)
+    """Return a likelier header than the first row: one below a comment, preamble or sparse row, or above numbers."""
+    names, gaps = rows[0].cells, _rows_after_blank_lines(rows)
     candidates = [index for index in gaps if index > 1] if len(gaps) <= 3 and len(names) > 1 else []
-    if len(gaps) == 1 and gaps[0] <= TITLE_ROWS_MAX:  # more of them are spacing, or the nulls of a single column
+    if (
+        len(gaps) == 1 and gaps[0] <= TITLE_ROWS_MAX
+    ):  # several blank lines are just spacing, or nulls of a single column
         candidates = gaps
     if re.match(r"(#|//).", names[0]):
         candidates[:0] = [index for index, row in enumerate(rows) if not row.cells[0].startswith(("#", "//"))][:1]
@@ -568,11 +582,15 @@ def later_header(rows: Sequence[Record]) -> Record | None:
     for index in candidates:
         cells = rows[index].cells
         is_named = not _VALUE.fullmatch(cells[0]) and (index == 1 or not any(map(_VALUE.fullmatch, cells)))
-        if index + 1 < len(rows) and all(cells) and is_named and cells[0].lower() not in _MISSING:
+        if index + 1 < len(rows) and all(cells) and is_named and cells[0].lower() not in _NULL_MARKERS:
             return rows[index]
     last = next((index for index, row in enumerate(rows) if any(map(_VALUE.fullmatch, row.cells))), 0) - 1
     is_near = 0 < last <= TITLE_ROWS_MAX and len(rows) > 2 * last + 1
-    return rows[last] if is_near and all(rows[last].cells) and _heads_values(rows[last], rows[last + 1 :]) else None
+    return (
+        rows[last]
+        if is_near and all(rows[last].cells) and _labels_numeric_column(rows[last], rows[last + 1 :])
+        else None
+    )
 
 
 def _decimal(rows: Sequence[Record], file: File) -> str:

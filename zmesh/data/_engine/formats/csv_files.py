@@ -37,17 +37,17 @@ class _Rows:
         self._options, self._file, self._dialect, self._span = options, file, dialect, span
         self._ends_row = ends_row or span.end is None or span.end >= file.size
         self._is_first = span.start <= dialect.data_start
-        self._offset, self._line, self._text = 0, dialect.data_line, b""  # of the current chunk
-        self._numbers: list[int] | None = None
-        self._kept: Any = None
+        self._offset, self._line, self._text = 0, dialect.data_line, b""  # position and content of the current chunk
+        self._row_lines: list[int] | None = None
+        self._kept_rows: Any = None
         self.row_starts: list[int] = []
         self.spans_lines = self.is_cut_in_quotes = False
 
     def tables(self, names: Sequence[str], size: int | None = None) -> Iterator[Any]:
         """Yield a table with these columns for each chunk."""
         storage = self._dialect.storage
-        for checked in self._checked(size):
-            self._text, self._numbers = streams.to_utf8(checked.text, self._file, storage), None
+        for checked in self._checked_chunks(size):
+            self._text, self._row_lines = streams.to_utf8(checked.text, self._file, storage), None
             if self._text:
                 yield self._table(names)
         if self._span.end is None or self._span.end >= self._file.size:
@@ -65,18 +65,18 @@ class _Rows:
                 f"use filter to drop it: {blocks.short_repr(lines[-1])}",
             )
 
-    def _checked(self, size: int | None) -> Iterator[csv_quotes.CheckedChunk]:
+    def _checked_chunks(self, size: int | None) -> Iterator[csv_quotes.CheckedChunk]:
         dialect, parsing = self._dialect, self._options.parsing
         chunks = streams.chunks(self._file, dialect.storage, dialect.data_start, *self._span, size)
         quote = (parsing.quote_char or "").encode()
         pending: list[bytes] = []
-        done = b""
+        previous_text = b""
         for offset, data in itertools.chain(chunks, [(0, b"")]):
             if not data and not (pending and self._ends_row):
                 self.is_cut_in_quotes = bool(pending)
                 return
-            self._line += done.count(dialect.storage.newline) if self._is_first else 0
-            self._offset, done = self._offset if pending else offset, b""
+            self._line += previous_text.count(dialect.storage.newline) if self._is_first else 0
+            self._offset, previous_text = self._offset if pending else offset, b""
             pending.append(data)
             is_last = not data or (len(pending) > 1 and sum(map(len, pending)) > streams.LINE_BYTES_MAX)
             if len(pending) > 1 and not is_last and quote not in data:
@@ -89,7 +89,7 @@ class _Rows:
                 self.row_starts.append(self._offset)
                 yield checked
             pending = [text[checked.used :]] if checked.used < len(text) else []
-            self._offset, done = self._offset + checked.used, checked.text
+            self._offset, previous_text = self._offset + checked.used, checked.text
 
     def _report_quotes(self, checked: csv_quotes.CheckedChunk, text: bytes) -> None:
         newline = self._dialect.storage.newline
@@ -122,7 +122,7 @@ class _Rows:
             )
 
     def reject(self, line: int, problem: str, advice: str) -> None:
-        """Leave out the row at a line of the current chunk, or raise an error that says where it is."""
+        """Record the row at a line of the current chunk as skipped, or raise an error with its line number."""
         if self._file.skips:
             if self._is_first:
                 record_skipped(self._file.path, self._line + line, ValueError(problem))
@@ -136,41 +136,41 @@ class _Rows:
         raise pa.ArrowInvalid(f"{where}: {problem}; {advice}; on_error='skip' skips such rows")
 
     def line_of(self, row: int) -> int:
-        """Return the line in the current chunk of a row of its table."""
-        if self._numbers is None:
+        """Return the line, within the current chunk, on which a row of the chunk's table begins."""
+        if self._row_lines is None:
             lines = [line.decode() for line in self._text.splitlines(keepends=True)]
-            found = csv_dialect.records(lines, self._dialect.delimiter, self._options.parsing.quote_char)
-            self._numbers = [one.start for one in found if self._is_read(one)]
-        row = row if self._kept is None else int(self._kept[row])
-        return self._numbers[row] if row < len(self._numbers) else row
+            records = csv_dialect.records(lines, self._dialect.delimiter, self._options.parsing.quote_char)
+            self._row_lines = [record.start for record in records if self._is_parsed(record)]
+        row = row if self._kept_rows is None else int(self._kept_rows[row])
+        return self._row_lines[row] if row < len(self._row_lines) else row
 
-    def _is_read(self, row: csv_dialect.Record) -> bool:
-        """Return whether `_parse` returns a row."""
+    def _is_parsed(self, row: csv_dialect.Record) -> bool:
+        """Return whether a row appears in the table that `_parse` returns."""
         width, mode = self._dialect.width, self._options.ragged_rows
         if len(row.fields) == width:
             return row.fields != [""]
-        is_filled = any(one.strip(BLANKS) for one in row.fields)
+        is_filled = any(written.strip(BLANKS) for written in row.fields)
         return is_filled and (mode == "truncate" or (mode == "pad" and not any(row.cells[width:])))
 
     def _table(self, names: Sequence[str]) -> Any:
         dialect = self._dialect
-        every = blocks.deduplicate_names([*dialect.names, *[""] * dialect.has_trailing_delimiter])
-        table = self._parse(every, [*(names or every[:1]), *every[len(dialect.names) :]], reports=True)
+        all_names = blocks.deduplicate_names([*dialect.names, *[""] * dialect.has_trailing_delimiter])
+        table = self._parse(all_names, [*(names or all_names[:1]), *all_names[len(dialect.names) :]], reports=True)
         is_dropped = np.zeros(len(table), bool)
         if dialect.width > 1 and self._options.skip_empty_rows is not False and _blank_rows(table).any():
-            is_empty = _blank_rows(table if table.num_columns == len(every) else self._parse(every, every))
+            is_empty = _blank_rows(table if table.num_columns == len(all_names) else self._parse(all_names, all_names))
             if self._options.skip_empty_rows or not dialect.quotes_text:
                 is_dropped = is_empty
             if self._options.skip_empty_rows is None and is_empty.any():
-                done = (
+                outcome = (
                     "kept; pass skip_empty_rows=True to drop"
                     if dialect.quotes_text
                     else "skipped; pass skip_empty_rows=False to keep"
                 )
-                warn("empty rows", f"{self._file.path}: empty rows were {done} them")
-        self._kept = None
+                warn("empty rows", f"{self._file.path}: empty rows were {outcome} them")
+        self._kept_rows = None
         if dialect.has_trailing_delimiter and self._options.ragged_rows != "truncate":
-            for row in np.flatnonzero(~_blank_rows(table.select([every[-1]]))).tolist():
+            for row in np.flatnonzero(~_blank_rows(table.select([all_names[-1]]))).tolist():
                 self.reject(
                     self.line_of(row),
                     "the row has more values than the header",
@@ -178,11 +178,11 @@ class _Rows:
                 )
                 is_dropped[row] = True
         if is_dropped.any():
-            self._kept = np.flatnonzero(~is_dropped)
+            self._kept_rows = np.flatnonzero(~is_dropped)
             table = table.filter(arrow_numpy.array(~is_dropped))
         return table.select(names)
 
-    def _parse(self, every: Sequence[str], names: Sequence[str], *, reports: bool = False) -> Any:
+    def _parse(self, all_names: Sequence[str], names: Sequence[str], *, reports: bool = False) -> Any:
         from pyarrow import csv
 
         options, dialect = self._options, self._dialect
@@ -200,18 +200,18 @@ class _Rows:
 
         parsing = copy.copy(options.parsing)
         parsing.delimiter, parsing.invalid_row_handler, parsing.newlines_in_values = dialect.delimiter, handle, False
-        given = options.converting
-        has_words = dialect.has_bare_nulls and given.null_values == csv.ConvertOptions().null_values
-        bare_nulls = ["", "NA", "NULL", "\\N"] if has_words else [""]
+        user_options = options.converting
+        has_null_words = dialect.has_bare_nulls and user_options.null_values == csv.ConvertOptions().null_values
+        bare_nulls = ["", "NA", "NULL", "\\N"] if has_null_words else [""]
         converting = csv.ConvertOptions(
             check_utf8=False,
             column_types=dict.fromkeys(names, pa.string()),
             include_columns=list(names),
-            strings_can_be_null=given.strings_can_be_null or dialect.quotes_text,
-            quoted_strings_can_be_null=given.strings_can_be_null and given.quoted_strings_can_be_null,
-            null_values=given.null_values if given.strings_can_be_null else bare_nulls,
+            strings_can_be_null=user_options.strings_can_be_null or dialect.quotes_text,
+            quoted_strings_can_be_null=user_options.strings_can_be_null and user_options.quoted_strings_can_be_null,
+            null_values=user_options.null_values if user_options.strings_can_be_null else bare_nulls,
         )
-        reading = csv.ReadOptions(use_threads=False, block_size=len(self._text) + 1, column_names=list(every))
+        reading = csv.ReadOptions(use_threads=False, block_size=len(self._text) + 1, column_names=list(all_names))
         try:
             table = csv.read_csv(pa.BufferReader(self._text), reading, parsing, converting)
         finally:
@@ -223,12 +223,12 @@ class _Rows:
             for width, run in itertools.groupby(ragged, lambda row: row.actual_columns):
                 rows = list(run)
                 text = "".join(f"{row.text}\n" for row in rows).encode()
-                reading.column_names = blocks.deduplicate_names([*every, *[""] * (width - len(every))])[:width]
+                reading.column_names = blocks.deduplicate_names([*all_names, *[""] * (width - len(all_names))])[:width]
                 tables.append(csv.read_csv(pa.BufferReader(text), reading, parsing, converting))
                 numbers.append(np.array([row.number for row in rows]))
             table = pa.concat_tables(tables).take(arrow_numpy.array(np.argsort(np.concatenate(numbers))))
         if dialect.is_padded:
-            table = pa.table([pc.ascii_trim(one, " ") for one in table.columns], table.column_names)
+            table = pa.table([pc.ascii_trim(column, " ") for column in table.columns], table.column_names)
         return table
 
     def _accepts(self, row: Any) -> bool:
@@ -271,7 +271,7 @@ class _Rows:
 
 
 def ends_in_totals(rows: Sequence[Sequence[str]]) -> bool:
-    """Return whether the last row is labeled as totals, or alone lacks a label and has at least the sums of these."""
+    """Return whether the last row is labeled as a total, or is the only unlabeled row and reaches the column sums."""
     *above, last = rows
     if _TOTAL.fullmatch(next(filter(None, last), "")):
         return "" in last or any(re.search(r"\d", cell) for cell in last)
@@ -322,32 +322,34 @@ def classify(options: Options, lines: bytes) -> tuple[bytes, bool] | None:
 
 
 def scan(options: Options, file: File, span: Span, size: int | None = None, chunks: int | None = None) -> Scan:
-    """Return the possible types of the columns in a range of a file, or in its first `chunks`."""
+    """Profile the columns in a range of a file. `chunks` limits the number of chunks that are read."""
     dialect = file.layout or csv_dialect.detect(file, options)
-    found = Scan(dialect, dict.fromkeys(dialect.names, Profile()) | dict.fromkeys(dialect.text_columns, csv_types.TEXT))
+    result = Scan(
+        dialect, dict.fromkeys(dialect.names, Profile()) | dict.fromkeys(dialect.text_columns, csv_types.TEXT)
+    )
     if not dialect.names:
-        return found
+        return result
     rows, converter = _Rows(options, file, dialect, span, ends_row=False), Converter(options, dialect)
     names = [name for name in dialect.names if options.declared_type(name) is None]
     with files.suppress_corruption():
         for table in itertools.islice(rows.tables(names, size), chunks):
             for name, column in zip(names, table.columns, strict=True):
-                if found.profiles[name].type != pa.string():
-                    found.profiles[name] &= converter.profile(_cells(column))
-    found.row_starts, found.spans_lines = rows.row_starts, rows.spans_lines
-    found.is_cut_in_quotes = rows.is_cut_in_quotes
-    return found
+                if result.profiles[name].type != pa.string():
+                    result.profiles[name] &= converter.profile(_cells(column))
+    result.row_starts, result.spans_lines = rows.row_starts, rows.spans_lines
+    result.is_cut_in_quotes = rows.is_cut_in_quotes
+    return result
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What all files are read as.
+    """The inferred schema with which all files are read.
 
     Attributes:
         types: The columns of all files and their types.
         spellings: {name in some file: name of the column}, where they differ in case.
         wanted: The columns to read.
-        is_guess: Only the first rows were seen, so a task must fail if it finds anything else.
+        is_guess: The types come from the first rows only, so a task must fail if a value does not fit.
     """
 
     types: Mapping[str, Any]
@@ -357,7 +359,7 @@ class Plan:
 
 
 def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> Iterator[Any]:
-    """Yield the tables of a range of a file, with those of the wanted columns that the file has."""
+    """Yield the tables of a range of a file. Wanted columns that the file lacks are omitted."""
     dialect = file.layout or csv_dialect.detect(file, options)
     if not dialect.names:
         return
@@ -383,7 +385,7 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
         except pa.ArrowInvalid:
             table = _without_invalid(table, options, converter, rows)
             arrays = _converted(table, options, types, converter)
-        if any(one is None for one in arrays):
+        if any(array is None for array in arrays):
             raise changed_error(file)
         for name, kind in zip(names, types, strict=True):
             is_inferred_float = kind == pa.float64() and options.declared_type(name) is None
@@ -407,7 +409,7 @@ def _repeats_header(table: Table) -> bool:
 
 
 def _converted(table: Table, options: Options, types: Sequence[Any], converter: Converter) -> list[Any]:
-    """Return the columns with their types; None for one that does not fit the type inferred for it."""
+    """Convert the columns. A column that does not fit its inferred type becomes None."""
     return [
         (converter.inferred if options.declared_type(name) is None else converter.declared)(_cells(column), kind)
         for name, column, kind in zip(table.column_names, table.columns, types, strict=True)
@@ -415,7 +417,7 @@ def _converted(table: Table, options: Options, types: Sequence[Any], converter: 
 
 
 def _without_invalid(table: Table, options: Options, converter: Converter, rows: _Rows) -> Any:
-    """Reject the rows with a value that is not of the type that the user gave."""
+    """Reject the rows with a value that does not match `column_types`, and return the others."""
     is_valid = np.ones(len(table), bool)
     for name, column in zip(table.column_names, table.columns, strict=True):
         kind = options.declared_type(name)
@@ -428,7 +430,7 @@ def _without_invalid(table: Table, options: Options, converter: Converter, rows:
 
 
 def _unconvertible(cells: Any, kind: Any, converter: Converter, first: int) -> Iterator[int]:
-    """Yield the rows whose values are not of a type, by bisection."""
+    """Yield the indexes of the cells that cannot be converted to a type. They are found by bisection."""
     try:
         converter.declared(cells, kind)
     except pa.ArrowInvalid:

@@ -22,7 +22,7 @@ from zmesh.data._engine.formats.paths import File, without_compression
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.task_context import collect_diagnostics
 
-SAMPLE_BYTES = 256 << 10  # from which types are guessed
+SAMPLE_BYTES = 256 << 10  # read to guess the types
 EXPLAINED_FILES = 5
 _DOCUMENT_NAMES = (
     r"(readme|read_me|licen[cs]e|copying|notice|changelog|changes|authors|citation|makefile|\w+sums)([-_.].*)?"
@@ -84,7 +84,7 @@ def build_options(
 
 
 def parse_column_types(column_types: Any) -> dict[str, pa.DataType]:
-    """Return the argument of that name as {column: Arrow type}."""
+    """Convert the argument `column_types` to {column: Arrow type}."""
     if isinstance(column_types, pa.Schema):
         return dict(zip(column_types.names, column_types.types, strict=True))
     return {name: _arrow_type(name, kind) for name, kind in (column_types or {}).items()}
@@ -102,8 +102,8 @@ def _arrow_type(name: str, kind: Any) -> Any:
 
 
 def exclude_non_tables(options: Options, found: list[File]) -> list[File]:
-    """Return the files of a directory without the `.txt` and extensionless ones that are not tables like the others."""
-    tables = [one for one in found if without_compression(one.path).endswith((".csv", ".tsv"))]
+    """Drop the `.txt` and extensionless files that are documentation, or share no column with the CSV files."""
+    tables = [file for file in found if without_compression(file.path).endswith((".csv", ".tsv"))]
     if len(tables) == len(found):
         return found
 
@@ -112,20 +112,24 @@ def exclude_non_tables(options: Options, found: list[File]) -> list[File]:
             dialect = files.try_read(partial(csv_dialect.detect, file, options))
         return {name.casefold() for name in dialect.names} if dialect else set()
 
-    known = set().union(*map(names, tables[:EXPLAINED_FILES]))
-    kept = {one.path for one in tables}
-    for one in found:
-        is_note = re.fullmatch(_DOCUMENT_NAMES, one.path.rpartition("/")[2], re.IGNORECASE)
-        if one.path not in kept and not is_note and (not known or not one.size or known & names(one)):
-            kept.add(one.path)
-    if left_out := [one.path for one in found if one.path not in kept]:
+    known_columns = set().union(*map(names, tables[:EXPLAINED_FILES]))
+    kept = {file.path for file in tables}
+    for file in found:
+        is_documentation = re.fullmatch(_DOCUMENT_NAMES, file.path.rpartition("/")[2], re.IGNORECASE)
+        if (
+            file.path not in kept
+            and not is_documentation
+            and (not known_columns or not file.size or known_columns & names(file))
+        ):
+            kept.add(file.path)
+    if excluded := [file.path for file in found if file.path not in kept]:
         _log.warning(
             "%s files do not look like the tables beside them, and were skipped; pass file_extensions= to read "
             "them: %s",
-            len(left_out),
-            ", ".join(left_out[:EXPLAINED_FILES]),
+            len(excluded),
+            ", ".join(excluded[:EXPLAINED_FILES]),
         )
-    return [one for one in found if one.path in kept]
+    return [file for file in found if file.path in kept]
 
 
 class CsvInference(SchemaInference):
@@ -142,7 +146,7 @@ class CsvInference(SchemaInference):
 
     def reset(self) -> None:
         """See `SchemaInference`."""
-        self._dialects: dict[str, Dialect | None] = {}  # None: the file cannot be read, as the run will report
+        self._dialects: dict[str, Dialect | None] = {}  # None for an unreadable file, which the run reports
         self._scans: dict[str, list[Scan]] = {}
         self._plan: Plan | None = None
         self._is_scanned = False
@@ -156,7 +160,7 @@ class CsvInference(SchemaInference):
     def _with_dialect(self, file: File) -> File:
         return replace(file, layout=self._dialects.get(file.path))
 
-    def _cut(self, file: File, count: int) -> Sequence[int] | None:
+    def _split_offsets(self, file: File, count: int) -> Sequence[int] | None:
         """Return where a large file is split, or None if it is read as a stream."""
         dialect, scans = self._dialect(file), self._scans.get(file.path)
         if dialect is None or not dialect.storage.can_split:
@@ -164,9 +168,9 @@ class CsvInference(SchemaInference):
         even = files.even_offsets(file, count)
         if scans is None:
             return None if dialect.is_multiline or self._options.parsing.newlines_in_values else even
-        if not any(one.spans_lines for one in scans):
+        if not any(result.spans_lines for result in scans):
             return even
-        starts = sorted(start for one in scans for start in one.row_starts)[1:]
+        starts = sorted(start for result in scans for start in result.row_starts)[1:]
         return sorted({starts[index] for index in np.searchsorted(starts, even) if index < len(starts)})
 
     def pending_scans(self, sizes: SizeHints) -> list[Piece]:
@@ -175,23 +179,25 @@ class CsvInference(SchemaInference):
             return []
         pending = self.found
         if self._is_scanned:
-            pending = [one for one in pending if any(scan.is_cut_in_quotes for scan in self._scans.get(one.path, ()))]
+            pending = [
+                file for file in pending if any(scan.is_cut_in_quotes for scan in self._scans.get(file.path, ()))
+            ]
         if not pending:
             self._plan = self._merge(self._scans)
-            self._advise(self._scans, self._plan)
+            self._warn_of_ambiguities(self._scans, self._plan)
             return []
-        each = files.piece_bytes(sum(one.size for one in self.found), self.wanted, sizes)
-        cut = (lambda *_: None) if self._is_scanned else self._cut
-        size = int(min(streams.CHUNK_BYTES, max(1, each))) if self.wanted else None
+        piece_size = files.piece_bytes(sum(file.size for file in self.found), self.wanted, sizes)
+        cut = (lambda *_: None) if self._is_scanned else self._split_offsets
+        size = int(min(streams.CHUNK_BYTES, max(1, piece_size))) if self.wanted else None
         return self.scans(partial(scan, self._options, size=size), pending, sizes, cut, self._with_dialect)
 
     def add_results(self, results: Sequence[tuple[str, Any]]) -> None:
         """See `SchemaInference`."""
         scans: dict[str, list[Scan]] = {}
-        for path, found in results:
-            self._dialects[path] = found.dialect
-            scans.setdefault(path, []).append(found)
-        if self._plan is None:  # else a run in another thread was faster
+        for path, result in results:
+            self._dialects[path] = result.dialect
+            scans.setdefault(path, []).append(result)
+        if self._plan is None:  # otherwise a run in another thread has finished inference
             self._scans |= scans
             self._is_scanned = True
 
@@ -214,13 +220,13 @@ class CsvInference(SchemaInference):
     def _profiles(self, scans: Mapping[str, Sequence[Scan]], spellings: Mapping[str, str]) -> dict[str, Profile]:
         profiles: dict[str, Profile] = {}
         for file in self.found:
-            for found in scans.get(file.path, ()):
-                for written, profile in found.profiles.items():
+            for result in scans.get(file.path, ()):
+                for written, profile in result.profiles.items():
                     name = spellings.get(written, written)
                     profiles[name] = profiles[name] & profile if name in profiles else profile
         return profiles
 
-    def _advise(self, scans: Mapping[str, Sequence[Scan]], plan: Plan) -> None:
+    def _warn_of_ambiguities(self, scans: Mapping[str, Sequence[Scan]], plan: Plan) -> None:
         source, wanted = files.describe_files(self.found) if self.found else "", {*plan.wanted}
         has_parsers = bool(self._options.converting.timestamp_parsers)
         for name, profile in self._profiles(scans, plan.spellings).items():
@@ -230,16 +236,22 @@ class CsvInference(SchemaInference):
                 advice = f"{profile.doubt}; pass column_types= to choose a type"
                 self.warnings.log("number column", f"{source}: column {name!r} is read as numbers: {advice}")
         for path, ranges in scans.items():
-            profiles = [(plan.spellings.get(name, name), one) for part in ranges for name, one in part.profiles.items()]
-            numbers = [one.ambiguous for name, one in profiles if one.ambiguous and plan.types[name] == pa.float64()]
-            if numbers and not any(one.has_decimal_point for _, one in profiles):
+            profiles = [
+                (plan.spellings.get(name, name), profile) for part in ranges for name, profile in part.profiles.items()
+            ]
+            numbers = [
+                profile.ambiguous
+                for name, profile in profiles
+                if profile.ambiguous and plan.types[name] == pa.float64()
+            ]
+            if numbers and not any(profile.has_decimal_point for _, profile in profiles):
                 self.warnings.log("decimal", csv_dialect.decimal_warning(path, numbers[0]))
         for written, name in plan.spellings.items():
             self.warnings.log("case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
-        first = next((found[0].dialect.names for found in scans.values() if found[0].dialect.names), ())
+        first = next((file_scans[0].dialect.names for file_scans in scans.values() if file_scans[0].dialect.names), ())
         shared = {name.casefold() for name in first}
-        for path, (found, *_) in scans.items():
-            if found.dialect.names and shared.isdisjoint(name.casefold() for name in found.dialect.names):
+        for path, (first_scan, *_) in scans.items():
+            if first_scan.dialect.names and shared.isdisjoint(name.casefold() for name in first_scan.dialect.names):
                 self.warnings.log("columns", f"{path} shares no column with the first file; does it have a header?")
 
     def _sample(self) -> dict[str, list[Scan]]:
@@ -254,8 +266,8 @@ class CsvInference(SchemaInference):
     def guess(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece] | None:
         """See `SchemaInference`."""
         self.refresh()
-        declares = self._options.column_types or self._options.converting.column_types
-        if self._plan is not None or self.is_small or (declares and self.found[0].skips):
+        has_declared_types = self._options.column_types or self._options.converting.column_types
+        if self._plan is not None or self.is_small or (has_declared_types and self.found[0].skips):
             return None  # rows that a declared type rejects would not be checked
         sample = self._sample()
         plan = self._merge(sample)
@@ -263,7 +275,7 @@ class CsvInference(SchemaInference):
         named = [*self._options.column_types, *self._options.converting.include_columns]
         if not plan.types or (len(self.found) > 1 and not known.issuperset(name.casefold() for name in named)):
             return None
-        self._advise(sample, plan)
+        self._warn_of_ambiguities(sample, plan)
         return self._pieces(replace(plan, is_guess=True), sizes, columns)
 
     def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
@@ -272,14 +284,16 @@ class CsvInference(SchemaInference):
         return self._pieces(self._plan, sizes, columns, keep)
 
     def _pieces(self, plan: Plan, sizes: SizeHints, columns: Sequence[str], keep: Any = None) -> list[Piece]:
-        skips = any(one.skips for one in self.found)  # then every column decides which rows there are
+        skips = any(file.skips for file in self.found)  # a bad value in any column then drops its row
         if columns and not skips and {*columns} <= {*plan.wanted}:
             plan = replace(plan, wanted=[name for name in plan.wanted if name in columns])
         types = {name: plan.types[name] for name in plan.wanted}
         if self._options.converting.auto_dict_encode:
             texts = [name for name in types if types[name] == pa.string() and self._options.declared_type(name) is None]
             types |= dict.fromkeys(texts, pa.dictionary(pa.int32(), pa.string()))
-        return self.reads(partial(read, self._options, plan), types, sizes, self._cut, self._with_dialect, keep)
+        return self.reads(
+            partial(read, self._options, plan), types, sizes, self._split_offsets, self._with_dialect, keep
+        )
 
     def schema(self) -> Any:
         """See `SchemaInference`."""
@@ -292,7 +306,7 @@ class CsvInference(SchemaInference):
             return None
         self.refresh()
         dialects = {file.path: dialect for file in self.found if (dialect := self._dialect(file)) is not None}
-        headers = {path: [Scan(one, dict.fromkeys(one.names, Profile()))] for path, one in dialects.items()}
+        headers = {path: [Scan(dialect, dict.fromkeys(dialect.names, Profile()))] for path, dialect in dialects.items()}
         names = self._merge(headers).wanted if len(dialects) == len(self.found) else ()
         return list(dict.fromkeys([*names, *(name for file in self.found for name in file.extra)])) if names else None
 

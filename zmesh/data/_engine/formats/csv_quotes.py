@@ -1,4 +1,4 @@
-"""Finds where the rows of CSV end, and keeps a stray quote from swallowing rows.
+"""Finds the row boundaries of CSV text, and keeps a stray quote from swallowing rows.
 
 Arrow accepts any sequence of quotes. So each chunk is checked first, and an irregular field is rewritten as a regular
 one with the same meaning, or reported. No decision depends on where chunks end.
@@ -18,12 +18,12 @@ class CheckedChunk:
     """The complete rows at the beginning of a chunk.
 
     Attributes:
-        text: The rows, with regular quotes. They take as many lines as before.
-        used: Bytes of the chunk that they took. The rest begins a row whose quote is still open.
+        text: The rows, with regular quotes. Line numbers are unchanged.
+        used: The number of bytes of the chunk that they occupy. The rest begins a row whose quote is still open.
         spans_lines: Some quote is not closed in its line, so not every line begins a row.
         unclosed: Offsets of quotes that are never properly closed. Their rows are blank in `text`.
         suspicious: Offsets of quoted values that hold lines which look like rows.
-        stray: The same, where the lines were read as rows.
+        stray: Offsets of such values whose lines were read as separate rows.
         has_doubtful_escapes: A backslash may be an escape character where the dialect has none.
     """
 
@@ -53,42 +53,42 @@ def _regular(text: bytes, masked: bytes, quote: bytes, dialect: Dialect, is_last
     """Return the result if all quotes follow RFC 4180 and none is suspicious. This is the fast path."""
     data = np.frombuffer(masked, np.uint8)
     quotes = np.flatnonzero(data == ord(quote))
-    is_edge = np.zeros(256, bool)
-    is_edge[[ord(quote), ord(dialect.delimiter), *b"\r\n"]] = True
+    is_boundary = np.zeros(256, bool)
+    is_boundary[[ord(quote), ord(dialect.delimiter), *b"\r\n"]] = True
     neighbors = quotes + 1
     neighbors[::2] -= 2
-    if not is_edge[data.take(neighbors, mode="clip")].all() or (is_last and len(quotes) % 2):
+    if not is_boundary[data.take(neighbors, mode="clip")].all() or (is_last and len(quotes) % 2):
         return None
     ends = np.flatnonzero(data == ord(dialect.storage.newline))
-    is_inside = (np.searchsorted(quotes, ends) & 1).astype(bool)
-    if not is_inside.any():
+    is_in_quotes = (np.searchsorted(quotes, ends) & 1).astype(bool)
+    if not is_in_quotes.any():
         return CheckedChunk(text, len(text)) if len(quotes) % 2 == 0 else None
     delimiters = np.flatnonzero(data == ord(dialect.delimiter))
     is_full = np.diff(np.searchsorted(delimiters, ends), prepend=0, append=len(delimiters)) >= dialect.width - 1
-    if dialect.width > 1 and (is_inside & is_full[:-1] & is_full[1:]).any():
+    if dialect.width > 1 and (is_in_quotes & is_full[:-1] & is_full[1:]).any():
         return None
-    used = int(ends[~is_inside].max(initial=-1)) + 1 if len(quotes) % 2 else len(text)
+    used = int(ends[~is_in_quotes].max(initial=-1)) + 1 if len(quotes) % 2 else len(text)
     return CheckedChunk(text[:used], used, spans_lines=True)
 
 
 class _QuoteRepairer:
-    """Goes through a chunk from one quoted field to the next."""
+    """The slow path: visits each quoted field of a chunk, and rewrites the irregular ones."""
 
     def __init__(self, text: bytes, masked: bytes, quote: bytes, dialect: Dialect, trusts_newlines: bool) -> None:
         self._text, self._masked, self._quote, self._dialect = text, masked, quote, dialect
         self._trusts_newlines = trusts_newlines
         self._delimiter, self._newline = dialect.delimiter.encode(), dialect.storage.newline
-        q, edge = re.escape(quote), re.escape(self._delimiter) + rb"\r\n"
-        self._opening = re.compile(rb"(?<![^%b])%b(%b)" % (edge, b" *" if dialect.is_padded else b"", q))
+        q, boundary = re.escape(quote), re.escape(self._delimiter) + rb"\r\n"
+        self._opening = re.compile(rb"(?<![^%b])%b(%b)" % (boundary, b" *" if dialect.is_padded else b"", q))
         self._quoted = re.compile(rb"%b[^%b]*(?:%b%b[^%b]*)*%b(?!%b)" % ((q,) * 7))
-        self._whole_field = re.compile(rb"(?<![^%b])%b(?![^%b])" % (edge, self._quoted.pattern, edge))
+        self._whole_field = re.compile(rb"(?<![^%b])%b(?![^%b])" % (boundary, self._quoted.pattern, boundary))
         self._escape = re.compile(rb"\\[\\%b]" % q)
         self._bare_escape = re.compile(rb"\\%b" % q)
         if dialect.has_backslashes:
             self._quoted = re.compile(rb"(?s)%b(?:[^%b\\]++|\\.|%b%b)*+%b" % ((q,) * 5))
             self._escape, self._bare_escape = re.compile(rb"\\[\\%b]|%b%b" % (q, q, q)), self._escape
-        self._backslashed = re.compile(rb"%b((?:[^%b\\\r\n]|\\[^\r\n])*)%b(?![^%b])" % (q, q, q, edge))
-        self._rest = re.compile(rb"[^%b]*" % edge)
+        self._backslashed = re.compile(rb"%b((?:[^%b\\\r\n]|\\[^\r\n])*)%b(?![^%b])" % (q, q, q, boundary))
+        self._rest = re.compile(rb"[^%b]*" % boundary)
         self._edits: list[tuple[int, int, bytes]] = []  # (start, end, replacement), in order
         self._result = CheckedChunk(b"", len(text))
 
@@ -125,22 +125,22 @@ class _QuoteRepairer:
         is_tsv = self._delimiter == b"\t"
         is_multiline = close is None or self._masked.find(self._newline, start, close) >= 0
         self._result.spans_lines |= is_multiline
-        if close is not None and not self._text[close : self._end(close)].strip(b" "):
-            if is_multiline and not self._trusts_newlines and self._holds_rows(row, start, close):
+        if close is not None and not self._text[close : self._field_end(close)].strip(b" "):
+            if is_multiline and not self._trusts_newlines and self._contains_rows(row, start, close):
                 if is_tsv and not self._dialect.quotes_text:  # most writers of TSV do not quote at all
                     self._result.stray.append(start)
-                    return self._replace(start, self._end(start))
+                    return self._replace(start, self._field_end(start))
                 self._result.suspicious.append(start)
             if self._dialect.has_backslashes and self._text.find(b"\\", start, close) >= 0:
                 return self._replace(start, close, self._unescaped(self._text[start + 1 : close - 1]))
             return close
-        if escaped := self._backslashed.match(self._text, start):  # as MySQL and Spark write
+        if escaped := self._backslashed.match(self._text, start):  # the escaping of MySQL and Spark
             self._result.has_doubtful_escapes = True
             return self._replace(start, escaped.end(), self._unescaped(escaped[1]))
         if is_tsv:
-            return self._replace(start, self._end(start))
+            return self._replace(start, self._field_end(start))
         if close is not None and not is_multiline:
-            return self._replace(start, self._end(close))
+            return self._replace(start, self._field_end(close))
         end = self._line_end(start)
         self._drop_edits(row)
         self._edits.append((row, end, self._newline * self._text.count(self._newline, row, end)))
@@ -148,19 +148,19 @@ class _QuoteRepairer:
         return end
 
     def _unescaped(self, value: bytes) -> bytes:
-        return self._escape.sub(lambda found: found[0][1:], value)
+        return self._escape.sub(lambda match: match[0][1:], value)
 
-    def _holds_rows(self, row: int, start: int, close: int) -> bool:
+    def _contains_rows(self, row: int, start: int, close: int) -> bool:
         """Return whether every line that a quoted value touches has the delimiters of a whole row."""
         before = self._whole_field.sub(self._line_breaks, self._masked[row:start]).rpartition(self._newline)[2]
         after = self._whole_field.sub(b"", self._masked[close : self._line_end(close)])
         lines = (before + self._masked[start:close] + after).split(self._newline)
-        least = self._dialect.width - 1
+        min_delimiters = self._dialect.width - 1
         counts = [line.count(self._delimiter) for line in lines if line.strip()]
-        return least > 0 and len(counts) > 1 and min(counts) >= least and bool(lines[1].strip())
+        return min_delimiters > 0 and len(counts) > 1 and min(counts) >= min_delimiters and bool(lines[1].strip())
 
-    def _line_breaks(self, found: re.Match[bytes]) -> bytes:
-        return self._newline * found[0].count(self._newline)
+    def _line_breaks(self, match: re.Match[bytes]) -> bytes:
+        return self._newline * match[0].count(self._newline)
 
     def _replace(self, start: int, end: int, value: bytes | None = None) -> int:
         """Write a field as a regular quoted one. By default its quotes become part of the value."""
@@ -172,7 +172,7 @@ class _QuoteRepairer:
         while self._edits and self._edits[-1][0] >= start:
             self._edits.pop()
 
-    def _end(self, position: int) -> int:
+    def _field_end(self, position: int) -> int:
         rest = self._rest.match(self._masked, position)
         assert rest is not None
         return rest.end()

@@ -1,4 +1,4 @@
-"""Converts columns of CSV from text, and finds the types to which they convert without losing a value.
+"""Converts CSV columns from strings, and finds the types to which they convert without loss.
 
 Each chunk of a column has a set of such types. The column gets the first of `ORDER` that is in all its sets, so the
 result does not depend on where files are split, or on the order of the chunks.
@@ -24,10 +24,10 @@ _TEMPORAL = [pa.date32(), pa.time32("s"), *_FINE_TIMES, *_TIMESTAMPS]
 _WHOLE_SECONDS = [pa.date32(), pa.time32("s"), pa.timestamp("s"), pa.timestamp("s", "UTC")]
 ORDER = [pa.null(), pa.int64(), pa.uint64(), pa.bool_(), *_TEMPORAL, pa.float64(), pa.string()]
 _VERBATIM = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
-FLOAT_DIGITS = 17  # significant digits that a program prints of a float
+FLOAT_DIGITS = 17  # the most significant digits needed to print a float64 exactly
 PROBE_ROWS = 32  # converted first, as Arrow is slow to reject a whole column
-CENTS_MAX = 1e13  # from here on, a float may not hold the two decimals of an amount
-CODE_ROWS = 256  # of each chunk, examined for codes that look like numbers
+CENTS_MAX = 1e13  # above this, a float64 may lose the two decimals of an amount of money
+CODE_ROWS = 256  # rows per chunk that are checked for codes that look like numbers
 _OCTET = r"(25[0-5]|2[0-4]\d|1?\d?\d)"
 _NUMBER = r"-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?"
 _ADVICE = {  # {pattern of a value: why it stays text, and what to do}
@@ -47,7 +47,7 @@ _ADVICE = {  # {pattern of a value: why it stays text, and what to do}
 
 @dataclass(frozen=True)
 class Profile:
-    """What is known of a column.
+    """What inference has learned about a column. Profiles of chunks are combined with `&`.
 
     Attributes:
         fits: Bit `n` is set if all values convert to `ORDER[n]`.
@@ -81,7 +81,7 @@ class Profile:
         return ORDER[(self.fits & -self.fits).bit_length() - 1]
 
     def advice(self, *, has_timestamp_parsers: bool) -> str | None:
-        """Return why the column is text, if that may surprise."""
+        """Return why the column stays text, or None if the user would expect that."""
         if self.type != pa.string() or re.fullmatch(r"0\d+", self.example or ""):
             return None
         if self.example is None:
@@ -97,7 +97,7 @@ class Profile:
 
 
 def _bits(*types: Any) -> int:
-    return sum(1 << ORDER.index(one) for one in types)
+    return sum(1 << ORDER.index(kind) for kind in types)
 
 
 _TEXT, _FLOAT, _BOOL, _UNSIGNED = _bits(pa.string()), _bits(pa.float64()), _bits(pa.bool_()), _bits(pa.uint64())
@@ -105,40 +105,40 @@ TEXT = Profile(_TEXT)
 
 
 class Converter:
-    """Converts the columns of one file. They are arrays of strings."""
+    """Converts the string columns of one file."""
 
     def __init__(self, options: Options, dialect: Dialect) -> None:
         from pyarrow.csv import ConvertOptions
 
-        self._converting = given = options.converting
+        self._converting = user_options = options.converting
         self._decimal, self._is_decimal_given = dialect.decimal, options.decimal is not None
         self._accepts_both_marks = dialect.delimiter == ";" and options.decimal is None
         self._may_group_by_points = dialect.delimiter != "," and dialect.decimal == "." and options.decimal is None
-        self._has_default_nulls = given.null_values == ConvertOptions().null_values
+        self._has_default_nulls = user_options.null_values == ConvertOptions().null_values
         extra = ["\\N"] if self._has_default_nulls else []  # as MySQL and PostgreSQL write null
-        words = [*given.null_values, *extra]
+        words = [*user_options.null_values, *extra]
         self._nulls = self._nulls_and_nan = arrow_numpy.array(words).cast(pa.string())
         if dialect.has_bare_values and self._has_default_nulls:
             self._nulls = arrow_numpy.array([word for word in words if word != "nan"])
         self._temporal = [kind for kind in _TEMPORAL if dialect.has_bare_values or kind not in _FINE_TIMES]
-        self._true = arrow_numpy.array(given.true_values).cast(pa.string())
-        self._boolean_words = [*given.true_values, *given.false_values]
+        self._true = arrow_numpy.array(user_options.true_values).cast(pa.string())
+        self._boolean_words = [*user_options.true_values, *user_options.false_values]
         self._booleans = arrow_numpy.array(self._boolean_words).cast(pa.string())
 
     def profile(self, cells: Any) -> Profile:
         """Return the types to which the cells convert without loss, and what is doubtful about them as numbers."""
-        found = self._fitting(cells)
-        is_float = found.type == pa.float64()
-        if is_float or (found.type == pa.int64() and self._is_decimal_given):
-            found = replace(found, doubt=_doubt(self._values(cells[:CODE_ROWS]).drop_null().to_pylist()))
+        profile = self._fitting(cells)
+        is_float = profile.type == pa.float64()
+        if is_float or (profile.type == pa.int64() and self._is_decimal_given):
+            profile = replace(profile, doubt=_doubt(self._values(cells[:CODE_ROWS]).drop_null().to_pylist()))
         if is_float and self._may_group_by_points:
-            for some in (cells[:PROBE_ROWS], cells):
-                values = self._values(some)
+            for sample in (cells[:PROBE_ROWS], cells):
+                values = self._values(sample)
                 values = values.filter(pc.match_substring(values, "."))
                 if pc.match_substring_regex(values, f"^{AMBIGUOUS_NUMBER}$").false_count:
-                    return replace(found, has_decimal_point=True)
-            return replace(found, ambiguous=values[0].as_py() if len(values) else None)
-        return found
+                    return replace(profile, has_decimal_point=True)
+            return replace(profile, ambiguous=values[0].as_py() if len(values) else None)
+        return profile
 
     def _fitting(self, cells: Any) -> Profile:
         values = self._values(cells[:PROBE_ROWS])
@@ -156,11 +156,11 @@ class Converter:
             fits |= _bits(kind)
             if kind in _WHOLE_SECONDS and not self._converting.timestamp_parsers:
                 # A finer unit fits all values if it fits the earliest and the latest.
-                rows = [pc.index(converted, one).as_py() for one in pc.min_max(converted).values()]
+                rows = [pc.index(converted, bound).as_py() for bound in pc.min_max(converted).values()]
                 values = values.take(arrow_numpy.array(rows))
             if kind == pa.int64():
-                low, high = (one.as_py() for one in pc.min_max(converted).values())
-                if max(-low, high) <= EXACT_MAX:  # spares the other conversions
+                low, high = (bound.as_py() for bound in pc.min_max(converted).values())
+                if max(-low, high) <= EXACT_MAX:  # exact as floats too, so the other conversions need not be tried
                     is_boolean = pa.bool_() in candidates and self._lossless(values, pa.bool_()) is not None
                     is_unsigned = low >= 0 and (not _contains(values, b"-") or self._lossless(values, pa.uint64()))
                     return Profile(fits | _FLOAT | _UNSIGNED * bool(is_unsigned) | _BOOL * is_boolean, None, True)
@@ -184,7 +184,7 @@ class Converter:
         return [kind for kind in kinds if self._lossless(values[:1], kind) is not None]
 
     def _text_profile(self, values: Any) -> Profile:
-        """Return the profile of values that stay text, with the first that is to blame."""
+        """Return the profile of values that stay text, with the first inconvertible one as the example."""
         kinds = self._candidates(values)
         if not kinds:
             is_number = pc.match_substring_regex(values[:PROBE_ROWS], r"^-?(0|[1-9]\d*)(\.\d+)?$")
@@ -205,7 +205,7 @@ class Converter:
         return None if kind == pa.null() else self._lossless(values, kind)
 
     def declared(self, cells: Any, kind: Any) -> Any:
-        """Return the cells as a type that the user gave.
+        """Convert the cells to a type from `column_types`.
 
         Raises:
             pyarrow.ArrowInvalid: A value is not of that type.
@@ -220,7 +220,7 @@ class Converter:
             numbers = values.cast(kind)
             if pa.types.is_signed_integer(kind) and (_contains(values, b"x") or _contains(values, b"X")):
                 hexadecimal = numbers.filter(pc.starts_with(values, "0x", ignore_case=True))
-                if (pc.min(hexadecimal).as_py() or 0) < 0:  # Arrow takes the digits for the bits
+                if (pc.min(hexadecimal).as_py() or 0) < 0:  # Arrow reads the digits as two's complement
                     raise pa.ArrowInvalid(f"a hexadecimal number is out of the range of {kind}")
             return numbers
         return self._parsed_by_arrow(values, kind)
@@ -230,7 +230,7 @@ class Converter:
         data, starts, ends = _spans(cells)
         if self._has_default_nulls and len(data):
             is_empty = starts == ends
-            if _is_numeral(cells) or (is_empty | _ends_in_digit(cells)).all():  # as no default null does
+            if _is_numeral(cells) or (is_empty | _ends_in_digit(cells)).all():  # no default null marker ends in a digit
                 if not is_empty.any():
                     return cells
                 if not cells.offset:
@@ -265,18 +265,20 @@ class Converter:
         Raises:
             pyarrow.ArrowInvalid: A mark is not the decimal mark of the file.
         """
-        other = "." if self._decimal == "," else ","
+        other_mark = "." if self._decimal == "," else ","
         if self._is_decimal_given:
-            separators = f"[{other}' \xa0\u202f\u2019]"
-            if any(_contains(values, sign) for sign in (other.encode(), b"'", b" ", b"\xa0", b"\xe2")):
+            separators = f"[{other_mark}' \xa0\u202f\u2019]"
+            if any(_contains(values, sign) for sign in (other_mark.encode(), b"'", b" ", b"\xa0", b"\xe2")):
                 grouped = rf"^[-+]?[1-9]\d{{0,2}}({separators}\d{{3}})+(\{self._decimal}\d*)?$"
                 is_grouped = pc.match_substring_regex(values, grouped)
                 values = pc.if_else(is_grouped, pc.replace_substring_regex(values, separators, ""), values)
-        if _contains(values, other.encode()):
-            pattern = f"^{AMBIGUOUS_NUMBER.replace('.,', other)}$" if self._accepts_both_marks else f"[{other}]"
-            wrong = values.filter(pc.match_substring_regex(values, pattern))
-            if len(wrong):
-                raise pa.ArrowInvalid(f"{wrong[0].as_py()!r} is not a number with decimal={self._decimal!r}")
+        if _contains(values, other_mark.encode()):
+            pattern = (
+                f"^{AMBIGUOUS_NUMBER.replace('.,', other_mark)}$" if self._accepts_both_marks else f"[{other_mark}]"
+            )
+            invalid = values.filter(pc.match_substring_regex(values, pattern))
+            if len(invalid):
+                raise pa.ArrowInvalid(f"{invalid[0].as_py()!r} is not a number with decimal={self._decimal!r}")
         has_commas = (self._decimal == "," or self._accepts_both_marks) and _contains(values, b",")
         return pc.replace_substring(values, ",", ".") if has_commas else values
 
@@ -297,10 +299,10 @@ class Converter:
 
 
 def _doubt(numbers: list[str]) -> str | None:
-    """Return why some numbers, as they are written, may be codes."""
-    if numbers and all(re.fullmatch(rf"{_OCTET}(\.{_OCTET}){{3}}", one) for one in numbers):
+    """Return a reason to suspect that these numeric strings are codes, or None."""
+    if numbers and all(re.fullmatch(rf"{_OCTET}(\.{_OCTET}){{3}}", number) for number in numbers):
         return f"{numbers[0]!r} may be an IP address"
-    if numbers and all(re.fullmatch(r"\+\d{1,3}\.\d{6,}", one) for one in numbers):
+    if numbers and all(re.fullmatch(r"\+\d{1,3}\.\d{6,}", number) for number in numbers):
         return f"{numbers[0]!r} may be a phone number"
     return None
 
@@ -347,7 +349,7 @@ def _contains(cells: Any, byte: bytes) -> bool:
 
 
 def _is_numeral(cells: Any) -> bool:
-    """Return whether some strings are not empty, and all have only digits and the signs `-./`."""
+    """Return whether some strings are not empty, and all have only digits and the characters `-./`."""
     data, starts, ends = _spans(cells)
     text = data[starts[0] : ends[-1]] if len(cells) else data[:0]
     return bool(len(text) and text.max() <= ord("9") and text.min() >= ord("-"))
@@ -378,7 +380,7 @@ def _has_significant_prefix(values: Any) -> bool:
 
 
 def _floats_are_exact(values: Any, numbers: Any) -> bool:
-    """Return whether floats keep all that was written. Scientific notation is approximate, so only its range counts."""
+    """Return whether floats preserve all digits. For scientific notation, only the range is checked."""
     size, length = np.abs(arrow_numpy.to_numpy(numbers)), lengths(values)
     is_suspect = (size >= EXACT_MAX) | ((size == 0) & (length > 5)) | ((size >= CENTS_MAX) & (length > 16))
     long = np.flatnonzero(length > FLOAT_DIGITS + 1)

@@ -73,7 +73,7 @@ def _values(
     rows: Rows = {}
     last_integers = {}
     zero_padded: dict[int, dict[int, str]] = {}
-    doubtful = {}  # {cell: its value}, which a formula has if it was never calculated
+    doubtful = {}  # {(row, column): value} of the empty and zero cells, which may be uncalculated formulas
     for cell in _cells(file, content, sheet_name, skip_rows, data_only=True):
         if cell.data_type == "e":
             warn("cell error", f"{file.path}: cells with the error {cell.value} were read as null")
@@ -85,8 +85,10 @@ def _values(
                     zero_padded.setdefault(cell.column, {})[cell.row] = str(value).zfill(width)
         if cell.data_type == "n" and not cell.value:
             doubtful[cell.row, cell.column] = cell.value
-    if not _contains(content, "workbook", rb"fullCalcOnLoad=.(1|true)"):  # writers that set it store 0 as any result
-        doubtful = {place: value for place, value in doubtful.items() if value is None}
+    if not _contains(
+        content, "workbook", rb"fullCalcOnLoad=.(1|true)"
+    ):  # writers that set this flag store 0 for every formula
+        doubtful = {position: value for position, value in doubtful.items() if value is None}
     if doubtful and _contains(content, "sheet", rb"<(\w+:)?f[\s>]"):
         _check_formulas(_cells(file, content, sheet_name, skip_rows, data_only=False), doubtful, file)
     return rows, last_integers, zero_padded
@@ -105,7 +107,7 @@ def _padded_width(number_format: str) -> int:
 
 
 def _contains(content: bytes, part: str, pattern: bytes) -> bool:
-    """Return whether any file of a workbook with `part` in its name has a pattern."""
+    """Return whether a pattern occurs in any member of the workbook's archive with `part` in its name."""
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
         return any(re.search(pattern, archive.read(name)) for name in archive.namelist() if part in name.lower())
 
@@ -129,7 +131,7 @@ def _unescaped(value: Any) -> Any:
 
 
 def _open_workbook(content: bytes, *, data_only: bool) -> Any:
-    """Return a workbook with its strings as stored. openpyxl drops the `_x005F_` that marks text as no escape."""
+    """Return a workbook with its strings as stored. openpyxl would drop `_x005F_`, which escapes an escape."""
     from openpyxl.cell.text import Text
     from openpyxl.reader.excel import ExcelReader
     from openpyxl.xml.constants import SHARED_STRINGS, SHEET_MAIN_NS
@@ -188,7 +190,7 @@ def _records(rows: Rows, count: int) -> list[Record]:
 
 
 def _find_header(rows: Sequence[Record], file: File) -> int:
-    """Return the number of the row of names."""
+    """Return the row number of the header."""
     header = rows[csv_dialect.title_rows(rows)]
     if header is rows[0]:
         header = _below_short_title(rows, file)
@@ -201,7 +203,7 @@ def _find_header(rows: Sequence[Record], file: File) -> int:
 
 
 def _below_short_title(rows: Sequence[Record], file: File) -> Record:
-    """Return a row of names below rows with fewer cells, or else the first row. In CSV, these would be ragged.
+    """Return the header below a title with fewer cells, which would be ragged in CSV. The default is the first row.
 
     Raises:
         ValueError: The rows above it form a table themselves.

@@ -27,7 +27,7 @@ from zmesh.data._engine.task_context import warn
 from zmesh.exceptions import ConfigError, SchemaError
 
 _NUMBERS = frozenset((pa.int64(), pa.uint64(), pa.float64()))
-_LONG_INTEGER = re.compile(r"\s*[-+]?[0-9]{16,}\s*")  # a float holds all shorter ones
+_LONG_INTEGER = re.compile(r"\s*[-+]?[0-9]{16,}\s*")  # shorter integers are exact as floats
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Options:
 
 @dataclass(frozen=True)
 class _Cells:
-    """What is known of a column: the types of its cells other than text, and what its text converts to."""
+    """The profile of a column: the types of its non-text cells, and the types to which its text converts."""
 
     types: frozenset[pa.DataType] = frozenset()
     text: Profile | None = None
@@ -84,7 +84,7 @@ class _Cells:
 
 @dataclass(frozen=True)
 class _Plan:
-    """The columns of all workbooks, and {name in one of them: name of the column} where they differ in case."""
+    """The column types of all workbooks. `spellings` maps names that differ only in case to the column's name."""
 
     types: Mapping[str, pa.DataType]
     spellings: Mapping[str, str] = field(default_factory=dict)
@@ -155,7 +155,9 @@ def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str,
         elif cells.is_float_by_format:
             reason = "is float64 because its format shows decimals, whereas zmesh 0.3.0 read it as int64"
             log("float column", f"{source}: column {name!r} {reason}; pass column_types= to choose a type")
-    return _Plan({name: options.column_types.get(name.casefold(), one.type) for name, one in merged.items()}, spellings)
+    return _Plan(
+        {name: options.column_types.get(name.casefold(), cells.type) for name, cells in merged.items()}, spellings
+    )
 
 
 def _convert(cells: excel.SheetColumn, name: str, kind: pa.DataType, file: File) -> Column:
@@ -179,10 +181,10 @@ def _convert(cells: excel.SheetColumn, name: str, kind: pa.DataType, file: File)
 
 
 def read(options: Options, plan: _Plan | None, file: File, span: files.Span = files.WHOLE) -> Iterator[Table]:
-    """Yield the table of a workbook. Without a plan, it is the only one."""
+    """Yield the table of a workbook. Without a plan, the types are inferred from this workbook alone."""
     columns = excel.read_columns(file, options.sheet_name, options.skip_rows)
     if plan is None:
-        plan = _merge(options, [{name: _describe(name, one) for name, one in columns.items()}], file.path, warn)
+        plan = _merge(options, [{name: _describe(name, column) for name, column in columns.items()}], file.path, warn)
     values = {plan.spellings.get(name, name): column for name, column in columns.items()}
     if not values.keys() <= plan.types.keys():
         raise changed_error(file)
@@ -207,7 +209,7 @@ class ExcelInference(SchemaInference):
 
     def pending_scans(self, sizes: SizeHints) -> list[Piece]:
         """See `SchemaInference`."""
-        return [] if self._plan else self.scans(partial(_scan, self._options), self.found, sizes, _never_cut)
+        return [] if self._plan else self.scans(partial(_scan, self._options), self.found, sizes, _never_split)
 
     def add_results(self, results: Sequence[tuple[str, Any]]) -> None:
         """See `SchemaInference`."""
@@ -222,8 +224,8 @@ class ExcelInference(SchemaInference):
     def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
         """See `SchemaInference`."""
         assert self._plan is not None
-        pieces = self.reads(partial(read, self._options, self._plan), self._plan.types, sizes, _never_cut, keep=keep)
-        return [replace(piece, is_single_task=True) for piece in pieces]  # another would parse a workbook again
+        pieces = self.reads(partial(read, self._options, self._plan), self._plan.types, sizes, _never_split, keep=keep)
+        return [replace(piece, is_single_task=True) for piece in pieces]  # a second task would parse the file again
 
     def schema(self) -> Any:
         """See `SchemaInference`."""
@@ -231,5 +233,5 @@ class ExcelInference(SchemaInference):
         return pa.schema(self._plan.types)
 
 
-def _never_cut(file: File, count: int) -> None:
+def _never_split(file: File, count: int) -> None:
     return None

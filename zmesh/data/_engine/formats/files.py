@@ -24,17 +24,16 @@ from zmesh.data._engine.task_context import is_collecting, record_skipped, track
 from zmesh.exceptions import ConfigError
 
 PIECE_BYTES_MIN = 1 << 20  # smaller files are read together
-STREAM_BYTES = 64 << 20  # a larger file that is not split makes several blocks
-PIECES_PER_CPU = 4  # pieces at least: with 2, a CPU that is done early waits for the others; with 8, it is no faster
-PIECES_MAX = 4096  # rather than more of them there are larger ones, as one process starts all tasks
-# {kind: bytes in memory for each on disk, about}
+STREAM_BYTES = 64 << 20  # a larger unsplit file yields several blocks from one task
+PIECES_PER_CPU = 4  # a minimum; with 2, CPUs that finish early sit idle, and 8 is no faster
+PIECES_MAX = 4096  # beyond this, pieces grow instead, because a single process submits all tasks
+# {format: the approximate ratio of size in memory to size on disk}
 EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2, "excel": 1, "audio": 8, "video": 100}
 
 
 Reader = Callable[[File], Iterable[Any]]  # yields the tables of a file
-SplitFunction = Callable[
-    [File, int], Sequence[int] | None
-]  # returns the offsets that split a file into about that number of parts, or None if it cannot be split
+# Returns the offsets that split a file into about that number of parts, or None if it cannot be split.
+SplitFunction = Callable[[File, int], Sequence[int] | None]
 Result = TypeVar("Result")
 READ_ERRORS = (pa.ArrowException, ValueError, OSError)
 
@@ -53,43 +52,45 @@ def whole_file_pieces(read: Reader, kind: str, files: Sequence[File], wanted: in
     """Return pieces of whole files. Small files are read together, as long as there are enough pieces.
 
     Args:
-        read: yields the tables of a file.
-        wanted: how many pieces there should be; 0: as their size asks for.
+        read: Yields the tables of a file.
+        wanted: The number of pieces, or 0 to choose it by size.
     """
-    each = piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION.get(kind, 1))
-    together: list[list[File]] = []
+    piece_size = piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION.get(kind, 1))
+    groups: list[list[File]] = []
     size = 0.0
     for file in for_other_hosts(files):
-        if not together or size + file.size > each:
-            together.append([])
+        if not groups or size + file.size > piece_size:
+            groups.append([])
             size = 0.0
-        together[-1].append(file)
+        groups[-1].append(file)
         size += file.size
     return [
-        Piece(partial(read_files, read, tuple(some)), (), None, sum(one.size for one in some), describe_files(some))
-        for some in together
+        Piece(
+            partial(read_files, read, tuple(group)), (), None, sum(file.size for file in group), describe_files(group)
+        )
+        for group in groups
     ]
 
 
 def describe_files(files: Sequence[File]) -> str:
-    """Return a name for some files."""
+    """Return a short description of files for messages."""
     return files[0].path if len(files) == 1 else f"{files[0].path} and {len(files) - 1} more files"
 
 
-def piece_bytes(total: int, wanted: int, sizes: SizeHints, grows: int = 1) -> float:
-    """Return how many of `total` bytes go into a piece. In memory they become `grows` times as many."""
+def piece_bytes(total: int, wanted: int, sizes: SizeHints, expansion: int = 1) -> float:
+    """Return the stored bytes per piece for a source of `total` bytes, which grow by `expansion` in memory."""
     if wanted:
         return total / wanted
-    large = min(max(sizes.target_bytes / grows, total / PIECES_MAX), sizes.max_bytes / grows)
+    largest = min(max(sizes.target_bytes / expansion, total / PIECES_MAX), sizes.max_bytes / expansion)
     return min(
         max(PIECE_BYTES_MIN, total / (PIECES_PER_CPU * sizes.cpus)),
-        large,
-        total / sizes.actors if sizes.actors > 1 else large,
+        largest,
+        total / sizes.actors if sizes.actors > 1 else largest,
     )
 
 
 def read_files(read: Reader, files: Sequence[File], first: int | None = 0) -> Iterator[Any]:
-    """Yield the tables of files. `first`: the number of the first row in its file; None: that is not known."""
+    """Yield the tables of files. `first` is the row number at which reading starts, or None if it is unknown."""
     for file in files:
         try:
             for table in track_file(file.path, first, read(file)):
@@ -110,7 +111,7 @@ def is_corruption(error: Exception) -> bool:
 
 @contextmanager
 def suppress_corruption() -> Iterator[None]:
-    """Suppress the error of a damaged file. The run reports it when it gets there."""
+    """Suppress the error of a corrupt file during planning. The task that reads the file reports it."""
     try:
         yield
     except READ_ERRORS as error:
@@ -118,10 +119,10 @@ def suppress_corruption() -> Iterator[None]:
             raise
 
 
-def try_read(look: Callable[[], Result]) -> Result | None:
+def try_read(read: Callable[[], Result]) -> Result | None:
     """Return the result of a function that reads a file, or None if the file is corrupt."""
     with suppress_corruption():
-        return look()
+        return read()
     return None
 
 
@@ -131,7 +132,7 @@ def directory_bounds(file: File, stored: Sequence[str]) -> dict[str, tuple[Any, 
 
 
 def with_extra(table: Table, file: File) -> Any:
-    """Return rows of a file with the columns of its path."""
+    """Add the partition columns of a file, and its path if requested, to its rows."""
     for name, value in file.extra.items():
         if name not in table.column_names:
             table = table.append_column(name, pa.repeat(arrow_numpy.scalar(value), len(table)))
@@ -144,17 +145,17 @@ def spans(
     kind: str, files: Sequence[File], wanted: int, sizes: SizeHints, cut: SplitFunction
 ) -> list[list[tuple[File, Span]]]:
     """Return the ranges of text files for each piece: large files are split, and small ones are read together."""
-    each = max(1, piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION[kind]))
+    piece_size = max(1, piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION[kind]))
     groups: list[list[tuple[File, Span]]] = []
-    size = each
+    size = piece_size
     for file in for_other_hosts(files):
-        count = round(file.size / each)
-        cuts = cut(file, count) if count > 1 else None
-        if cuts is not None:
-            groups += [[(file, Span(*pair))] for pair in itertools.pairwise([0, *cuts, file.size])]
-            size = each
+        count = round(file.size / piece_size)
+        offsets = cut(file, count) if count > 1 else None
+        if offsets is not None:
+            groups += [[(file, Span(*pair))] for pair in itertools.pairwise([0, *offsets, file.size])]
+            size = piece_size
             continue
-        if not groups or size + file.size > each:
+        if not groups or size + file.size > piece_size:
             groups.append([])
             size = 0
         groups[-1].append((file, WHOLE))
@@ -170,13 +171,13 @@ def even_offsets(file: File, count: int) -> list[int]:
 def span_piece(read: Callable[[File, Span], Iterable[Any]], group: Sequence[tuple[File, Span]]) -> Piece:
     """Return the piece that reads ranges of files."""
     size = sum((file.size if span.end is None else span.end) - span.start for file, span in group)
-    # One task reads a stream to its end: a second would have to read it from its start again.
+    # A stream cannot seek, so a second task would have to read it from the beginning.
     is_stream = any(
         span.end is None and (file.size > STREAM_BYTES or file.path.lower().endswith(COMPRESSED))
         for file, span in group
     )
-    where = describe_files([file for file, _ in group])
-    return Piece(partial(read_spans, read, tuple(group)), (), None, size, where, is_single_task=is_stream)
+    origin = describe_files([file for file, _ in group])
+    return Piece(partial(read_spans, read, tuple(group)), (), None, size, origin, is_single_task=is_stream)
 
 
 def line_pieces(
@@ -210,7 +211,7 @@ def split_text(encoding: str | None, file: File, count: int) -> Sequence[int] | 
 
 
 def read_lines(encoding: str | None, drop_empty: bool, file: File, span: Span = WHOLE) -> Iterator[Any]:
-    """Read lines."""
+    """Yield the lines of a range of a text file, in the column `text`."""
     storage = streams.probe(file, encoding)
     line, is_empty = None if span.start else 1, True
     for _, data in streams.chunks(file, storage, storage.start, *span):
@@ -218,9 +219,9 @@ def read_lines(encoding: str | None, drop_empty: bool, file: File, span: Span = 
         lines = (text.replace("\r\n", "\r").replace("\r", "\n") if storage.newline == b"\r" else text).split("\n")
         if not lines[-1]:
             lines.pop()
-        lines = [one.rstrip("\r") for one in lines]
+        lines = [row.rstrip("\r") for row in lines]
         line, is_empty = line and line + data.count(storage.newline), False
-        texts = arrow_numpy.array([one for one in lines if one.strip()] if drop_empty else lines)
+        texts = arrow_numpy.array([row for row in lines if row.strip()] if drop_empty else lines)
         yield pa.table({"text": texts.cast(pa.string())})
     if is_empty:
         yield pa.table({"text": pa.nulls(0, pa.string())})
@@ -236,7 +237,7 @@ def read_bytes(file: File) -> Iterator[Any]:
 
 
 def read_array(file: File) -> Iterator[Any]:
-    """Read a file of numpy: a row for each entry of its first dimension."""
+    """Read a `.npy` file, with a row for each index of the first axis."""
     with file.open() as stream:
         try:
             array = np.load(io.BytesIO(stream.read()))

@@ -32,7 +32,7 @@ def read(size: tuple[int, int] | None, mode: str | None, exif_transpose: bool | 
         if mode is None or mode.startswith(("I", "F")):
             _check_depth(opened, file)
         opened.load()
-        picture: Any = opened
+        image: Any = opened
         if getattr(opened, "is_animated", False) and opened.format != "MPO":  # a camera's JPEG with a preview
             warn(
                 "frames",
@@ -40,23 +40,23 @@ def read(size: tuple[int, int] | None, mode: str | None, exif_transpose: bool | 
                 "use read_binary_files and PIL.ImageSequence in a flat_map",
             )
         if exif_transpose:
-            picture = ImageOps.exif_transpose(opened)
+            image = ImageOps.exif_transpose(opened)
         elif exif_transpose is None and opened.getexif().get(ORIENTATION, 1) in range(2, 9):
             warn(
                 "orientation",
                 f"{file.path} has an EXIF orientation, which was not applied; pass exif_transpose=True "
                 "to turn such images upright, or False to keep them as stored",
             )
-        if mode is None and picture.mode in ("P", "PA", "CMYK"):
-            what = "CMYK values" if picture.mode == "CMYK" else "indexes into its palette"
-            warn("palette", f"{file.path} is read as {what}; pass mode='RGB' for colors, or mode={picture.mode!r}")
+        if mode is None and image.mode in ("P", "PA", "CMYK"):
+            content = "CMYK values" if image.mode == "CMYK" else "indexes into its palette"
+            warn("palette", f"{file.path} is read as {content}; pass mode='RGB' for colors, or mode={image.mode!r}")
         if mode is not None and not mode.startswith(("I", "F")):
-            picture = _in_8_bits(picture, opened.format, file)
-        if mode is not None and picture.mode in ("P", "1"):  # Pillow cannot interpolate these
-            picture = picture.convert(mode)
+            image = _to_8_bits(image, opened.format, file)
+        if mode is not None and image.mode in ("P", "1"):  # Pillow cannot interpolate these
+            image = image.convert(mode)
         if size:
-            picture = picture.resize((size[1], size[0]), Image.Resampling.BILINEAR)
-        pixels = np.asarray(picture.convert(mode) if mode else picture)
+            image = image.resize((size[1], size[0]), Image.Resampling.BILINEAR)
+        pixels = np.asarray(image.convert(mode) if mode else image)
     yield pa.table({"image": build_column([pixels], "image", file.path)})
 
 
@@ -78,12 +78,12 @@ def _check_depth(opened: Any, file: File) -> None:
         )
 
 
-def _in_8_bits(picture: Any, file_format: str | None, file: File) -> Any:
+def _to_8_bits(image: Any, file_format: str | None, file: File) -> Any:
     """Scale 16-bit gray to 8 bits. Pillow would clip it."""
     from PIL import Image
 
-    if picture.mode.startswith("I;16") or (picture.mode == "I" and file_format in ("PNG", "PPM")):
-        return Image.fromarray((np.asarray(picture) >> 8).astype(np.uint8))
-    if picture.mode in ("I", "F"):
+    if image.mode.startswith("I;16") or (image.mode == "I" and file_format in ("PNG", "PPM")):
+        return Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
+    if image.mode in ("I", "F"):
         warn("range", f"{file.path} has 32-bit values, which were clipped to 0..255; pass mode=None to keep them")
-    return picture
+    return image

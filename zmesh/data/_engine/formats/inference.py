@@ -47,7 +47,7 @@ class SchemaInference:
         return len(self.found) <= SMALL_FILES and sum(file.size for file in self.found) <= SMALL_BYTES
 
     def refresh(self) -> None:
-        """Forget what is known of the files if one has been modified."""
+        """Discard the inferred schema if a file has been modified."""
         found = refresh_files(self.found)
         if any(
             (new.size, new.mtime_ns) != (old.size, old.mtime_ns) for new, old in zip(found, self.found, strict=True)
@@ -91,13 +91,13 @@ class SchemaInference:
     def scans(
         self,
         scan: Callable[[File, Span], Any],
-        some: Sequence[File],
+        scanned_files: Sequence[File],
         sizes: SizeHints,
         cut: SplitFunction,
         prepare: Callable[[File], File] = lambda file: file,
     ) -> list[Piece]:
         """Return pieces that call `scan` for each range. Errors are left for the execution to report."""
-        groups = files.spans(self.kind, some, self.wanted, sizes, cut)
+        groups = files.spans(self.kind, scanned_files, self.wanted, sizes, cut)
         lenient = [[(replace(prepare(file), skips=True), span) for file, span in group] for group in groups]
         return [Piece(partial(_scan_all, scan, group, self.bundling), origin=group[0][0].path) for group in lenient]
 
@@ -110,7 +110,7 @@ class SchemaInference:
         prepare: Callable[[File], File] = lambda file: file,
         keep: Any = None,
     ) -> list[Piece]:
-        """Return pieces that call `read` for each range, and give each table these columns and those of the paths."""
+        """Return pieces that call `read` for each range, and conform each table to `types` and the path columns."""
         extra: dict[str, Any] = {}
         for file in self.found:
             for name, value in file.extra.items():
@@ -126,7 +126,7 @@ class SchemaInference:
 
 
 def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
-    """Return what the pieces of `SchemaInference.scans` have found."""
+    """Return the (path, result) pairs in the output of the pieces from `SchemaInference.scans`."""
     cells = (cell for table in tables if len(table) for cell in table["result"].to_pylist())
     return [result for cell in cells for result in pickle.loads(cell)]
 
@@ -134,9 +134,9 @@ def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
 def _scan_all(
     scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]], form: bundles.Format | None = None
 ) -> Iterator[Any]:
-    with collect_diagnostics() as notes:
+    with collect_diagnostics() as diagnostics:
         results = list(bundles.scan(form or bundles.SEPARATE, scan, group))
-    for topic, message in notes.warnings:
+    for topic, message in diagnostics.warnings:
         warn(topic, message)
     cells = [results] if form else results  # a driver of release 0.2.0 passes no format, and expects a row for each
     yield pa.table({"result": arrow_numpy.array([*map(pickle.dumps, cells)])})

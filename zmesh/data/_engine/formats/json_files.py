@@ -1,6 +1,6 @@
-"""Reads JSON: an object in each line, or a document with objects or arrays of them.
+"""Reads JSON Lines, and documents that consist of objects or arrays of objects.
 
-Python's parser defines the result. Arrow's is faster, and gets lines only with a schema that it must keep to.
+Python's parser defines the result. Arrow's faster parser is used only for lines, and only with an explicit schema.
 """
 
 import copy
@@ -25,8 +25,8 @@ from zmesh.data._engine.formats.paths import File, changed_error
 from zmesh.data._engine.formats.streams import Storage
 from zmesh.data._engine.task_context import collect_diagnostics, record_skipped, warn
 
-SCAN_BYTES = 1 << 20  # a new key or type makes Python parse this much
-SAMPLE_BYTES = 16 << 10  # parsed by Python for the first schema, if an eighth of that does not show it
+SCAN_BYTES = 1 << 20  # per chunk; Python parses a whole chunk if it has a new key or type
+SAMPLE_BYTES = 16 << 10  # parsed by Python for an initial schema, if an eighth of this was not enough
 _KINDS = {int: "a number", float: "a number", str: "a string", bool: "a boolean", list: "an array", dict: "an object"}
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _LARGE_EXPONENT = re.compile(r"[eE]\+?\d{3,}\s*[,}\]]")
@@ -40,7 +40,7 @@ class Options:
 
     Attributes:
         parsing: A `pyarrow.json.ParseOptions`, or None.
-        usual: With `on_error="skip"`, {key: its most frequent kind of value}. Lines with another kind are left out.
+        usual: With `on_error="skip"`, {key: its most frequent kind of value}. Lines with another kind are skipped.
     """
 
     lines: bool
@@ -64,7 +64,7 @@ LINES, ARRAY, OBJECTS = "one object per line", "an array", "objects over several
 
 
 def detect(file: File, options: Options) -> Layout:
-    """Return the layout that the first lines of a file show."""
+    """Detect the layout of a file from its first lines."""
     storage = streams.probe(file, options.encoding)
     parts = streams.working_bytes(file, storage, storage.start, streams.HEAD_BYTES)
     head = next((part for part in parts if part.strip()), b"").lstrip()
@@ -101,7 +101,7 @@ class _Lines:
     usual: Mapping[str, str]
 
     def rows(self) -> list[dict[str, Any]]:
-        """Parse them with Python."""
+        """Parse the lines with Python."""
         rows = []
         first = None
         for number, line in enumerate(self.text.splitlines()):
@@ -110,7 +110,7 @@ class _Lines:
             except (ValueError, RecursionError) as error:
                 if first is None and (self.offset <= self.storage.start or not self.file.skips):
                     first = streams.line_at(self.file, self.storage, self.offset)
-                problem = _too_deep() if isinstance(error, RecursionError) else getattr(error, "msg", error)
+                problem = _depth_error_message() if isinstance(error, RecursionError) else getattr(error, "msg", error)
                 message = f"invalid JSON: {problem}: {blocks.short_repr(line[:300].decode(errors='replace'))}"
                 if first is not None and not self.file.skips:
                     advice = "on_error='skip' skips such lines"
@@ -125,13 +125,15 @@ class _Lines:
         return row
 
     def table(self, schema: pa.Schema, other_keys: Literal["error", "ignore"] = "error") -> Any:
-        """Parse them with Arrow, or return None if they do not fit the schema."""
+        """Parse the lines with Arrow, or return None if they do not fit the schema."""
         from pyarrow.json import ParseOptions
 
         if not len(schema) or self.text.lstrip()[:1] != b"{" or re.search(rb"\n[ \t]*null", self.text):
-            return None  # Arrow takes null for a row
+            return None  # Arrow would accept `null` as a row
         try:
-            table = _by_arrow(self.text, ParseOptions(explicit_schema=schema, unexpected_field_behavior=other_keys))
+            table = _parse_with_arrow(
+                self.text, ParseOptions(explicit_schema=schema, unexpected_field_behavior=other_keys)
+            )
             table.validate(full=True)
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
             return None
@@ -142,13 +144,13 @@ def _kinds(row: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [(name, _KINDS[type(value)]) for name, value in row.items() if value is not None]
 
 
-def _by_arrow(text: bytes, parsing: Any) -> Any:
+def _parse_with_arrow(text: bytes, parsing: Any) -> Any:
     from pyarrow.json import ReadOptions, read_json
 
     return read_json(pa.BufferReader(text), ReadOptions(use_threads=False, block_size=len(text) + 1), parsing)
 
 
-def _too_deep() -> str:
+def _depth_error_message() -> str:
     return f"values are nested deeper than the limit of {json_types.DEPTH_MAX} levels"
 
 
@@ -190,7 +192,7 @@ class _Document:
     def __init__(self, file: File, storage: Storage, size: int) -> None:
         self._file, self._size = file, size
         self._parts = streams.working_bytes(file, storage, storage.start, size)
-        # Latin-1 keeps the bytes, so that each row can be decoded by itself, as a line is.
+        # `_text` is Latin-1, which preserves the bytes, so that each row can be decoded separately like a line.
         self._storage, self._text, self._position, self._line = storage, "", 0, 1
 
     def batches(self) -> Iterator[list[dict[str, Any]]]:
@@ -212,28 +214,28 @@ class _Document:
             yield rows
 
     def _rows(self) -> Iterator[tuple[dict[str, Any], int]]:
-        while sign := self._peek():
-            if sign != "[":
+        while character := self._peek():
+            if character != "[":
                 yield from self._row()
                 continue
             self._position += 1
             while self._peek() != "]":
                 yield from self._row()
-                sign = self._peek()
-                if sign not in (",", "]"):
+                character = self._peek()
+                if character not in (",", "]"):
                     raise self._error("Expecting ',' or ']'", self._position)
-                self._position += sign == ","
+                self._position += character == ","
             self._position += 1
 
     def _peek(self) -> str:
-        """Go to the next sign that is not white space and return it; "" at the end."""
+        """Skip whitespace, and return the next character, or "" at the end of the file."""
         while True:
             self._position = _skip_space(self._text, self._position)
             if self._position < len(self._text) or not self._read():
                 return self._text[self._position : self._position + 1]
 
     def _read(self) -> bool:
-        """Drop what was parsed, and at least double the rest. Return whether there was more."""
+        """Discard the parsed text, and read enough to double the buffer. Return False at the end of the file."""
         rest = self._text[self._position :]
         streams.check_line(len(rest), self._file)
         parts: list[bytes] = []
@@ -255,7 +257,7 @@ class _Document:
                 if not (may_continue and self._read()):
                     raise self._error(error.msg, error.pos) from None
             except RecursionError:
-                raise self._error(_too_deep(), self._position) from None
+                raise self._error(_depth_error_message(), self._position) from None
         start, self._position = self._position, end
         text = self._text[start:end]
         try:
@@ -297,12 +299,12 @@ def _schema(shape: Shape) -> Any:
 
 @dataclass
 class Scan:
-    """What schema inference has found in a range of a file. `refusal` names a limit that it exceeds."""
+    """What schema inference has found in a range of a file. `refusal` describes a limit that the file exceeds."""
 
     layout: Layout
     shape: Shape
     refusal: str | None = None
-    kinds: Counter[tuple[str, str]] = field(default_factory=Counter)  # of the lines: (key, kind of value)
+    kinds: Counter[tuple[str, str]] = field(default_factory=Counter)  # lines per (key, kind of value)
 
     def split(self, layouts: Sequence[Layout]) -> "list[Scan] | None":
         """Return scans for the files of a bundle that merge to this one, or None if one file exceeds a limit."""
@@ -312,48 +314,48 @@ class Scan:
 
 def scan(options: Options, file: File, span: Span) -> Scan:
     """Return the shape of the rows in a range of a file."""
-    found = Scan(detect(file, options), Shape())
+    result = Scan(detect(file, options), Shape())
     with files.suppress_corruption():
         try:
-            for batch in _batches(options, file, found.layout, span, SCAN_BYTES):
-                found.shape.merge(_shape_of(batch, found), is_row=True)
-                if len(found.shape.fields) > streams.COLUMNS_MAX:
-                    found.refusal = f"the rows have more distinct keys than the limit of {streams.COLUMNS_MAX:,}"
+            for batch in _batches(options, file, result.layout, span, SCAN_BYTES):
+                result.shape.merge(_shape_of(batch, result), is_row=True)
+                if len(result.shape.fields) > streams.COLUMNS_MAX:
+                    result.refusal = f"the rows have more distinct keys than the limit of {streams.COLUMNS_MAX:,}"
                     break
         except TooDeepError:
-            found.refusal = _too_deep()
-    if options.lines or found.layout.form == ARRAY:
-        found.shape.keep_strings()
-    return found
+            result.refusal = _depth_error_message()
+    if options.lines or result.layout.form == ARRAY:
+        result.shape.keep_strings()
+    return result
 
 
-def _shape_of(batch: _Lines | list[dict[str, Any]], found: Scan) -> Shape:
+def _shape_of(batch: _Lines | list[dict[str, Any]], result: Scan) -> Shape:
     """Return the shape of a batch, and count the kinds of its values."""
     if isinstance(batch, list):
         return json_types.shape_of_values(batch)
-    for size in (SAMPLE_BYTES // 8, SAMPLE_BYTES)[: 1 if found.shape.count else 2]:
+    for size in (SAMPLE_BYTES // 8, SAMPLE_BYTES)[: 1 if result.shape.count else 2]:
         if len(batch.text) <= 2 * size:
             break
-        before = found.shape
-        if not before.count:
+        expected = result.shape
+        if not expected.count:
             sample = batch.text[: batch.text.rfind(batch.storage.newline, 0, size) + 1]
             with collect_diagnostics():
-                before = json_types.shape_of_values(replace(batch, text=sample).rows())
-        table = batch.table(_schema(before))
+                expected = json_types.shape_of_values(replace(batch, text=sample).rows())
+        table = batch.table(_schema(expected))
         shape = None if table is None else json_types.shape_of_array(table.to_struct_array().combine_chunks())
         if table is not None and shape is not None:
             for name, column in zip(table.column_names, table.columns, strict=True):
                 for value in column.drop_null()[:1].to_pylist():
-                    found.kinds[name, _KINDS[type(value)]] += shape.fields[name].count
+                    result.kinds[name, _KINDS[type(value)]] += shape.fields[name].count
             return shape
     rows = batch.rows()
-    found.kinds.update(pair for row in rows for pair in _kinds(row))
+    result.kinds.update(pair for row in rows for pair in _kinds(row))
     return json_types.shape_of_values(rows)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What all files are read as.
+    """The inferred schema with which all files are read.
 
     Attributes:
         types: {column: its type, with strings in place of timestamps}. None stands for Python objects.
@@ -395,13 +397,13 @@ def _table(rows: Sequence[dict[str, Any]], plan: Plan, file: File) -> Any:
     for name, kind in plan.types.items():
         values = [row.get(name) for row in rows]
         if name in plan.mixed:
-            values = [one if one is None or type(one) is str else json.dumps(one) for one in values]
+            values = [value if value is None or type(value) is str else json.dumps(value) for value in values]
         try:
             columns[name] = object_column(values) if kind is None else pa.array(values, kind)
         except (pa.ArrowException, OverflowError):
             raise changed_error(file) from None
         if kind is not None and pa.types.is_integer(kind) and float in set(map(type, values)):
-            raise changed_error(file)  # Arrow would cut off the fraction
+            raise changed_error(file)  # Arrow would truncate the fraction
     return pa.table(columns) if columns else from_rows(rows, file.path)
 
 
@@ -421,14 +423,16 @@ def read_with_schema(options: Options, file: File, span: Span = files.WHOLE) -> 
 
 
 def _with_user_schema(text: bytes, options: Options) -> Any:
-    table = _by_arrow(text, options.parsing)
-    given = options.parsing.explicit_schema.names
-    schema = pa.schema([_as_text(one) if options.lines and one.name not in given else one for one in table.schema])
-    if schema.names == given:
+    table = _parse_with_arrow(text, options.parsing)
+    declared = options.parsing.explicit_schema.names
+    schema = pa.schema(
+        [_as_text(column) if options.lines and column.name not in declared else column for column in table.schema]
+    )
+    if schema.names == declared:
         return table
-    parsing = copy.copy(options.parsing)  # with all types known, Arrow keeps the nulls at the start of a list
+    parsing = copy.copy(options.parsing)  # Arrow drops leading nulls of a list unless it is given all types
     parsing.explicit_schema = schema
-    return _by_arrow(text, parsing)
+    return _parse_with_arrow(text, parsing)
 
 
 def _as_text(column: Any) -> Any:

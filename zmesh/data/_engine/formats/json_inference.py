@@ -16,7 +16,7 @@ from zmesh.data._engine.formats.json_types import Shape
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.pieces import Piece, SizeHints
 
-SPARSE_COLUMNS_MAX = 2000  # if each row has few of them
+SPARSE_COLUMNS_MAX = 2000  # the limit on columns if each row has only a few of them
 EXPLAINED_FILES = 5
 
 
@@ -48,22 +48,22 @@ class JsonInference(SchemaInference):
         """See `SchemaInference`."""
         if self.found[0].skips and not self._options.usual:
             kinds: Counter[tuple[str, str]] = Counter()
-            for _, found in results:
-                kinds.update(found.kinds)
+            for _, result in results:
+                kinds.update(result.kinds)
             usual = dict(sorted(kinds, key=lambda pair: (kinds[pair], pair[1] == "a number", pair[1])))
             if len(usual) < len(kinds):  # scan again without the lines that have a rare kind
                 self._options = replace(
                     self._options, usual={name: usual[name] for name, kind in kinds if kind != usual[name]}
                 )
                 return
-        self._layouts = {path: found.layout for path, found in results}
-        refusals = {path: found.refusal for path, found in results if found.refusal}
-        if refusals:  # they are looked up by path, and a bundle has only that of its first file
+        self._layouts = {path: result.layout for path, result in results}
+        refusals = {path: result.refusal for path, result in results if result.refusal}
+        if refusals:  # refusals are looked up by path, and a bundle has only the path of its first file
             self.bundling = bundles.SEPARATE
         rows, source = Shape(), files.describe_files(self.found)
-        for path, found in results:
+        for path, result in results:
             if path not in refusals:
-                rows.merge(found.shape, is_row=True)
+                rows.merge(result.shape, is_row=True)
         if len(rows.fields) > streams.COLUMNS_MAX or rows.is_sparse(SPARSE_COLUMNS_MAX):
             raise ValueError(
                 f"{source}: the rows have {len(rows.fields):,} distinct keys; the limit is {streams.COLUMNS_MAX:,}, "
@@ -86,8 +86,8 @@ class JsonInference(SchemaInference):
                     f"{source}: column {name!r} is read as Python objects: its values "
                     "have mixed types or too many distinct keys",
                 )
-            other, its_shape = spellings.setdefault(name.casefold(), (name, shape))
-            if other != name and shape.count + its_shape.count <= rows.count:
+            other, other_shape = spellings.setdefault(name.casefold(), (name, shape))
+            if other != name and shape.count + other_shape.count <= rows.count:
                 self.warnings.log(
                     "case", f"{source}: the keys {other!r} and {name!r} differ only in case, and are two columns"
                 )
@@ -97,7 +97,9 @@ class JsonInference(SchemaInference):
         """See `SchemaInference`."""
         assert self._plan is not None
         plan = self._plan
-        if columns and {*columns} < {*plan.types} and not self.found[0].skips:  # or else any column may reject a row
+        if (
+            columns and {*columns} < {*plan.types} and not self.found[0].skips
+        ):  # when skipping, any column may reject a row
             plan = replace(
                 plan, types={name: plan.types[name] for name in plan.types if name in columns}, is_narrowed=True
             )
@@ -118,7 +120,7 @@ class JsonInference(SchemaInference):
         """See `SchemaInference`."""
         shown = self.found[:EXPLAINED_FILES]
         lines = [
-            f"{one.path}: {files.try_read(partial(detect, one, self._options)) or 'cannot be read'}" for one in shown
+            f"{file.path}: {files.try_read(partial(detect, file, self._options)) or 'cannot be read'}" for file in shown
         ]
         if self._types:
             lines.append("columns: " + ", ".join(f"{name}: {kind}" for name, kind in self._types.items()))

@@ -14,7 +14,8 @@ from zmesh.data._engine.lazy_modules import pc
 
 DEPTH_MAX = 60  # Arrow cannot send deeper types between processes
 NESTED_KEYS_MAX = 10_000  # a nested object with more distinct keys is never a struct
-SPARSE_KEYS, SPARSE_SHARE = 500, 0.02  # nor one with more than this many, of which it has this share on average
+# Nor is one with more than SPARSE_KEYS distinct keys, if it has less than SPARSE_SHARE of them on average.
+SPARSE_KEYS, SPARSE_SHARE = 500, 0.02
 _SCALARS = {
     "bool": pa.bool_(),
     "int": pa.int64(),
@@ -32,7 +33,7 @@ class TooDeepError(ValueError):
 
 @dataclass
 class Shape:
-    """What is known about the values at one place in the rows.
+    """What inference has learned about the values at one JSON path.
 
     Attributes:
         fits: The kinds that can hold all of them. "scalar" remains for a mix of numbers, strings and booleans.
@@ -81,7 +82,7 @@ class Shape:
             if self.is_sparse():
                 return None
             types = {name: shape.type(times=times) for name, shape in self.fields.items()}
-            return None if any(one is None for one in types.values()) else pa.struct(types)
+            return None if any(field_type is None for field_type in types.values()) else pa.struct(types)
         return next((kind for name, kind in _SCALARS.items() if name in self.fits and (times or name != "time")), None)
 
 
@@ -126,19 +127,19 @@ def shape_of_array(array: Any) -> Shape | None:
         return shape
     if pa.types.is_struct(kind) or pa.types.is_list(kind):
         is_list = pa.types.is_list(kind)
-        inner = [shape_of_array(one) for one in ([array.flatten()] if is_list else array.flatten())]
-        known = [one for one in inner if one is not None]
+        inner = [shape_of_array(child) for child in ([array.flatten()] if is_list else array.flatten())]
+        known = [child for child in inner if child is not None]
         if len(known) < len(inner):
             return None
         shape.fits = frozenset({"list" if is_list else "dict"})
         shape.item = known[0] if is_list else None
-        shape.fields = {} if is_list else dict(zip((one.name for one in kind), known, strict=True))
+        shape.fields = {} if is_list else dict(zip((child.name for child in kind), known, strict=True))
     elif kind == pa.string():
         shape.fits = _string_fits(array if _may_be_time(array.drop_null()[0].as_py()) else None)
     elif kind == pa.bool_():
         shape.fits = frozenset({"scalar", "bool"})
     else:
-        low, high = (one.as_py() for one in pc.min_max(array).values())
+        low, high = (bound.as_py() for bound in pc.min_max(array).values())
         if kind == pa.float64() and max(-low, high) >= EXACT_MAX:
             return None
         shape.fits = frozenset({"scalar", "float"}) if kind == pa.float64() else _integer_fits(low, high)
@@ -147,7 +148,9 @@ def shape_of_array(array: Any) -> Shape | None:
 
 def _integer_fits(low: int, high: int) -> frozenset[str]:
     ranges = {"int": (-(2**63), 2**63 - 1), "uint": (0, 2**64 - 1), "float": (-EXACT_MAX, EXACT_MAX)}
-    return frozenset({"scalar", *(name for name, (least, most) in ranges.items() if least <= low and high <= most)})
+    return frozenset(
+        {"scalar", *(name for name, (minimum, maximum) in ranges.items() if minimum <= low and high <= maximum)}
+    )
 
 
 def _may_be_time(text: str) -> bool:
@@ -155,7 +158,7 @@ def _may_be_time(text: str) -> bool:
 
 
 def _string_fits(candidates: Any) -> frozenset[str]:
-    """Return the kinds for strings, given as an array if they may be times. A time with a zone stays text."""
+    """Return the kinds that hold strings. `candidates` is their array if they may be timestamps, or else None."""
     if candidates is not None:
         try:
             candidates.cast(_SCALARS["time"])

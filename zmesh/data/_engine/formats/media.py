@@ -1,4 +1,4 @@
-"""Decodes audio with soundfile, and video and the audio that soundfile would cut short with PyAV."""
+"""Decodes audio with soundfile and video with PyAV. PyAV also decodes the audio that soundfile would truncate."""
 
 import heapq
 import io
@@ -25,9 +25,9 @@ from zmesh.data._engine.task_context import warn
 REORDERED_FRAMES_MAX = 16  # as in H.264
 FRAMES_PER_TABLE = 8
 BUFFER_BYTES = 1 << 20
-PADDING_SAMPLES = 8192  # that an encoder adds to a recording at most
+PADDING_SAMPLES = 8192  # the most that an encoder adds to a recording
 UNKNOWN_FRAMES = 2**62  # libsndfile reports more for a FLAC stream without a length
-EMPTY_AUDIO_BYTES = 4096  # a larger file is more than headers
+EMPTY_AUDIO_BYTES = 4096  # a larger file contains more than its headers
 _MP3_LENGTH = re.compile(rb"(Xing|Info)\0\0\0")
 # Playlists and similar formats could make FFmpeg open other files or URLs.
 _CONTAINERS = {"format_whitelist": "mov,matroska,avi,mpeg,mpegts,flv,asf,ogg,gif"}
@@ -76,7 +76,7 @@ def _decode_recording(content: bytes, file: File) -> tuple[Any, int]:
 
 
 def _decode_if_longer(content: bytes, seconds: float, file: File) -> tuple[Any, int] | None:
-    """Return the samples and rate of a recording that lasts longer than this, or None.
+    """Return the samples and rate of a recording that lasts longer than `seconds`, or None.
 
     soundfile stops at the length in the first header, which is missing or too short in streamed and joined recordings.
     """
@@ -129,17 +129,17 @@ def video_pieces(options: VideoOptions, files: Sequence[File], wanted: int, size
 
 def _with_sorted_times(frames: Iterator[Any]) -> Iterator[Any]:
     """Give frames ascending times. AVI has only decoding times, which are out of order if there are B-frames."""
-    waiting: deque[Any] = deque()
+    buffered: deque[Any] = deque()
     times: list[int] = []
     for frame in itertools.chain(frames, [None]):
         if frame is not None:
-            waiting.append(frame)
+            buffered.append(frame)
             if frame.pts is not None:
                 heapq.heappush(times, frame.pts)
-        while len(waiting) > (0 if frame is None else REORDERED_FRAMES_MAX):
-            if waiting[0].pts is not None:
-                waiting[0].pts = heapq.heappop(times)
-            yield waiting.popleft()
+        while len(buffered) > (0 if frame is None else REORDERED_FRAMES_MAX):
+            if buffered[0].pts is not None:
+                buffered[0].pts = heapq.heappop(times)
+            yield buffered.popleft()
 
 
 def read_video(options: VideoOptions, file: File) -> Iterator[Table]:
@@ -166,7 +166,7 @@ def read_video(options: VideoOptions, file: File) -> Iterator[Table]:
         ):
             if not container.streams.video:
                 raise ValueError(f"{file.path} has no video stream")
-            packets = (one for one in container.demux(video=0) if not (is_incomplete and one.is_corrupt))
+            packets = (packet for packet in container.demux(video=0) if not (is_incomplete and packet.is_corrupt))
             frames: Iterator[Any] = (frame for packet in packets for frame in packet.decode())
             if options.include_timestamps and container.format.name == "avi":
                 frames = _with_sorted_times(frames)
@@ -175,8 +175,8 @@ def read_video(options: VideoOptions, file: File) -> Iterator[Table]:
                 raise ValueError(f"{file.path} does not record its frame rate, which fps= requires")
             stride = max(1, round(rate / options.fps)) if options.fps else 1
             rows = itertools.starmap(row, itertools.islice(enumerate(frames), 0, None, stride))
-            while some := list(itertools.islice(rows, FRAMES_PER_TABLE)):
-                yield from_rows(some, "read_videos")
+            while batch := list(itertools.islice(rows, FRAMES_PER_TABLE)):
+                yield from_rows(batch, "read_videos")
     except av.FFmpegError as error:
         raise ValueError(f"{file.path} cannot be read as video: {error.strerror}") from None
     if is_incomplete:

@@ -1,6 +1,6 @@
 """Detects truncated and concatenated media files, which decoders accept as shorter recordings.
 
-A container is a sequence of records that declare their length. Each function here takes the first bytes of a record,
+A container is a sequence of records that declare their length. Each function in `_FORMATS` takes the start of a record,
 and returns the distance to the next one. It returns 0 if that is unknown, as in a file that was written to a pipe, or
 if the bytes are not a record, such as a trailing tag.
 """
@@ -68,7 +68,7 @@ def _avi_chunk(header: bytes) -> int:
     return _chunk("little", header) if header.startswith((b"RIFF", b"LIST", b"JUNK", b"idx1")) else 0
 
 
-# {how a file begins: the length of its records}
+# {pattern of the file's signature: the function that returns the length of a record}
 _FORMATS: dict[bytes, Callable[[bytes], int]] = {
     rb"RIFF....AVI ": _avi_chunk,
     rb"RIFF": partial(_chunk, "little"),
@@ -94,8 +94,8 @@ def is_truncated(stream: BinaryIO, size: int) -> bool:
         return stream.read(HEADER_BYTES).ljust(HEADER_BYTES, b"\0")
 
     offset, header = 0, header_at(0)
-    measure = next((function for magic, function in _FORMATS.items() if re.match(magic, header, re.DOTALL)), None)
-    while measure and (length := measure(header)):
+    record_length = next((function for magic, function in _FORMATS.items() if re.match(magic, header, re.DOTALL)), None)
+    while record_length and (length := record_length(header)):
         offset += length
         if offset >= size or _LAST_RECORD.match(header):
             break

@@ -13,10 +13,9 @@ from typing import Any
 from zmesh.data._engine.lazy_modules import fs
 
 _log = logging.getLogger("zmesh.data")
-STAGING_PREFIX = (
-    ".zmesh-"  # and the id of a write: the directory of its files until all are there; with .json, its plan
-)
-MOVES_MAX = 16  # files that are moved at once: in a store of objects each is copied
+# Followed by the ID of a write, this names its staging directory. With ".json" appended, it names its manifest.
+STAGING_PREFIX = ".zmesh-"
+MOVES_MAX = 16  # concurrent moves, because in object storage each move is a copy
 
 
 @dataclass(frozen=True)
@@ -35,7 +34,7 @@ class OutputDirectory:
     path: str
 
     def files(self, part: str = "") -> list[str]:
-        """Return the paths that have this part below the directory. Those behind links lie elsewhere."""
+        """Return the paths of the files whose relative path contains `part`. Symbolic links are not followed."""
         if isinstance(self.filesystem, fs.LocalFileSystem):
             paths = [
                 f"{folder}/{name}"
@@ -43,15 +42,15 @@ class OutputDirectory:
                 for name in names
             ]
         else:
-            inside = self.filesystem.get_file_info(fs.FileSelector(self.path, allow_not_found=True, recursive=True))
-            paths = [one.path for one in inside if one.is_file]
-        return [one for one in paths if part in one.removeprefix(self.path)]
+            infos = self.filesystem.get_file_info(fs.FileSelector(self.path, allow_not_found=True, recursive=True))
+            paths = [info.path for info in infos if info.is_file]
+        return [path for path in paths if part in path.removeprefix(self.path)]
 
     def remove(self, paths: Iterable[str], folders: Iterable[str] = ()) -> None:
-        """Remove files, and the directories within this one that they leave empty; those of `folders`, if they are."""
+        """Remove files and the subdirectories that this leaves empty. `folders` are also removed if they are empty."""
         emptied = {*folders}
         for path in paths:
-            with contextlib.suppress(FileNotFoundError):  # another process carries out the same plan
+            with contextlib.suppress(FileNotFoundError):  # another process is applying the same manifest
                 self.filesystem.delete_file(path)
             emptied.add(path.rpartition("/")[0])
         for folder in sorted(emptied, key=len, reverse=True):
@@ -61,75 +60,79 @@ class OutputDirectory:
                     folder = folder.rpartition("/")[0]
 
     def is_empty(self, folder: str) -> bool:
-        """Return whether a directory is there, and has nothing."""
-        is_there = self.filesystem.get_file_info(folder).type == fs.FileType.Directory
-        return is_there and not self.filesystem.get_file_info(fs.FileSelector(folder))
+        """Return whether a directory exists and is empty."""
+        exists = self.filesystem.get_file_info(folder).type == fs.FileType.Directory
+        return exists and not self.filesystem.get_file_info(fs.FileSelector(folder))
 
     def commit(self, run: str, old: Iterable[str]) -> None:
         """Write the manifest that replaces the `old` files with the staged files of a write."""
         path = f"{self.path}/{STAGING_PREFIX}{run}.json"
-        self._moves(path.removesuffix(".json"))  # an error comes while the write can be undone
+        self._moves(path.removesuffix(".json"))  # raises for a bad destination while the write can still be rolled back
         with self.filesystem.open_output_stream(f"{path}.begun") as stream:
-            stream.write(json.dumps([one.removeprefix(self.path) for one in old]).encode())
+            stream.write(json.dumps([old_path.removeprefix(self.path) for old_path in old]).encode())
         self.filesystem.move(f"{path}.begun", path)
 
-    def apply_manifest(self, plan: str) -> None:
+    def apply_manifest(self, manifest: str) -> None:
         """Apply what remains of a manifest. No file outside the directory is touched, whatever it lists."""
-        waiting = plan.removesuffix(".json")
+        staging_dir = manifest.removesuffix(".json")
         try:
-            with self.filesystem.open_input_stream(plan) as stream:
-                old = {f"{self.path}{one}" for one in json.loads(stream.read())}
-        except FileNotFoundError:  # another process has done it
+            with self.filesystem.open_input_stream(manifest) as stream:
+                old = {f"{self.path}{relative_path}" for relative_path in json.loads(stream.read())}
+        except FileNotFoundError:  # another process has applied it
             return
-        new = self._moves(waiting)
+        moves = self._moves(staging_dir)
         self.remove(old.intersection(self.files()))
-        for folder in {one.rpartition("/")[0] for one in new.values()}:
+        for folder in {destination.rpartition("/")[0] for destination in moves.values()}:
             self.filesystem.create_dir(folder, recursive=True)
         with ThreadPoolExecutor(MOVES_MAX) as pool:
-            list(pool.map(self._move, new, new.values()))
+            list(pool.map(self._move, moves, moves.values()))
         with contextlib.suppress(FileNotFoundError):
-            self.filesystem.delete_dir(waiting)
-        self.remove([plan])
+            self.filesystem.delete_dir(staging_dir)
+        self.remove([manifest])
 
-    def _moves(self, waiting: str) -> dict[str, str]:
-        """Return {path of a file in the hidden directory: its place}.
+    def _moves(self, staging_dir: str) -> dict[str, str]:
+        """Return {path of a staged file: its destination}.
 
         Raises:
-            OSError: a place is behind a link, which may lead anywhere.
+            OSError: A destination is behind a symbolic link that leads out of the directory.
         """
-        new = {one: self.path + one.removeprefix(waiting) for one in self.files() if one.startswith(f"{waiting}/")}
+        moves = {
+            path: self.path + path.removeprefix(staging_dir)
+            for path in self.files()
+            if path.startswith(f"{staging_dir}/")
+        }
         if isinstance(self.filesystem, fs.LocalFileSystem):
-            for folder in {os.path.dirname(one) for one in new.values()}:
+            for folder in {os.path.dirname(destination) for destination in moves.values()}:
                 if not f"{os.path.realpath(folder)}/".startswith(f"{os.path.realpath(self.path)}/"):
                     raise OSError(
                         f"{folder} is behind a symbolic link out of {self.path}; refusing to move files there"
                     )
-        return new
+        return moves
 
-    def _move(self, path: str, to: str) -> None:
+    def _move(self, path: str, destination: str) -> None:
         try:
-            self.filesystem.move(path, to)
+            self.filesystem.move(path, destination)
         except FileNotFoundError:
-            if not self.filesystem.get_file_info(to).is_file:  # else another process has moved it
+            if not self.filesystem.get_file_info(destination).is_file:  # if it exists, another process has moved it
                 raise
 
 
 def _raise_listing_error(error: OSError) -> None:
     """Raise the errors of `os.walk` after which an incomplete listing would lose or duplicate rows."""
-    is_foreign = isinstance(error, PermissionError) and STAGING_PREFIX not in str(error.filename)  # as lost+found is
+    is_foreign = isinstance(error, PermissionError) and STAGING_PREFIX not in str(error.filename)  # such as lost+found
     if not (is_foreign or isinstance(error, FileNotFoundError | NotADirectoryError)):
         raise error
 
 
-def recover_writes(space: Any, paths: Iterable[str]) -> bool:
+def recover_writes(filesystem: Any, paths: Iterable[str]) -> bool:
     """Apply the manifests that interrupted writes have left among these paths; return whether there was one."""
-    plans = [
+    manifests = [
         path
         for path in paths
         if STAGING_PREFIX in path and re.search(rf"/\{STAGING_PREFIX}[0-9a-f]{{32}}\.json$", path)
     ]
-    for plan in plans:
-        folder = plan.rpartition("/")[0]
+    for manifest in manifests:
+        folder = manifest.rpartition("/")[0]
         _log.warning("%s: completing an interrupted write by moving its files into place", folder)
-        OutputDirectory(space, folder).apply_manifest(plan)
-    return bool(plans)
+        OutputDirectory(filesystem, folder).apply_manifest(manifest)
+    return bool(manifests)

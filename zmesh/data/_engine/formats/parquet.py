@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial, reduce
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -41,8 +41,8 @@ _log = logging.getLogger("zmesh.data")
 FOOTER_THREADS = 32  # for object storage, where each footer costs a round trip
 FOOTER_BATCH = 512  # footers that are in memory at once
 GROUP_COST_BYTES = 32 << 10  # decoding this much takes about as long as opening a row group
-BUNDLED_FILES_MIN = 4  # Arrow reads fewer small files faster
-POLARS_ROWS_MIN = 10_000  # Arrow reads fewer rows faster, because the file is open already
+BUNDLED_FILES_MIN = 4  # below this, Arrow is faster than one polars query
+POLARS_ROWS_MIN = 10_000  # below this, Arrow is faster, because the file is already open
 INT96_SAMPLE_ROWS, INT96_SAMPLE_FILES = 1_000_000, 16  # read by the driver to choose the unit of INT96 timestamps
 POLARS_TYPES = {  # types that polars reads as Arrow does
     pa.int8(),
@@ -63,7 +63,17 @@ POLARS_TYPES = {  # types that polars reads as Arrow does
     pa.large_string(),
     pa.large_binary(),  # as in files that polars wrote
 }
-NO_GROUP = -1  # in place of the number of a row group: only the columns
+NO_GROUP = -1  # the row group number of a piece that reads only the schema
+
+
+class _RowGroup(NamedTuple):
+    """A row group to read. `size` is its bytes in memory, and `first_row` its offset in the file."""
+
+    file: File
+    number: int
+    rows: int
+    size: int
+    first_row: int
 
 
 @dataclass(frozen=True)
@@ -107,7 +117,7 @@ class ParquetSource:
         return self._schema(self._distinct_schemas(_footers(self.files), self._choose_unit()))
 
     def _choose_unit(self) -> str:
-        """Return the unit of INT96 timestamps: nanoseconds, unless the first rows have years that these lack."""
+        """Return the unit of INT96 timestamps: nanoseconds, unless the first rows are out of their range."""
         if self.int96_unit is not None:
             return self.int96_unit
         rows = 0
@@ -124,32 +134,35 @@ class ParquetSource:
         """Return whether the selected columns are all numeric, judging by the footer of the first file."""
         footer = try_read(partial(_footer, self.files[0])) if self.files else None
         schema = () if footer is None else footer.columns.schema
-        return is_numeric(pa.schema([one for one in schema if self.columns is None or one.name in self.columns]))
+        return is_numeric(
+            pa.schema([column for column in schema if self.columns is None or column.name in self.columns])
+        )
 
     def _distinct_schemas(self, footers: Iterable[tuple[File, Any]], unit: str) -> list[tuple[File, pa.Schema]]:
-        """Return the schema of each file that is unlike the one before it."""
-        own = ((file, pa.schema([]) if footer is None else footer.schema(unit)) for file, footer in footers)
+        """Return each file whose schema differs from that of the previous file, with that schema."""
+        schemas = ((file, pa.schema([]) if footer is None else footer.schema(unit)) for file, footer in footers)
         runs = itertools.groupby(
-            own, lambda one: (one[1], [(name, type(value)) for name, value in one[0].extra.items()])
+            schemas, lambda pair: (pair[1], [(name, type(value)) for name, value in pair[0].extra.items()])
         )
         return [
-            (file, _extended(blocks.canonical_schema(schema), file)) for file, schema in (next(run) for _, run in runs)
+            (file, _with_path_fields(blocks.canonical_schema(schema), file))
+            for file, schema in (next(run) for _, run in runs)
         ]
 
-    def _schema(self, unlike: Sequence[tuple[File, pa.Schema]]) -> Any:
+    def _schema(self, distinct: Sequence[tuple[File, pa.Schema]]) -> Any:
         """Return the schema of the wanted columns.
 
         Raises:
-            KeyError: no file has one of them.
-            SchemaError: the types of a column do not fit together.
+            KeyError: A wanted column is in none of the files.
+            SchemaError: A column has incompatible types in different files.
         """
         if not self.files:
             return pa.schema([])
         if self.target_schema is not None:
-            merged = _extended(self.target_schema, self.files[0])
+            merged = _with_path_fields(self.target_schema, self.files[0])
         else:
-            schemas = [schema for _, schema in unlike]
-            merged = unify_schemas(schemas, [file.path for file, _ in unlike])
+            schemas = [schema for _, schema in distinct]
+            merged = unify_schemas(schemas, [file.path for file, _ in distinct])
             if not self.names:
                 _warn_of_spellings(merged.names, schemas, self.files)
         if self.columns is not None:
@@ -166,53 +179,62 @@ class ParquetSource:
             else field
         )
 
-    def _names(self, there: Sequence[str]) -> list[str]:
-        """Return the wanted columns, which should be among those that are there."""
+    def _names(self, available: Sequence[str]) -> list[str]:
+        """Return the wanted columns, after checking that they are available."""
         assert self.columns is not None
-        blocks.check_names(there, self.columns, describe_files(self.files))
+        blocks.check_names(available, self.columns, describe_files(self.files))
         return [*self.columns, *(["path"] if "path" in self.files[0].extra and "path" not in self.columns else [])]
 
     def pieces(self, sizes: SizeHints) -> list[Piece]:
-        """Return pieces of row groups, as their sizes in memory ask for."""
+        """Divide the row groups into pieces by their size in memory."""
         files = for_other_hosts(self.files)
-        groups: list[tuple[File, int, int, int, int]] = []
+        groups: list[_RowGroup] = []
         small: dict[str, tuple[pa.Schema, int]] = {}
         bundled_schema = lru_cache(maxsize=1)(self._bundled_schema)
 
         def footers() -> Iterator[tuple[File, Any]]:
             for file, footer in _footers(files):
-                own = [(file, *group) for group in self._groups(file, footer)]
-                groups.extend(own)
+                file_groups = [_RowGroup(file, *group) for group in self._groups(file, footer)]
+                groups.extend(file_groups)
                 is_small = footer and file.size <= bundles.FILE_BYTES_MAX and file.is_local
-                if is_small and len(own) == len(footer.lengths) and (stored := bundled_schema(footer.columns)):
+                if is_small and len(file_groups) == len(footer.lengths) and (stored := bundled_schema(footer.columns)):
                     small[file.path] = stored, sum(footer.lengths)
                 yield file, footer
 
         unit = self._choose_unit()
         schema = self._schema(self._distinct_schemas(footers(), unit))
-        groups = groups or [(file, NO_GROUP, 0, 0, 0) for file in files[:1]]  # the result still has columns
-        total = sum(group[3] for group in groups)
+        groups = groups or [_RowGroup(file, NO_GROUP, 0, 0, 0) for file in files[:1]]  # the result still has columns
+        total = sum(group.size for group in groups)
         by_group = bool(sizes.batches_bytes) and not self.wanted and total >= PIECE_BYTES_MIN * len(groups)
-        each = piece_bytes(total, self.wanted, replace(sizes, target_bytes=sizes.batches_bytes) if by_group else sizes)
-        together = _balanced(groups, total, sizes) if sizes.min_bytes and not self.wanted else _filled(groups, each)
+        piece_size = piece_bytes(
+            total, self.wanted, replace(sizes, target_bytes=sizes.batches_bytes) if by_group else sizes
+        )
+        packed = (
+            _pack_for_cpus(groups, total, sizes)
+            if sizes.min_bytes and not self.wanted
+            else _pack_by_size(groups, piece_size)
+        )
         source = replace(self, files=(), target_schema=schema, int96_unit=unit, by_group=by_group)
-        return [source._piece(some, {} if by_group else small) for some in together]
+        return [source._piece(piece_groups, {} if by_group else small) for piece_groups in packed]
 
     def _bundled_schema(self, columns: Columns) -> pa.Schema | None:
         """Return the wanted columns of a file, if polars reads them as `ParquetReader` does."""
-        fields = [self._decoded(one) for one in columns.schema if self.columns is None or one.name in self.columns]
-        unfit = [one for one in fields if one.name in columns.int96 or not _is_for_polars(one)]
-        unfit += filter(_has_partial_hour_offset, columns.schema)
-        for one in unfit[:1]:
+        fields = [
+            self._decoded(column) for column in columns.schema if self.columns is None or column.name in self.columns
+        ]
+        unsupported = [column for column in fields if column.name in columns.int96 or not _is_for_polars(column)]
+        unsupported += filter(_has_partial_hour_offset, columns.schema)
+        for column in unsupported[:1]:
             record_fallback(
-                "read_parquet", f"the column {one.name!r} is {'INT96' if one.name in columns.int96 else one.type}"
+                "read_parquet",
+                f"the column {column.name!r} is {'INT96' if column.name in columns.int96 else column.type}",
             )
         if columns.index:
             record_fallback("read_parquet", "pandas has stored an index in the metadata")
         return (
             None
-            if unfit or columns.index
-            else pa.schema([(one.name, blocks.canonical_type(one.type)) for one in fields])
+            if unsupported or columns.index
+            else pa.schema([(column.name, blocks.canonical_type(column.type)) for column in fields])
         )
 
     def _kept_groups(self, file: File, footer: Any) -> Iterator[tuple[int, int, int]]:
@@ -224,16 +246,20 @@ class ParquetSource:
             schema, flat = footer.schema(), footer.columns.flat
             bounds, reads = directory_bounds(file, schema.names), referenced_columns(self.keep)
             if bounds and self.target_schema is not None:
-                fields = _extended(pa.schema([]), file)
+                fields = _with_path_fields(pa.schema([]), file)
                 bounds = {
-                    name: own for name, own in bounds.items() if _has_bounds(fields.field(name), self.target_schema)
+                    name: bound for name, bound in bounds.items() if _has_bounds(fields.field(name), self.target_schema)
                 }
             names = [
-                one.name for one in schema if one.name in reads and _has_bounds(self._decoded(one), self.target_schema)
+                column.name
+                for column in schema
+                if column.name in reads and _has_bounds(self._decoded(column), self.target_schema)
             ]
             compared = {name: footer.bounds(flat[name]) for name in names if name in flat}
         for number, rows in enumerate(footer.lengths):
-            if self.keep is None or self.keep.may_hold(bounds | {name: own[number] for name, own in compared.items()}):
+            if self.keep is None or self.keep.may_hold(
+                bounds | {name: group_bounds[number] for name, group_bounds in compared.items()}
+            ):
                 yield number, rows, first
             first += rows
 
@@ -244,7 +270,7 @@ class ParquetSource:
             return
         sizes = self._sizes(footer)
         for number, rows, first in self._kept_groups(file, footer):
-            yield number, rows, sum(own[number] for own in sizes), first
+            yield number, rows, sum(column_sizes[number] for column_sizes in sizes), first
 
     def _sizes(self, footer: Footer) -> list[list[int]]:
         """Return the bytes in memory of each wanted column in each row group."""
@@ -254,22 +280,22 @@ class ParquetSource:
             if self.columns is None or path in self.columns or path.partition(".")[0] in self.columns
         ]
 
-    def _piece(self, groups: list[Any], small: Mapping[str, tuple[pa.Schema, int]]) -> Piece:
+    def _piece(self, groups: list[_RowGroup], small: Mapping[str, tuple[pa.Schema, int]]) -> Piece:
         files, partial_paths = [], set()
-        for _, run in itertools.groupby(groups, lambda group: id(group[0])):  # a path may be listed more than once
+        for _, run in itertools.groupby(groups, lambda group: id(group.file)):  # a path may be listed more than once
             (file, *_), numbers, lengths, _, firsts = zip(*run, strict=True)
             files.append((file, firsts[0], numbers))
             if file.path not in small or small[file.path][1] != sum(lengths):
                 partial_paths.add(file.path)
-        rows, size = (sum(group[index] for group in groups) for index in (2, 3))
-        where = describe_files([file for file, _, _ in files])
+        rows, size = sum(group.rows for group in groups), sum(group.size for group in groups)
+        origin = describe_files([file for file, _, _ in files])
         whole = {file.path: small[file.path] for file, _, _ in files if file.path not in partial_paths}
         return Piece(
             partial(self._read_bundles, files, whole),
             (),
             rows if self.keep is None else None,
             size,
-            where,
+            origin,
             has_batches=self.by_group,
         )
 
@@ -278,20 +304,20 @@ class ParquetSource:
     ) -> Iterator[Any]:
         """Yield the rows of `read`. One query reads several small files, given {path: (schema, rows)} of each."""
         for schema, run in itertools.groupby(files, lambda entry: whole.get(entry[0].path, (None,))[0]):
-            alike = list(run)
-            for start in range(0, len(alike), bundles.FILES_MAX):
-                some = alike[start : start + bundles.FILES_MAX]
-                lengths = [(file, whole[file.path][1]) for file, _, _ in some] if schema else []
+            same_schema = list(run)
+            for start in range(0, len(same_schema), bundles.FILES_MAX):
+                bundle = same_schema[start : start + bundles.FILES_MAX]
+                lengths = [(file, whole[file.path][1]) for file, _, _ in bundle] if schema else []
                 may_bundle = len(lengths) >= BUNDLED_FILES_MIN and all(file.is_local for file, _ in lengths)
                 table = _read_together(lengths, schema) if may_bundle else None
                 if table is None:
-                    yield from self.read(some)
+                    yield from self.read(bundle)
                     continue
                 for part in bundles.with_path_columns(table, lengths):
                     yield conform(part, self.target_schema, may_round=self.is_schema_given)
 
     def read(self, files: Sequence[tuple[File, int, Sequence[int]]]) -> Iterator[Any]:
-        """Yield the tables of row groups: (file, number of their first row, numbers of the groups) each."""
+        """Yield the tables of row groups, given as (file, number of the first row, row group numbers)."""
         for file, first, numbers in files:
             tables = partial(self._tables, file, first, numbers)
             query = None if self.by_group or file.skips else self._query(file, numbers, tables)
@@ -310,17 +336,19 @@ class ParquetSource:
         if "path" in file.extra and "path" in footer.columns.schema.names:  # `with_extra` warns of that
             return None
         target = self.target_schema
-        from_path = [one for one in target if one.name not in footer.columns.schema.names]
+        from_path = [column for column in target if column.name not in footer.columns.schema.names]
         if from_path:
             row = with_extra(blocks.table_without_columns(1), file)
-            if not (kernels.fits_frame(row) and all(one.name in file.extra for one in from_path)):
+            if not (kernels.fits_frame(row) and all(column.name in file.extra for column in from_path)):
                 return None
-            values = kernels.as_frame(row.select([one.name for one in from_path]))
-            scan = scan.with_columns([pl.lit(one[0], one.dtype).alias(one.name) for one in values]).select(target.names)
+            values = kernels.as_frame(row.select([column.name for column in from_path]))
+            scan = scan.with_columns([pl.lit(column[0], column.dtype).alias(column.name) for column in values]).select(
+                target.names
+            )
         rows = sum(footer.lengths[number] for number in numbers)
-        size = sum(own[number] for own in self._sizes(footer) for number in numbers)
+        size = sum(column_sizes[number] for column_sizes in self._sizes(footer) for number in numbers)
         query = Query(scan, tables, rows, size, is_scan=True)
-        if [(one.name, one.type) for one in query.schema] != [(one.name, one.type) for one in target]:
+        if [(column.name, column.type) for column in query.schema] != [(column.name, column.type) for column in target]:
             return None
         pairs = [] if self.keep is None else polars_expressions.translate_conjuncts(self.keep, target)
         if not pairs:
@@ -348,8 +376,8 @@ class ParquetSource:
         names = [name for name in self.columns or stored.names if name in stored.names]
         types = dict(zip(stored.names, stored.types, strict=True))
         fields = footer.columns.schema
-        decoded = [one.name for one in fields if one.name in types and pa.types.is_dictionary(one.type)]
-        if decoded and not all(_is_for_polars(self._decoded(one)) for one in fields):
+        decoded = [column.name for column in fields if column.name in types and pa.types.is_dictionary(column.type)]
+        if decoded and not all(_is_for_polars(self._decoded(column)) for column in fields):
             decoded = []  # polars would need a type for the other columns too
         try:
             scan = _scan_file(file.path, decoded).slice(sum(lengths[:first]), sum(lengths[first : groups[-1] + 1]))
@@ -365,7 +393,7 @@ class ParquetSource:
         with file.open() as stream:
             reader = ParquetReader(stream, file.path, self.int96_unit or "ns", may_truncate=self.is_unit_given)
             schema, lengths = reader.schema, reader.footer.lengths
-            columns = None if self.columns is None else [one for one in self.columns if one in reader.names]
+            columns = None if self.columns is None else [name for name in self.columns if name in reader.names]
             wanted = [number for number in numbers if number != NO_GROUP]
             scan = self._scan(file, reader.footer, numbers)
             table = None if scan is None else kernels.collect_scan(scan, sum(lengths[number] for number in wanted))
@@ -376,40 +404,40 @@ class ParquetSource:
                     if not is_corruption(error):
                         raise
                     table = _read_groups_separately(file, reader, wanted, columns)
-            elif file.extra or [(one, blocks.canonical_type(schema.field(one).type)) for one in table.columns] != [
-                (one.name, one.type) for one in self.target_schema
+            elif file.extra or [(name, blocks.canonical_type(schema.field(name).type)) for name in table.columns] != [
+                (column.name, column.type) for column in self.target_schema
             ]:
                 table = kernels.as_table(table)
-        places = [0, *itertools.accumulate(lengths[number] for number in wanted)]
-        is_complete = places[-1] == len(table)  # else a broken group was left out
-        yield from kernels.slices(table, places) if self.by_group and is_complete else (table,)
+        offsets = [0, *itertools.accumulate(lengths[number] for number in wanted)]
+        is_complete = offsets[-1] == len(table)  # false if a corrupt row group was skipped
+        yield from kernels.slices(table, offsets) if self.by_group and is_complete else (table,)
 
 
-def _filled(groups: Sequence[Any], each: float) -> list[list[Any]]:
-    """Return consecutive row groups in lists of about `each` bytes."""
-    together: list[list[Any]] = []
-    full = 0.0
+def _pack_by_size(groups: Sequence[_RowGroup], piece_size: float) -> list[list[_RowGroup]]:
+    """Divide row groups, in order, into lists of about `piece_size` bytes."""
+    packed: list[list[_RowGroup]] = []
+    size = 0.0
     for group in groups:
-        if not together or full + group[3] / 2 > each:
-            together.append([])
-            full = 0.0
-        together[-1].append(group)
-        full += group[3]
-    return together
+        if not packed or size + group.size / 2 > piece_size:
+            packed.append([])
+            size = 0.0
+        packed[-1].append(group)
+        size += group.size
+    return packed
 
 
-def _balanced(groups: Sequence[Any], total: int, sizes: SizeHints) -> list[list[Any]]:
-    """Return consecutive row groups in few lists, equally many for each CPU. Built-in steps take a predictable time."""
+def _pack_for_cpus(groups: Sequence[_RowGroup], total: int, sizes: SizeHints) -> list[list[_RowGroup]]:
+    """Divide row groups into few lists, equally many per CPU. This suits built-in steps, whose cost is predictable."""
     total += GROUP_COST_BYTES * len(groups)
     largest = min(max(sizes.target_bytes, total // PIECES_MAX), sizes.max_bytes)
     count = min(-(-total // sizes.min_bytes), sizes.cpus * -(-total // (sizes.cpus * largest)))
-    together: dict[int, list[Any]] = {}
-    before = 0
+    packed: dict[int, list[_RowGroup]] = {}
+    offset = 0
     for group in groups:
-        cost = group[3] + GROUP_COST_BYTES
-        together.setdefault((before + cost // 2) * count // total, []).append(group)
-        before += cost
-    return list(together.values())
+        cost = group.size + GROUP_COST_BYTES
+        packed.setdefault((offset + cost // 2) * count // total, []).append(group)
+        offset += cost
+    return list(packed.values())
 
 
 def _exceeds_nanoseconds(file: File, group: int) -> bool:
@@ -418,7 +446,7 @@ def _exceeds_nanoseconds(file: File, group: int) -> bool:
 
 
 def _warn_of_spellings(names: Sequence[str], schemas: Sequence[pa.Schema], files: Sequence[File]) -> None:
-    """Warn of the first two columns that differ only in case, and that no file has both of."""
+    """Warn of the first pair of columns that differ only in case and never occur in the same file."""
     first: dict[str, str] = {}
     for name in names:
         other = first.setdefault(name.casefold(), name)
@@ -430,7 +458,7 @@ def _warn_of_spellings(names: Sequence[str], schemas: Sequence[pa.Schema], files
 def _read_groups_separately(
     file: File, reader: ParquetReader, groups: Sequence[int], columns: Sequence[str] | None
 ) -> Any:
-    """Read one row group after the other, to say which is broken, or to leave only that out."""
+    """Read row groups one at a time, so that a corrupt one can be named, or skipped alone."""
     tables = [reader.read([], columns)]
     for number in groups:
         try:
@@ -457,13 +485,13 @@ def _scan_file(path: str, decoded: Sequence[str]) -> Any:
 
 
 def _with_strings(scan: Any) -> Any:
-    """Return a scan with the values in place of categories."""
+    """Cast the categorical columns of a scan to strings."""
     names = [name for name, kind in scan.collect_schema().items() if kind in (pl.Categorical, pl.Enum)]
     return scan.with_columns(pl.col(names).cast(pl.String)) if names else scan
 
 
 def _read_together(lengths: Sequence[tuple[File, int]], schema: pa.Schema) -> Any:
-    """Return the rows of whole files, or None unless polars finds what their footers have promised."""
+    """Read whole files in one polars query. Return None if the schema or row count differs from the footers."""
     try:
         query = pl.scan_parquet([file.path for file, _ in lengths], glob=False, hive_partitioning=False)
         table = kernels.as_table(_with_strings(query.select(schema.names)).collect().rechunk())
@@ -492,8 +520,8 @@ def _has_bounds(field: pa.Field, target: pa.Schema | None) -> bool:
     return not (is_converted or categories.is_ordered(field.type) or isinstance(field.type, pa.BaseExtensionType))
 
 
-def _extended(schema: pa.Schema, file: File) -> Any:
-    """Return the schema that `with_extra` makes of one."""
+def _with_path_fields(schema: pa.Schema, file: File) -> Any:
+    """Return a schema with the columns that `with_extra` adds."""
     extra = [
         pa.field(name, arrow_numpy.scalar(value).type) for name, value in file.extra.items() if name not in schema.names
     ]
@@ -507,12 +535,12 @@ def _footers(files: Sequence[File]) -> Iterator[tuple[File, Any]]:
         return
     with ThreadPoolExecutor(FOOTER_THREADS) as threads:
         for start in range(0, len(files), FOOTER_BATCH):
-            some = files[start : start + FOOTER_BATCH]
-            yield from zip(some, threads.map(_footer, some), strict=True)
+            batch = files[start : start + FOOTER_BATCH]
+            yield from zip(batch, threads.map(_footer, batch), strict=True)
 
 
 def _footer(file: File) -> Footer | None:
-    """Return the metadata of a file; None if it cannot be read and may be left out."""
+    """Return the footer of a file, or None if the file is corrupt and is to be skipped."""
     try:
         with file.open() as stream:
             return read_footer(stream)

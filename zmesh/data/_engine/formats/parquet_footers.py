@@ -12,11 +12,11 @@ import pyarrow as pa
 from zmesh.data._engine.lazy_modules import pq
 
 TAIL_BYTES = 64 << 10  # read in the hope that they include the whole footer, as Arrow does
-CACHED_BYTES = 4 << 20  # of footers as they are stored; parsed, they take several times as much
+CACHED_BYTES = 4 << 20  # of serialized footers; parsed, they take several times as much
 CACHED_FOOTERS = 32
-WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}  # bytes of a value in memory; on disk equal ones take next to none
+WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}  # bytes per value in memory; on disk, repeated values take almost none
 
-_recent: "dict[bytes, Footer]" = {}
+_cache: "dict[bytes, Footer]" = {}
 
 
 class Columns:
@@ -31,14 +31,14 @@ class Columns:
     """
 
     def __init__(self, metadata: Any) -> None:
-        self._stored, self._pairs, self._writer = metadata.schema, metadata.metadata, metadata.created_by
+        self._stored, self._key_values, self._writer = metadata.schema, metadata.metadata, metadata.created_by
         self.schema = self._stored.to_arrow_schema()
         leaves = list(self._stored)
         self.paths = [leaf.path for leaf in leaves]
         self.flat = {leaf.name: number for number, leaf in enumerate(leaves) if leaf.path == leaf.name}
         self.int96 = [leaf.path for leaf in leaves if leaf.physical_type == "INT96"]
         try:
-            (index,) = json.loads(self._pairs[b"pandas"])["index_columns"]
+            (index,) = json.loads(self._key_values[b"pandas"])["index_columns"]
             name, values = index["name"], range(index["start"], index["stop"], index["step"])
         except (KeyError, TypeError, ValueError):
             name = None
@@ -49,18 +49,18 @@ class Columns:
         stored = metadata.schema
         return (
             stored.equals(self._stored)
-            and (metadata.metadata, metadata.created_by) == (self._pairs, self._writer)
+            and (metadata.metadata, metadata.created_by) == (self._key_values, self._writer)
             and [stored.column(leaf).path for leaf in range(len(stored))] == list(self.flat)
         )
 
 
 class Footer:
-    """The metadata of one file. `previous` is that of another file, which may have the same columns.
+    """The metadata of one file. It shares the `Columns` of the footer `previous` if they are the same.
 
     Attributes:
         metadata: Arrow's `FileMetaData`.
         lengths: The number of rows in each row group.
-        index: That of `Columns`, if it fits. A part of a frame may have the metadata of the whole.
+        index: `Columns.index`, if its length matches. A slice of a DataFrame may carry the index of the whole.
     """
 
     def __init__(self, metadata: Any, previous: "Footer | None" = None) -> None:
@@ -115,17 +115,17 @@ def read_footer(stream: Any) -> Footer:
     """Return the footer of an open file."""
     size = stream.size()
     tail = stream.read_at(min(size, TAIL_BYTES), max(0, size - TAIL_BYTES))
-    length = int.from_bytes(tail[-8:-4], "little") + 8  # the file ends in that number and a magic word
+    length = int.from_bytes(tail[-8:-4], "little") + 8  # the file ends in the length and the magic number
     if not tail.endswith(b"PAR1") or length > min(size, CACHED_BYTES):
-        return Footer(pq.read_metadata(stream))  # or Arrow says what is wrong
+        return Footer(pq.read_metadata(stream))  # too large to cache, or invalid, which Arrow then reports
     stored = tail[-length:] if length <= len(tail) else stream.read_at(length, size - length)
-    footer = _recent.get(stored)
+    footer = _cache.get(stored)
     if footer is None:
-        previous = next(reversed(list(_recent.values())), None)
+        previous = next(reversed(list(_cache.values())), None)
         reader = pq.ParquetReader()  # `read_metadata` also indexes the columns in Python, which is slow
         reader.open(pa.BufferReader(stored))
         footer = Footer(reader.metadata, previous)
-        if len(_recent) >= CACHED_FOOTERS or length + sum(map(len, list(_recent))) > CACHED_BYTES:
-            _recent.clear()
-        _recent[stored] = footer
+        if len(_cache) >= CACHED_FOOTERS or length + sum(map(len, list(_cache))) > CACHED_BYTES:
+            _cache.clear()
+        _cache[stored] = footer
     return footer

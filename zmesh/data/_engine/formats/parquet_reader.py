@@ -13,7 +13,7 @@ from zmesh.data._engine.formats.parquet_footers import read_footer
 from zmesh.data._engine.lazy_modules import pq
 from zmesh.exceptions import ConfigError
 
-MICROSECONDS_MAX = 2**63 // 1000  # from the epoch, that nanoseconds can express: the years 1677 to 2262
+MICROSECONDS_MAX = 2**63 // 1000  # the range of timestamp[ns] around the epoch: the years 1677 to 2262
 
 
 class ParquetReader:
@@ -49,7 +49,9 @@ class ParquetReader:
             if columns is None or name in columns:
                 starts = [0, *itertools.accumulate(self.footer.lengths)]
                 parts = [values[starts[number] : starts[number + 1]] for number in groups]
-                arrays = [arrow_numpy.array(np.arange(one.start, one.stop, one.step, dtype=np.int64)) for one in parts]
+                arrays = [
+                    arrow_numpy.array(np.arange(part.start, part.stop, part.step, dtype=np.int64)) for part in parts
+                ]
                 table = table.append_column(name, pa.chunked_array(arrays, pa.int64()))
         return table
 
@@ -83,11 +85,13 @@ class ParquetReader:
 def _compare_units(fine: Table, coarse: Table) -> Iterator[tuple[str, bool, bool]]:
     """Yield (column, whether its nanoseconds have wrapped around, whether its microseconds have lost digits)."""
     for name in fine.column_names:
-        for one, other in zip(
+        for fine_leaf, coarse_leaf in zip(
             _leaves(fine[name].combine_chunks()), _leaves(coarse[name].combine_chunks()), strict=True
         ):
-            if one.type != other.type:
-                nanos, micros = (arrow_numpy.to_numpy(part.drop_null().view(pa.int64())) for part in (one, other))
+            if fine_leaf.type != coarse_leaf.type:
+                nanos, micros = (
+                    arrow_numpy.to_numpy(part.drop_null().view(pa.int64())) for part in (fine_leaf, coarse_leaf)
+                )
                 is_finer = nanos != micros * 1000  # both wrap around alike
                 # A writer may store a negative time of day before 1970. Only the microseconds wrap around then.
                 is_early = is_finer & (nanos < 0) & (micros > 0) & (micros <= 2 * MICROSECONDS_MAX + 1)

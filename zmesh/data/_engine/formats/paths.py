@@ -28,9 +28,9 @@ from zmesh.data._types import (
 )
 from zmesh.exceptions import ConfigError
 
-HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # null in a partition directory's name, as in Arrow, polars and Spark
 COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
-SENT_BYTES_MAX, SENT_FILES_MAX = 64 << 20, 1000  # of one source
+SENT_BYTES_MAX, SENT_FILES_MAX = 64 << 20, 1000  # the largest source that is sent to other hosts
 LISTED_MAX = 5  # files that a message names
 _MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
 _TABLE_FORMATS = {
@@ -109,12 +109,12 @@ def may_be_sent(sizes: Sequence[int]) -> bool:
 
 
 def refresh_files(files: Sequence[File]) -> list[File]:
-    """Return the files with the current size and time of the local ones. A store would take a request for each."""
+    """Update the size and modification time of local files. Remote files would cost a request each."""
 
     def current(file: File) -> File:
         try:
             status = file.stat()
-        except OSError:  # the task that reads it reports that
+        except OSError:  # the task that reads the file reports the error
             return file
         is_current = (file.size, file.mtime_ns) == (status.st_size, status.st_mtime_ns)
         return file if is_current else replace(file, size=status.st_size, mtime_ns=status.st_mtime_ns)
@@ -123,7 +123,7 @@ def refresh_files(files: Sequence[File]) -> list[File]:
 
 
 def changed_error(file: File) -> ConfigError:
-    """Return the error for a file that does not fit what was found out about it earlier."""
+    """Return the error for a file that no longer matches its detected layout or inferred schema."""
     return ConfigError(f"{file.path} has changed since it was first examined; create the dataset again")
 
 
@@ -215,22 +215,22 @@ class Partitioning:
                 return {}
             folder = folder[len(base) :]
         parts = [part for part in folder.split("/") if part]
-        found_: dict[str, Any]
+        columns: dict[str, Any]
         if self.style == "hive":
             pairs = [part.partition("=") for part in parts if part.count("=") == 1]
-            found_ = {unquote(name): None if value == HIVE_NULL else unquote(value) for name, _, value in pairs}
+            columns = {unquote(name): None if value == HIVE_NULL else unquote(value) for name, _, value in pairs}
         else:
             names = self.field_names or ()
             if not self.base_dir:
                 parts = parts[-len(names) :]
             if parts and len(parts) != len(names):
                 raise ValueError(f"{path} has {len(parts)} directories for the columns {', '.join(map(str, names))}")
-            found_ = {name: value for name, value in zip(names, parts, strict=False) if name is not None}
+            columns = {name: value for name, value in zip(names, parts, strict=False) if name is not None}
         for name, kind in (self.field_types or {}).items():
-            value = found_.get(name)
+            value = columns.get(name)
             if value is not None:
-                found_[name] = value.lower() == "true" if kind is bool else kind(value)
-        return found_
+                columns[name] = value.lower() == "true" if kind is bool else kind(value)
+        return columns
 
 
 HIVE = Partitioning()
@@ -273,9 +273,10 @@ class PathPartitionFilter:
 
 
 def as_endings(extensions: Sequence[str] | None) -> list[str]:
-    """Return `file_extensions` as `list_files` takes them."""
+    """Normalize `file_extensions` to lowercase suffixes with a leading dot."""
     return [
-        f".{one.lstrip('.').lower()}" for one in ([extensions] if isinstance(extensions, str) else extensions or ())
+        f".{extension.lstrip('.').lower()}"
+        for extension in ([extensions] if isinstance(extensions, str) else extensions or ())
     ]
 
 
@@ -294,66 +295,70 @@ def list_files(
     is_text: bool = False,
     is_parquet: bool = False,
 ) -> list[File]:
-    """Return the files at paths, those in directories too if they have one of the endings, in their order.
+    """Return the files to read, in the order of `paths`. Directories are listed recursively.
 
     Args:
-        endings: "" is that of a file without one.
-        wanted: returns those of the paths that shall be read; None: all.
-        sift: returns those of the files of a directory that shall be read; None: all.
-        is_text: an ending may be followed by that of a compression.
-        is_parquet: directories that a table format manages are refused.
+        endings: The extensions of the files to take from directories. "" matches files without an extension.
+        wanted: The user's `partition_filter`, which takes all paths and returns those to read.
+        sift: Takes the files of one directory, and returns those to read.
+        is_text: Allow a compression suffix, such as `.gz`, after the extension.
+        is_parquet: Refuse directories that belong to a Delta Lake, Hudi or Iceberg table.
 
     Raises:
-        FileNotFoundError: a path is not there.
-        ValueError: a directory has no such file.
+        FileNotFoundError: A path does not exist.
+        ValueError: A directory has no file with one of the extensions.
     """
     files: list[File] = []
     missing = 0
-    given = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
-    for one in given:
-        space, path = resolve_arrow(os.fspath(one), filesystem, for_reading=True)
-        info, shown = space.get_file_info(path), redact(os.fspath(one))
-        if former := _former_location(space, os.fspath(one), filesystem):
+    locations = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
+    for location in locations:
+        location_fs, path = resolve_arrow(os.fspath(location), filesystem, for_reading=True)
+        info, shown = location_fs.get_file_info(path), redact(os.fspath(location))
+        if former := _former_location(location_fs, os.fspath(location), filesystem):
             release_changes.warn(f"{shown} is read by its full name; zmesh 0.2.0 read and wrote {former} instead")
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:
-                hint = f"; if zmesh 0.2.0 wrote it, it is at {former}" if former else _missing_path_hint(space, path)
+                hint = (
+                    f"; if zmesh 0.2.0 wrote it, it is at {former}" if former else _missing_path_hint(location_fs, path)
+                )
                 raise FileNotFoundError(f"{shown} does not exist{hint}")
             missing += 1
         elif info.type == fs.FileType.Directory:
-            inside = space.get_file_info(fs.FileSelector(path, recursive=True))
-            if recover_writes(space, (each.path for each in inside)):
-                inside = space.get_file_info(fs.FileSelector(path, recursive=True))
+            entries = location_fs.get_file_info(fs.FileSelector(path, recursive=True))
+            if recover_writes(location_fs, (entry.path for entry in entries)):
+                entries = location_fs.get_file_info(fs.FileSelector(path, recursive=True))
             if is_parquet:
-                _refuse_table_formats(space, path, [each.path for each in inside], shown)
-            if isinstance(space, fs.LocalFileSystem):
-                folders = [path, *(each.path for each in inside if each.type == fs.FileType.Directory)]
+                _refuse_table_formats(location_fs, path, [entry.path for entry in entries], shown)
+            if isinstance(location_fs, fs.LocalFileSystem):
+                folders = [path, *(entry.path for entry in entries if entry.type == fs.FileType.Directory)]
                 _check_links(folders, endings, is_text, may_skip=ignore_missing or skips)
-            sizes = {each.path: each.size for each in inside if each.is_file}
-            listed = [File(name, sizes[name], space) for name in _select(sizes, path, endings, is_text, shown)]
+            sizes = {entry.path: entry.size for entry in entries if entry.is_file}
+            listed = [
+                File(name, sizes[name], location_fs) for name in _select_files(sizes, path, endings, is_text, shown)
+            ]
             files += sift(listed) if sift else listed
         else:
-            files.append(File(path, info.size, space))
-    if given and missing == len(given):
-        _check_bucket(os.fspath(given[0]), filesystem)
+            files.append(File(path, info.size, location_fs))
+    if locations and missing == len(locations):
+        _check_bucket(os.fspath(locations[0]), filesystem)
     if wanted is not None:
-        kept = set(wanted([one.path for one in files]))
-        files = [one for one in files if one.path in kept]
+        kept = set(wanted([file.path for file in files]))
+        files = [file for file in files if file.path in kept]
     if missing:
-        _log.warning("%s of %s paths do not exist and were skipped", missing, len(given))
-    examples = {one.path.rpartition("/")[0]: one.path for one in reversed(files)}  # a file of each directory
+        _log.warning("%s of %s paths do not exist and were skipped", missing, len(locations))
+    examples = {file.path.rpartition("/")[0]: file.path for file in reversed(files)}  # a file of each directory
     extras = {folder: _partitions(path, partitioning) for folder, path in examples.items()}
-    small = may_be_sent([one.size for one in files])
+    is_small = may_be_sent([file.size for file in files])
     with_extra = [
-        File(one.path, one.size, one.filesystem, extras[one.path.rpartition("/")[0]], skips, may_be_sent=small)
-        for one in files
+        File(file.path, file.size, file.filesystem, extras[file.path.rpartition("/")[0]], skips, may_be_sent=is_small)
+        for file in files
     ]
     if include_paths:
-        with_extra = [replace(one, extra={**one.extra, "path": one.path}) for one in with_extra]
+        with_extra = [replace(file, extra={**file.extra, "path": file.path}) for file in with_extra]
     return with_extra
 
 
-def _former_location(space: Any, location: str, filesystem: Any) -> str | None:
+def _former_location(location_fs: Any, location: str, filesystem: Any) -> str | None:
     """Return the URL up to a `#` or `?` in its path, where release 0.2.0 cut it, if something is stored there."""
     url = split_url(location)
     path = re.split("[#?]", url.path)[0]
@@ -361,7 +366,7 @@ def _former_location(space: Any, location: str, filesystem: Any) -> str | None:
         return None
     former = str(url._replace(path=path))
     with contextlib.suppress(OSError, ValueError):  # the credentials may be limited to a prefix
-        if space.get_file_info(resolve_arrow(former, for_reading=True)[1]).type != fs.FileType.NotFound:
+        if location_fs.get_file_info(resolve_arrow(former, for_reading=True)[1]).type != fs.FileType.NotFound:
             return redact(former)
     return None
 
@@ -370,10 +375,10 @@ def _check_bucket(location: str, filesystem: Any) -> None:
     """Raise FileNotFoundError if the bucket of a URL does not exist. That is a mistake, unlike a missing file."""
     if split_url(location).scheme not in OBJECT_STORES:
         return
-    space, path = resolve_arrow(location, filesystem, for_reading=True)
+    location_fs, path = resolve_arrow(location, filesystem, for_reading=True)
     bucket = path.partition("/")[0]
     try:
-        is_missing = space.get_file_info(bucket).type == fs.FileType.NotFound
+        is_missing = location_fs.get_file_info(bucket).type == fs.FileType.NotFound
     except OSError:  # the credentials may be limited to a prefix
         return
     if is_missing:
@@ -381,7 +386,7 @@ def _check_bucket(location: str, filesystem: Any) -> None:
 
 
 def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, *, may_skip: bool) -> None:
-    """Report broken symbolic links that may stand for data, which Arrow's listings omit. `folders[0]` is the root."""
+    """Report broken symbolic links, which may point to data and which Arrow omits. `folders[0]` is the root."""
     for folder in folders:
         for entry in list(os.scandir(folder)):
             if not entry.is_symlink() or os.path.exists(entry.path):
@@ -396,14 +401,14 @@ def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, 
             _log.warning("%s and was skipped", message)
 
 
-def _select(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str) -> list[str]:
+def _select_files(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str) -> list[str]:
     """Return the files of a directory to read, in order, and warn of others that may hold data."""
     names, private, prefix = [], [], os.path.join(root, "")
     for path in sorted(paths):
         parts = (path.removeprefix(prefix) if path.startswith(prefix) else os.path.relpath(path, root)).split("/")
         underscored = [part for part in parts if part.startswith("_") and "=" not in part]
         if any(part.startswith((".", "~$")) for part in parts) or any(
-            re.fullmatch(_MARKERS, one) for one in underscored
+            re.fullmatch(_MARKERS, part) for part in underscored
         ):
             continue
         if not underscored:
@@ -417,26 +422,26 @@ def _select(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bo
             len(private),
             ", ".join(private[:LISTED_MAX]),
         )
-    fitting = [name for name in names if _has_extension(name, endings, is_text)]
-    if not fitting:
-        there = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
-        kinds = " or ".join(filter(None, endings)) or "anything"
-        raise ValueError(f"{shown} has no file that ends in {kinds}; found {there}")
-    if len(fitting) < len(names):
-        others = sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in {*names} - {*fitting}})
-        counts = len(names) - len(fitting), len(names)
+    matching = [name for name in names if _has_extension(name, endings, is_text)]
+    if not matching:
+        present = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
+        expected = " or ".join(filter(None, endings)) or "anything"
+        raise ValueError(f"{shown} has no file that ends in {expected}; found {present}")
+    if len(matching) < len(names):
+        others = sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in {*names} - {*matching}})
+        counts = len(names) - len(matching), len(names)
         listed = ", ".join(others[:LISTED_MAX])
         _log.warning("%s: %s of %s files have other extensions and were skipped: %s", shown, *counts, listed)
-    return fitting
+    return matching
 
 
-def _refuse_table_formats(space: Any, root: str, inside: Sequence[str], shown: str) -> None:
+def _refuse_table_formats(filesystem: Any, root: str, inside: Sequence[str], shown: str) -> None:
     """Raise a ValueError if only a table's log can tell which Parquet files of a directory are current."""
     top = root.rstrip("/")
     while "=" in os.path.basename(top):  # one partition of a table
         top = os.path.dirname(top)
     paths = [f"/{path.removeprefix(root)}" for path in inside]
-    if top != root.rstrip("/") and space.get_file_info(f"{top}/_delta_log").type == fs.FileType.Directory:
+    if top != root.rstrip("/") and filesystem.get_file_info(f"{top}/_delta_log").type == fs.FileType.Directory:
         paths.append("/_delta_log/")
     for pattern, name in _TABLE_FORMATS.items():
         if any(map(re.compile(pattern).search, paths)):
@@ -446,15 +451,15 @@ def _refuse_table_formats(space: Any, root: str, inside: Sequence[str], shown: s
             )
 
 
-def refuse_write_into_table(space: Any, root: str, shown: str) -> None:
+def refuse_write_into_table(filesystem: Any, root: str, shown: str) -> None:
     """Raise a ValueError if a directory belongs to a table, whose readers see only the files that its log lists."""
     top = root.rstrip("/")
     while "=" in os.path.basename(top):
         top = os.path.dirname(top)
-    delta, hudi, iceberg = space.get_file_info([f"{top}/{name}" for name in ("_delta_log", ".hoodie", "metadata")])
+    delta, hudi, iceberg = filesystem.get_file_info([f"{top}/{name}" for name in ("_delta_log", ".hoodie", "metadata")])
     paths = [f"{info.path}/" for info in (delta, hudi) if info.type == fs.FileType.Directory]
     if iceberg.type == fs.FileType.Directory:
-        paths += [info.path for info in space.get_file_info(fs.FileSelector(iceberg.path))]
+        paths += [info.path for info in filesystem.get_file_info(fs.FileSelector(iceberg.path))]
     for pattern, name in _TABLE_FORMATS.items():
         if any(map(re.compile(pattern).search, paths)):
             raise ValueError(
@@ -475,9 +480,9 @@ def shuffle_files(files: list[File], shuffle: Any) -> list[File]:
     return files if shuffle is None else random.Random(getattr(shuffle, "seed", None)).sample(files, len(files))
 
 
-def _missing_path_hint(space: Any, path: str) -> str:
+def _missing_path_hint(filesystem: Any, path: str) -> str:
     parent = os.path.dirname(path)
-    while parent and parent != "/" and space.get_file_info(parent).type == fs.FileType.NotFound:
+    while parent and parent != "/" and filesystem.get_file_info(parent).type == fs.FileType.NotFound:
         parent = os.path.dirname(parent)
     pattern = "; for a pattern pass glob.glob(...), or the directory" if "*" in path else ""
     return f"; the nearest existing parent is {parent}{pattern}" if parent else pattern
@@ -490,7 +495,7 @@ def _has_extension(path: str, endings: Sequence[str], is_text: bool) -> bool:
         # Without another format's extension before it, as in part-0.gz or events.2026-01-01.gz, it may be anything.
         if not re.search(r"\.(csv|tsv|json|jsonl|ndjson|parquet|tar|xml|md|sql)$", name):
             return not path.lower().endswith(".zip") or _has_extension(
-                name, [one for one in endings if one], is_text=False
+                name, [ending for ending in endings if ending], is_text=False
             )
     return not endings or name.endswith(tuple(filter(None, endings))) or ("" in endings and "." not in name)
 

@@ -57,16 +57,20 @@ class SentFile(File):
     def is_local(self) -> bool:
         """Whether the file at this path on this host can be read in place of the program's."""
         try:
-            here, there = os.stat(self.path), self.status
+            local, original = os.stat(self.path), self.status
         except OSError:
             return False
-        if (here.st_ino, here.st_size, here.st_mtime_ns) == (there.st_ino, there.st_size, there.st_mtime_ns):
+        if (local.st_ino, local.st_size, local.st_mtime_ns) == (
+            original.st_ino,
+            original.st_size,
+            original.st_mtime_ns,
+        ):
             return True
         if self.content is not None:
-            return bool(here.st_size == there.st_size) and _digest_of(self.path, here.st_ctime_ns) == self.digest
-        is_older = here.st_mtime < there.st_mtime - MTIME_RESOLUTION_S
-        if here.st_size != there.st_size:  # a shared file may have grown
-            return bool(here.st_ino == there.st_ino and not is_older)
+            return bool(local.st_size == original.st_size) and _digest_of(self.path, local.st_ctime_ns) == self.digest
+        is_older = local.st_mtime < original.st_mtime - MTIME_RESOLUTION_S
+        if local.st_size != original.st_size:  # a shared file may have grown
+            return bool(local.st_ino == original.st_ino and not is_older)
         if is_older:
             _warn_of_older_copy(os.path.dirname(self.path))
         return True
@@ -105,15 +109,15 @@ def _warn_of_older_copy(directory: str) -> None:
 
 
 def for_other_hosts(files: Sequence[File]) -> Sequence[File]:
-    """Return the files of a source as its tasks should get them."""
+    """Prepare the files of a source for tasks. Local files become `SentFile`s if tasks may run on other hosts."""
     if not (files and api.is_initialized() and internal.may_use_other_hosts()):
         return files
     context, statuses = get_runtime_context(), {}
     is_driver = context.get_task_id() is None and context.get_actor_id() is None
     for file in files:
         if file.is_mounted and not isinstance(file, SentFile):
-            with contextlib.suppress(OSError):  # the task that reads it reports that
-                # A task may have unpickled a source that was listed on another host, and must not send a namesake.
+            with contextlib.suppress(OSError):  # the task that reads the file reports the error
+                # A task may hold a source that was listed on another host. It must not send its own file of that name.
                 if (status := file.stat()).st_size == file.size or is_driver:
                     statuses[file.path] = status
     is_small = may_be_sent([status.st_size for status in statuses.values()])
@@ -121,7 +125,7 @@ def for_other_hosts(files: Sequence[File]) -> Sequence[File]:
 
 
 def for_a_plan(file: File) -> SentFile | None:
-    """Return a local file as another process should get it with a dataset, or None if that can use it as it is."""
+    """Prepare a local file for pickling with its dataset. Return None if it can be pickled unchanged."""
     if not (api.is_initialized() and internal.may_use_other_hosts()):
         return None
     try:
@@ -132,10 +136,10 @@ def for_a_plan(file: File) -> SentFile | None:
 
 
 def on_arrival(file: SentFile) -> File:
-    """Return the result of `for_a_plan`, or a plain file if this host shares it, so that later changes are seen."""
-    # Hosts from one image have equal inodes, so a later change may be one of this host's own file.
+    """Unpickle a result of `for_a_plan`. A file that this host shares becomes a plain `File`, which sees changes."""
+    # Hosts cloned from one image have equal inode numbers, so the ctime must match too.
     is_shared = stamps.read(file.path) == (file.path, file.status.st_ino, file.status.st_ctime_ns)
-    return File(**{one.name: getattr(file, one.name) for one in fields(File)}) if is_shared else file
+    return File(**{field.name: getattr(file, field.name) for field in fields(File)}) if is_shared else file
 
 
 def _sent(file: File, status: os.stat_result, has_contents: bool) -> SentFile | None:
@@ -150,7 +154,7 @@ def _store(path: str, status: os.stat_result) -> tuple[Any, bytes]:
     key = status.st_size, get_runtime_context().get_job_id(), path, status.st_ino, status.st_ctime_ns
     if stored := _stored.get(key):
         return stored
-    is_settled = status.st_ctime < time.time() - MTIME_RESOLUTION_S  # or another write may leave the time as it is
+    is_settled = status.st_ctime < time.time() - MTIME_RESOLUTION_S  # until then, a write may not change the ctime
     with open(path, "rb") as stream:
         content = stream.read()
     stored = api.put(content), hashlib.sha256(content).digest()

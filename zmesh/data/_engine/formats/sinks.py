@@ -28,7 +28,7 @@ from zmesh.data._engine.schemas import concat_tables, conform, rebatch, unify_sc
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.exceptions import SchemaError
 
-SAMPLE_VALUES = 1000  # values of a column, to see whether they repeat
+SAMPLE_VALUES = 1000  # sampled per column to decide on dictionary encoding
 
 
 @dataclass(frozen=True)
@@ -59,9 +59,9 @@ class FileSink:
     marker: stamps.Stamp | None = None
 
     def exists(self) -> bool:
-        """Return whether the directory is there."""
-        space, path = resolve_path(self.path, self.filesystem)
-        return bool(space.get_file_info(path).type != fs.FileType.NotFound)
+        """Return whether the directory exists."""
+        filesystem, path = resolve_path(self.path, self.filesystem)
+        return bool(filesystem.get_file_info(path).type != fs.FileType.NotFound)
 
     def check_writable(self) -> None:
         """Write a test byte if the directory is local.
@@ -69,8 +69,8 @@ class FileSink:
         Raises:
             OSError: Permission is denied, or the disk is full.
         """
-        space, path = resolve_path(self.path, self.filesystem)
-        if isinstance(space, fs.LocalFileSystem):
+        filesystem, path = resolve_path(self.path, self.filesystem)
+        if isinstance(filesystem, fs.LocalFileSystem):
             try:
                 with tempfile.TemporaryFile(dir=path, prefix=".", buffering=0) as file:
                     file.write(b"0")
@@ -78,7 +78,7 @@ class FileSink:
                 raise OSError(error.errno, error.strerror, path) from None
 
     def __call__(self, table: Table | Frame, task: TaskContext) -> Any:
-        """Write a table or a frame, and return a table that says what was written."""
+        """Write a table or a frame, and return a table with a row for each file."""
         if not len(table):
             return pa.table({})
         if self.partition_cols or self.rows_max or self.ending != "parquet":
@@ -86,15 +86,15 @@ class FileSink:
         written, is_shared = [], self.marker is None or stamps.is_shared(self.marker)
         if self.marker and not is_shared and os.path.isdir(directory := os.path.dirname(self.marker[0])):
             _warn_of_own_directory(directory)
-        for folder, part in self._by_folder(table):
+        for folder, part in self._split_by_partition(table):
             parts = list(rebatch([part], self.rows_max)) if self.rows_max else [part]
-            for number, some in enumerate(parts):
+            for number, file_rows in enumerate(parts):
                 name = self._name(task, number, len(parts))
                 if is_shared:
-                    path, content = self.write_file(folder, name, some), None
+                    path, content = self.write_file(folder, name, file_rows), None
                 else:
-                    path, content = name, self._encode(some)
-                schema = kernels.as_table(some[:0]).schema.serialize().to_pybytes()
+                    path, content = name, self._encode(file_rows)
+                schema = kernels.as_table(file_rows[:0]).schema.serialize().to_pybytes()
                 written.append({"path": path, "folder": folder, "schema": schema, "content": content})
         return from_rows(written, "write")
 
@@ -104,13 +104,13 @@ class FileSink:
             return bytes(stream.getvalue())
 
     def receive(self, row: dict[str, Any]) -> dict[str, Any]:
-        """In the driver, write the file of a row that a call has returned, unless its task has. Return the row."""
+        """In the driver, write the file of a result row if its task has sent the content instead. Return the row."""
         if (content := row.pop("content", None)) is not None:
             row["path"] = self._create(row["folder"], row["path"], lambda stream: stream.write(content))
         return row
 
     def _name(self, task: TaskContext, number: int, count: int) -> str:
-        """Return the name of the `number`-th of `count` files of a block. Names have the order of the rows."""
+        """Return the name of the `number`-th of `count` files of a block. Names sort in the order of the rows."""
         part = f"{task.part:06}_{task.share:06}" if task.share else f"{task.part:06}"
         if self.names is None:
             return f"{self.run}_{task.number:06}_{part}-{number:0{len(str(count - 1))}}.{self.ending}"
@@ -127,117 +127,122 @@ class FileSink:
         return self._create(folder, name, lambda stream: self.write(table, stream))
 
     def _create(self, folder: str, name: str, write: Callable[[Any], object]) -> str:
-        space, path = resolve_path(self.path, self.filesystem)
+        filesystem, path = resolve_path(self.path, self.filesystem)
         path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
         if folder:
-            space.create_dir(f"{path}/{folder}", recursive=True)
-        whole = "/".join(part for part in (path, folder, name) if part)
-        begun = "/".join(part for part in (path, folder, f".{name}.{self.run}{uuid.uuid4().hex[:8]}") if part)
+            filesystem.create_dir(f"{path}/{folder}", recursive=True)
+        final_path = "/".join(part for part in (path, folder, name) if part)
+        temporary_path = "/".join(part for part in (path, folder, f".{name}.{self.run}{uuid.uuid4().hex[:8]}") if part)
         try:
-            with space.open_output_stream(begun, compression=None) as stream:
+            with filesystem.open_output_stream(temporary_path, compression=None) as stream:
                 write(stream)
-            space.move(begun, whole)
+            filesystem.move(temporary_path, final_path)
         except BaseException:
-            if space.get_file_info(begun).type != fs.FileType.NotFound:
-                space.delete_file(begun)
+            if filesystem.get_file_info(temporary_path).type != fs.FileType.NotFound:
+                filesystem.delete_file(temporary_path)
             raise
-        return whole
+        return final_path
 
     def unify_types(self, written: list[dict[str, Any]]) -> None:
-        """Write Parquet files again whose types are narrower than those of others: most readers take one file's.
+        """Rewrite the Parquet files whose types are narrower than the others'. Most readers use one file's schema.
 
         Args:
-            written: the rows that calls have returned, each with "where" it is from.
+            written: The result rows of the tasks, each with the origin of its block under "where".
 
         Raises:
-            SchemaError: the types of a column do not fit together.
+            SchemaError: A column has incompatible types in different files.
         """
         schemas = {
-            text: pa.ipc.read_schema(pa.py_buffer(text)) for text in dict.fromkeys(one["schema"] for one in written)
+            text: pa.ipc.read_schema(pa.py_buffer(text)) for text in dict.fromkeys(row["schema"] for row in written)
         }
         if len(schemas) < 2:
             return
-        places = {one["schema"]: one["where"] for one in reversed(written)}
-        whole = unify_schemas([*schemas.values()], [places[text] for text in schemas])
-        space, _ = resolve_path(self.path, self.filesystem)
-        for one in written:
-            own = schemas[one["schema"]]
-            wanted = pa.schema([each.with_type(whole.field(each.name).type) for each in own])
-            if not wanted.equals(own) and space.get_file_info(one["path"]).is_file:  # else only another host has it
-                with space.open_input_file(one["path"]) as stream:
+        origins = {row["schema"]: row["where"] for row in reversed(written)}
+        unified = unify_schemas([*schemas.values()], [origins[text] for text in schemas])
+        filesystem, _ = resolve_path(self.path, self.filesystem)
+        for row in written:
+            schema = schemas[row["schema"]]
+            wanted = pa.schema([column.with_type(unified.field(column.name).type) for column in schema])
+            if not wanted.equals(schema) and filesystem.get_file_info(row["path"]).is_file:  # it may be on another host
+                with filesystem.open_input_file(row["path"]) as stream:
                     table = pq.ParquetFile(stream).read()
-                self.write_file(one["folder"], one["path"].rpartition("/")[2], conform(table, wanted))
+                self.write_file(row["folder"], row["path"].rpartition("/")[2], conform(table, wanted))
 
-    def _by_folder(self, table: Table) -> list[tuple[str, Any]]:
-        """Return (directory, its rows without the columns that the directory says)."""
+    def _split_by_partition(self, table: Table) -> list[tuple[str, Any]]:
+        """Return (partition directory, its rows without the partition columns) for each partition."""
         if not self.partition_cols:
             return [("", table)]
         if set(table.column_names) <= set(self.partition_cols):
             raise ValueError(f"partition_cols={list(self.partition_cols)} leaves no column for the files")
-        found: dict[str, list[Any]] = {}  # null and the text that stands for it have one directory
+        partitions: dict[str, list[Any]] = {}  # null and the string HIVE_NULL share a directory
         for group in split_by_key(table, self.partition_cols):
             values = [(name, group[name][0].as_py()) for name in self.partition_cols]
-            folder = "/".join(f"{_name_in_path(name)}={_in_path(value)}" for name, value in values)
-            found.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
-        return [(folder, concat_tables(groups)) for folder, groups in found.items()]
+            folder = "/".join(
+                f"{_encode_partition_name(name)}={_encode_partition_value(value)}" for name, value in values
+            )
+            partitions.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
+        return [(folder, concat_tables(groups)) for folder, groups in partitions.items()]
 
 
-def _name_in_path(name: str) -> str:
+def _encode_partition_name(name: str) -> str:
     """Percent-encode what would split a directory name, hide it, or be decoded by readers."""
-    return re.sub(r"^\.|[/\\=%\x00-\x1f]", lambda found: f"%{ord(found[0]):02X}", name)
+    return re.sub(r"^\.|[/\\=%\x00-\x1f]", lambda match: f"%{ord(match[0]):02X}", name)
 
 
-def _in_path(value: Any) -> str:
-    """Return how a value stands in the name of a directory. NaN is missing, as numpy has no other mark for that."""
+def _encode_partition_value(value: Any) -> str:
+    """Format a partition value for a directory name. NaN counts as null, because NumPy represents nulls that way."""
     if isinstance(value, bool):
         return str(value).lower()
-    if isinstance(value, float) and value.is_integer():  # numpy makes floats of integers in blocks with a null
+    if isinstance(value, float) and value.is_integer():  # NumPy turns integers into floats in blocks with a null
         return str(int(value)) if abs(value) < 2**63 else str(value)
     return HIVE_NULL if value is None or value != value else quote(str(value), safe="")
 
 
 def encode_parquet(options: dict[str, Any], table: Table | Frame, stream: Any) -> None:
-    """Write a table or a frame as parquet. `options` are those of pyarrow.parquet.write_table.
+    """Write a table or a frame as Parquet. `options` are those of pyarrow.parquet.write_table.
 
     Raises:
-        SchemaError: a column has Python objects.
+        SchemaError: A column has Python objects.
     """
     if not options and not isinstance(table, pa.Table):
         kernels.write_parquet(table, stream)
         return
     table = kernels.as_table(table)
-    for one in table.schema:
-        if isinstance(one.type, blocks.Objects):
-            raise SchemaError(f"Parquet cannot store the Python objects in the column {one.name!r}; convert them first")
+    for column in table.schema:
+        if isinstance(column.type, blocks.Objects):
+            raise SchemaError(
+                f"Parquet cannot store the Python objects in the column {column.name!r}; convert them first"
+            )
     table = _without_range_index(table)
     pq.write_table(table, stream, **{"use_dictionary": _dictionary_columns(table), **options})
 
 
 def _without_range_index(table: Table) -> Table:
-    """Remove a range index from the metadata of pandas: readers would apply it to rows that have since moved."""
-    described = table.schema.pandas_metadata
-    if not described or all(isinstance(one, str) for one in described.get("index_columns", ())):
+    """Remove a range index from the pandas metadata. Readers would apply it to rows that may have been reordered."""
+    metadata = table.schema.pandas_metadata
+    if not metadata or all(isinstance(index, str) for index in metadata.get("index_columns", ())):
         return table
     import json
 
     return table.replace_schema_metadata(
-        {**table.schema.metadata, b"pandas": json.dumps({**described, "index_columns": []})}
+        {**table.schema.metadata, b"pandas": json.dumps({**metadata, "index_columns": []})}
     )
 
 
 def _dictionary_columns(table: Table) -> list[str] | bool:
-    """Return all columns but those of numbers that rarely repeat: a dictionary of them takes time and room."""
+    """Return the columns to dictionary-encode: all but mostly distinct numbers, for which it costs time and space."""
     if not len(table) or any(
-        pa.types.is_nested(one) or isinstance(one, pa.BaseExtensionType) for one in table.schema.types
+        pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType) for kind in table.schema.types
     ):
-        return True  # it would need the names of their parts
-    places = np.linspace(0, len(table) - 1, min(len(table), SAMPLE_VALUES), dtype="int64")
+        return True  # a list would have to name their leaf columns
+    sample_rows = np.linspace(0, len(table) - 1, min(len(table), SAMPLE_VALUES), dtype="int64")
 
     def repeats(name: str) -> bool:
         kind = table[name].type
         is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind)
         return (
-            not is_number or pc.count_distinct(table[name].take(arrow_numpy.array(places))).as_py() <= len(places) / 2
+            not is_number
+            or pc.count_distinct(table[name].take(arrow_numpy.array(sample_rows))).as_py() <= len(sample_rows) / 2
         )
 
     return [name for name in table.column_names if repeats(name)]
@@ -247,17 +252,19 @@ def encode_csv(options: dict[str, Any], table: Table, stream: Any) -> None:
     """Write CSV with a header. `options` are `escape_formulas` and those of pyarrow.csv.write_csv.
 
     Raises:
-        SchemaError: a column has lists, dicts or arrays.
+        SchemaError: A column has lists, dicts or arrays.
     """
     from pyarrow.csv import write_csv
 
-    for one in table.schema:
-        if pa.types.is_nested(one.type) or isinstance(one.type, pa.BaseExtensionType):
-            raise SchemaError(f"CSV cannot store the column {one.name!r} ({one.type}); drop it, or use Parquet or JSON")
+    for column in table.schema:
+        if pa.types.is_nested(column.type) or isinstance(column.type, pa.BaseExtensionType):
+            raise SchemaError(
+                f"CSV cannot store the column {column.name!r} ({column.type}); drop it, or use Parquet or JSON"
+            )
     options = dict(options)
     if options.pop("escape_formulas", False):
         table = pa.table([*map(_without_formulas, table.columns)], [*map(escape_formula, table.column_names)])
-    if table.num_columns == 1 and table[0].null_count:  # readers pass over empty lines
+    if table.num_columns == 1 and table[0].null_count:  # a null would be an empty line, which readers skip
         table = pa.table([table[0].cast(pa.string()).fill_null("")], table.column_names)
     write_csv(table, stream, **options)
 
@@ -273,15 +280,15 @@ def _without_formulas(column: Any) -> Any:
 
 
 def encode_json(force_ascii: bool, table: Table, stream: Any) -> None:
-    """Write an object of JSON in each line. NaN and infinity, which JSON has not, become null.
+    """Write JSON Lines. NaN and infinity, which JSON cannot represent, become null.
 
     Args:
-        force_ascii: other letters become `\\u` and their number.
+        force_ascii: Write non-ASCII characters as `\\uXXXX` escapes.
     """
     import json
 
     encode = json.JSONEncoder(default=_json_default, ensure_ascii=force_ascii, allow_nan=False).encode
-    for name in (one.name for one in table.schema if isinstance(one.type, blocks.Dicts)):
+    for name in (column.name for column in table.schema if isinstance(column.type, blocks.Dicts)):
         release_changes.warn(
             f"write_json omits the keys that a dict of the column {name!r} lacks, whereas zmesh 0.2.0 wrote them as "
             "null; read_json gives None for them, but other programs must not expect them"
@@ -295,22 +302,22 @@ def encode_json(force_ascii: bool, table: Table, stream: Any) -> None:
 
 
 def _finite(value: Any) -> Any:
-    """Return a value with None in place of floats that are no number or infinite."""
+    """Return a value with None in place of NaN and infinity, also within lists and dicts."""
     if isinstance(value, dict):
-        return {key: _finite(one) for key, one in value.items()}
+        return {key: _finite(item) for key, item in value.items()}
     if isinstance(value, list | np.ndarray):
-        return [_finite(one) for one in value]
+        return [_finite(item) for item in value]
     return None if isinstance(value, float | np.floating) and not np.isfinite(value) else value
 
 
 def _json_default(value: Any) -> Any:
     if isinstance(value, bytes):
-        return value.decode()  # an error if it is no text
+        return value.decode()  # raises unless it is UTF-8
     return value.tolist() if isinstance(value, np.ndarray) else str(value)
 
 
 def encode_numpy(column: str, table: Table, stream: Any) -> None:
-    """Write a column as a file of numpy."""
+    """Write a column as a `.npy` file."""
     blocks.check_columns(table, [column])
     buffer = io.BytesIO()
     np.save(buffer, column_to_numpy(table[column]))

@@ -1,7 +1,7 @@
 """Text files as chunks of whole lines, whatever their compression, encoding and line ends.
 
 Offsets and chunks are in *working bytes*: the decompressed bytes of the file if its encoding has ASCII's line ends and
-punctuation, else their translation to UTF-8. `to_utf8` makes UTF-8 of either.
+punctuation, else their translation to UTF-8. `to_utf8` converts both kinds to UTF-8.
 """
 
 import codecs
@@ -83,7 +83,7 @@ def first_bytes(file: File, compression: str | None = None) -> bytes:
 
 
 def _reads(file: File, compression: str | None, size: int) -> Generator[bytes, None, None]:
-    """Yield the decompressed bytes, `size` at a time, and then b"". With `skips`, all that precede a truncation."""
+    """Yield the decompressed bytes, `size` at a time, then b"". With `skips`, salvage all before a truncation."""
     offset = 0
     try:
         with decompressed(file, compression) as stream:
@@ -111,9 +111,9 @@ def _until_truncated(file: File, compression: str | None, offset: int, step: int
 
 
 def compression_of(file: File, head: bytes) -> str | None:
-    """Return the compression that the first bytes of a file show."""
-    if found := _ANY_MAGIC.match(head):
-        return found.lastgroup
+    """Detect the compression of a file from its first bytes. Brotli has no signature, so its extension decides."""
+    if match := _ANY_MAGIC.match(head):
+        return match.lastgroup
     return "brotli" if file.path.lower().endswith(".br") else None
 
 
@@ -189,9 +189,9 @@ def probe(file: File, encoding: str | None) -> Storage:
     stored = head = first_bytes(file)
     compression = compression_of(file, head)
     head = first_bytes(file, compression) if compression else head
-    for magic, what in _NOT_TEXT.items():
+    for magic, description in _NOT_TEXT.items():
         if head.startswith(magic):
-            raise ValueError(f"{file.path} is {what}")
+            raise ValueError(f"{file.path} is {description}")
     if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
         raise ValueError(f"{file.path} is a tar archive: extract its files first")
     detected = text.detect_encoding(head)
@@ -231,7 +231,7 @@ def chunks(
     """Yield (offset, whole lines) for the lines that begin in a range of a file.
 
     Args:
-        first: The offset of the first line that counts.
+        first: The offset of the first data line. Earlier lines are never yielded.
         end: None for the whole file.
         size: Approximate bytes per chunk.
     """
@@ -275,9 +275,9 @@ def _next_line(stream: Any, offset: int, file: File, storage: Storage) -> int:
     position = offset - 1
     stream.seek(position)
     while data := stream.read(HEAD_BYTES):
-        found = data.find(storage.newline)
-        if found >= 0:
-            return position + int(found) + 1
+        index = data.find(storage.newline)
+        if index >= 0:
+            return position + int(index) + 1
         position += len(data)
         check_line(position - offset, file)
     return position
@@ -301,10 +301,10 @@ def line_at(file: File, storage: Storage, offset: int) -> int:
 
 
 def to_utf8(data: bytes, file: File, storage: Storage, first_line: int | None = None) -> bytes:
-    """Return whole lines of working bytes as UTF-8. `first_line` numbers lines that are left out.
+    """Return whole lines of working bytes as UTF-8. `first_line` is used to report skipped lines.
 
     Raises:
-        UnicodeDecodeError: They are invalid in an encoding that the user gave.
+        UnicodeDecodeError: The lines are invalid in the encoding that the user specified.
     """
     if not storage.is_transcoded:
         text.check_appended_utf16(data, file.path, partial(warn, "encoding"))
@@ -327,7 +327,7 @@ def to_utf8(data: bytes, file: File, storage: Storage, first_line: int | None = 
 
 
 def warn_of_encoding(message: str) -> None:
-    """Pass on the decoder's warning."""
+    """Report a warning of the decoder, with the option that resolves it."""
     warn("encoding", f"{message}; pass encoding= to confirm that or to choose another")
 
 

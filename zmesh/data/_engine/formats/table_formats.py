@@ -37,7 +37,7 @@ _WRITER_KEY, _WRITER_ID = "zmeshWriter", uuid.uuid4().hex
 _last_read_versions: dict[tuple[str, str], int] = {}  # by `_table_key`
 _log = logging.getLogger("zmesh.data")
 _EPOCH = datetime(1970, 1, 1)
-_ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {type: converts a stored value}
+_ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {Iceberg type: converter of a stored bound}
     "int": int,
     "long": int,
     "string": str,
@@ -47,7 +47,7 @@ _ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {type: converts a stored
     "timestamptz": lambda micros: _EPOCH.replace(tzinfo=UTC) + timedelta(microseconds=micros),
 }
 
-Scan = Callable[[Sequence[Any], pa.Schema], Iterable[Any]]  # yields record batches of some files, with these columns
+Scan = Callable[[Sequence[Any], pa.Schema], Iterable[Any]]  # yields the record batches of the given files and columns
 
 
 class _DataFile(NamedTuple):
@@ -61,7 +61,7 @@ class _DataFile(NamedTuple):
 def _source(
     name: str, scan: Scan, files: Sequence[_DataFile], schema: pa.Schema, wanted: int | None, *, is_ordered: bool = True
 ) -> Read:
-    """Return the source of a snapshot. `is_ordered`: `scan` returns the rows in the same order each time."""
+    """Return the source of a snapshot. `is_ordered` means that `scan` always yields the rows in the same order."""
     schema = blocks.canonical_schema(schema)
 
     def pieces(sizes: SizeHints) -> Iterator[Piece]:
@@ -116,10 +116,10 @@ def _delta_snapshot(table: Any, path: str, storage_options: dict[str, str] | Non
 
     schema = pa.schema(table.schema().to_arrow())
     try:
-        reading = ParquetReadOptions(coerce_int96_timestamp_unit="us")  # the unit of Delta Lake, which has all years
+        reading = ParquetReadOptions(coerce_int96_timestamp_unit="us")  # Delta Lake's unit; nanoseconds end in 2262
         fragments = list(table.to_pyarrow_dataset(parquet_read_options=reading).get_fragments())
     except deltalake.exceptions.DeltaProtocolError:  # deletion vectors or renamed columns need deltalake's own engine
-        table.scan()  # raises an error that names any feature which that lacks too
+        table.scan()  # raises an error that names the feature if that engine lacks it too
         arguments = path, table.version(), storage_options
         return _source("read_delta", _scan_delta, [_DataFile(arguments)], schema, 1, is_ordered=False)
     added = table.get_add_actions()
@@ -156,7 +156,7 @@ def iceberg_source(
     """Return the source of one snapshot of an Iceberg table, and the values that identify it in cache keys.
 
     Args:
-        options: Those of its scan.
+        options: The arguments of PyIceberg's `Table.scan`.
     """
     from pyiceberg.catalog import load_catalog
     from pyiceberg.expressions.visitors import bind
@@ -167,7 +167,7 @@ def iceberg_source(
         if scan.snapshot_id is not None and snapshot is not None and snapshot.schema_id is not None:
             # PyIceberg binds the filter to the latest schema, in which a name may belong to another column.
             metadata = scan.table_metadata.model_copy(update={"current_schema_id": snapshot.schema_id})
-            with suppress(ValueError):  # the filter uses later names
+            with suppress(ValueError):  # the filter uses column names of a later schema
                 bind(metadata.schema(), scan.row_filter, scan.case_sensitive)
                 scan.table_metadata = metadata
         tasks = [_iceberg_file(scan, task, is_filtered="row_filter" in options) for task in scan.plan_files()]
@@ -176,7 +176,7 @@ def iceberg_source(
         str(scan.table_metadata.table_uuid),
         snapshot and snapshot.manifest_list,
         snapshot.schema_id if snapshot and scan.snapshot_id is not None else scan.table_metadata.current_schema_id,
-        scan.table_metadata.current_schema_id,  # that of the filter
+        scan.table_metadata.current_schema_id,  # the schema to which the filter is bound
         [*options["selected_fields"]],
         options.get("row_filter"),
     ]
@@ -189,7 +189,11 @@ def _iceberg_file(scan: Any, task: Any, *, is_filtered: bool) -> _DataFile:
 
     file, bounds = task.file, {}
     spec = scan.table_metadata.specs()[file.spec_id]
-    keys = {one.source_id: file.partition[at] for at, one in enumerate(spec.fields) if str(one.transform) == "identity"}
+    keys = {
+        partition.source_id: file.partition[index]
+        for index, partition in enumerate(spec.fields)
+        if str(partition.transform) == "identity"
+    }
     for field in scan.projection().fields:
         if (convert := _ICEBERG_VALUES.get(str(field.field_type))) is None:
             continue
@@ -328,7 +332,7 @@ def _commit(
         old = stored.field(field.name) if field.name in stored.names else None
         if old is not None and (not replaces_schema or kind == pa.null()):
             kind = _appended_type(field.name, kind, old.type, merges=schema_mode == "merge")
-        # The stored field has the constraints and comments.
+        # Reusing the stored field preserves its constraints and comments.
         is_same = old is not None and _delta_type(field.name, kind) == _delta_type(field.name, old.type)
         fields.append(old if is_same and field.name not in relaxed else pa.field(field.name, kind))
     schema = pa.schema(fields)
@@ -351,7 +355,7 @@ def _commit(
         # With the version that `target` has open, rows that others commit meanwhile are kept, or are a conflict.
         deltalake.write_deltalake(target or path, pa.RecordBatchReader.from_batches(schema, batches()), **options)
     except Exception:
-        if errors:  # deltalake keeps only the text
+        if errors:  # deltalake wraps the error, and keeps only its message
             raise errors[0] from None
         raise
     for name in sorted(relaxed):
@@ -367,13 +371,13 @@ def _violates_not_null(field: pa.Field, values: pa.Array) -> bool:
     """Return whether values have a null where a stored field, or a field nested in it, allows none."""
     if values.null_count and not field.nullable:
         return True
-    stored, own = field.type, values.type
-    if pa.types.is_struct(stored) and pa.types.is_struct(own):
-        children = dict(zip((child.name for child in own), values.drop_null().flatten(), strict=True))
+    stored, actual = field.type, values.type
+    if pa.types.is_struct(stored) and pa.types.is_struct(actual):
+        children = dict(zip((child.name for child in actual), values.drop_null().flatten(), strict=True))
         return any(_violates_not_null(child, children[child.name]) for child in stored if child.name in children)
-    if pa.types.is_map(stored) and pa.types.is_map(own):
+    if pa.types.is_map(stored) and pa.types.is_map(actual):
         return _violates_not_null(stored.item_field, pa.concat_arrays([values.drop_null()]).items)
-    if pa.types.is_list(stored) and isinstance(own, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
+    if pa.types.is_list(stored) and isinstance(actual, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
         return _violates_not_null(stored.value_field, values.flatten())
     return False
 
@@ -400,31 +404,31 @@ def _check_partitions(table: Table, names: Sequence[str]) -> None:
             )
 
 
-def _appended_type(name: str, own: pa.DataType, stored: pa.DataType, *, merges: bool) -> pa.DataType:
-    """Return the type of the table, if a cast to it either keeps the values or fails.
+def _appended_type(name: str, incoming: pa.DataType, stored: pa.DataType, *, merges: bool) -> pa.DataType:
+    """Return the table's type for an appended column, provided that the cast cannot change values silently.
 
-    With `merges`, it may gain fields, and types for parts that have had no values.
+    With `merges`, a struct may gain fields, and a column or field of type null may get a real type.
     """
-    if pa.types.is_null(own):
+    if pa.types.is_null(incoming):
         return stored
     if merges and pa.types.is_null(stored):
-        return own
-    if merges and pa.types.is_struct(own) and pa.types.is_struct(stored):
+        return incoming
+    if merges and pa.types.is_struct(incoming) and pa.types.is_struct(stored):
         fields = {field.name: field for field in stored}
-        for field in own:
+        for field in incoming:
             old = fields.get(field.name, field.with_nullable(True))
             fields[field.name] = old.with_type(_appended_type(name, field.type, old.type, merges=True))
         return pa.struct([*fields.values()])
-    if merges and pa.types.is_list(own) and pa.types.is_list(stored):
+    if merges and pa.types.is_list(incoming) and pa.types.is_list(stored):
         return pa.list_(
-            stored.value_field.with_type(_appended_type(name, own.value_type, stored.value_type, merges=True))
+            stored.value_field.with_type(_appended_type(name, incoming.value_type, stored.value_type, merges=True))
         )
-    is_exact = pa.types.is_integer(own) or pa.types.is_decimal(own)
-    is_checked = (is_exact and is_number(stored)) or (pa.types.is_floating(own) and pa.types.is_integer(stored))
+    is_exact = pa.types.is_integer(incoming) or pa.types.is_decimal(incoming)
+    is_checked = (is_exact and is_number(stored)) or (pa.types.is_floating(incoming) and pa.types.is_integer(stored))
     with suppress(SchemaError):
-        if blocks.canonical_type(common_type(name, stored, own)) == blocks.canonical_type(stored) or is_checked:
+        if blocks.canonical_type(common_type(name, stored, incoming)) == blocks.canonical_type(stored) or is_checked:
             return stored
-    raise SchemaError(f"the column {name!r} is {own}, but {stored} in the Delta table; cast it first")
+    raise SchemaError(f"the column {name!r} is {incoming}, but {stored} in the Delta table; cast it first")
 
 
 def _delta_type(name: str, kind: pa.DataType) -> pa.DataType:
