@@ -32,7 +32,7 @@ def levels(cells, categories=LEVELS):
 
 
 @pytest.mark.parametrize("batch_format", ["numpy", "pandas"])
-def test_rows_that_a_function_selects_keep_their_values(batch_format):
+def test_rows_selected_by_a_udf_keep_their_values(batch_format):
     table = pa.table(
         {
             "id": [0, 1, 2],
@@ -51,7 +51,7 @@ def test_rows_that_a_function_selects_keep_their_values(batch_format):
     assert data.from_arrow(table).map_batches(copy.deepcopy, batch_format=batch_format).take_all() == table.to_pylist()
 
 
-def test_changes_in_place_are_kept():
+def test_in_place_changes_of_a_udf_are_kept():
     source = data.from_arrow(pa.table({"a": [{"n": 1}, {"n": 2}], "b": [1, None], "c": [[1.0, None], [2.0]]}))
 
     def change_batch(batch):
@@ -68,7 +68,7 @@ def test_changes_in_place_are_kept():
     assert repr(source.map(change_row).take_all()[1]) == repr({"a": {"n": 2.0}, "b": None, "c": [2.0, 0.5]})
 
 
-def test_a_conversion_is_not_undone():
+def test_a_type_conversion_in_a_udf_is_not_reverted():
     floats = data.from_arrow(pa.table({"a": [1, None]})).map_batches(lambda batch: {"a": batch["a"].astype(float)})
     assert values(floats.with_column("a", col("a") / 2))[0] == 0.5
     texts = data.from_arrow(pa.table({"a": [[], None, ["1"]]}), override_num_blocks=3)
@@ -76,9 +76,9 @@ def test_a_conversion_is_not_undone():
 
 
 @pytest.mark.parametrize("blocks", [1, 3])
-@pytest.mark.parametrize("wrap", [lambda one: one, lambda one: [one], lambda one: {"inner": one}])
+@pytest.mark.parametrize("wrap", [lambda value: value, lambda value: [value], lambda value: {"inner": value}])
 def test_dicts_keep_their_own_keys(blocks, wrap, tmp_path):
-    dicts = [wrap(one) for one in ({"x": 1, "y": None}, {"y": 2}, {})]
+    dicts = [wrap(value) for value in ({"x": 1, "y": None}, {"y": 2}, {})]
     source = data.range(3, override_num_blocks=blocks).map(lambda row: {**row, "a": dicts[row["id"]]})
     moved = source.join(data.range(3), "inner").sort("id").add_column("b", lambda frame: 1)
     assert values(source.map(dict)) == values(moved.map_batches(dict)) == dicts
@@ -106,21 +106,21 @@ def test_a_reordered_series_is_aligned(function):
     expected, source = function(frame).sort_index(level=-1).tolist(), data.from_pandas(frame)
     assert values(source.add_column("a", function)) == expected
     assert (
-        values(source.map_batches(lambda one: {"day": one["day"], "a": function(one)}, batch_format="pandas"))
+        values(source.map_batches(lambda batch: {"day": batch["day"], "a": function(batch)}, batch_format="pandas"))
         == expected
     )
 
 
 def test_dicts_without_a_common_type_reach_functions():
     dicts = [{"x": 1}, {"x": "a", "y": 2}]
-    source = data.from_items([{"a": one} for one in dicts], override_num_blocks=1)
+    source = data.from_items([{"a": value} for value in dicts], override_num_blocks=1)
     assert values(source.map_batches(lambda table: table, batch_format="pyarrow")) == dicts
     assert values(source.add_column("a", lambda frame: frame["a"].map(len))) == [1, 2]
     with pytest.raises(TypeError, match="Python objects"):
         source.sort("a").take_all()
 
 
-def test_periods_in_expressions_and_lists():
+def test_pandas_periods_work_in_expressions_and_aggregations():
     months = list(pd.period_range("2026-01", periods=3, freq="M"))
     source = data.from_items(months).filter(expr=(col("item") > months[0]) & col("item").is_in(months[:2]))
     assert source.aggregate(aggregate.AsList("item")) == {"list(item)": [months[1]]}
@@ -130,10 +130,10 @@ def test_a_named_index_becomes_a_column():
     frame = pd.DataFrame({"key": [1, 0], "a": [5, 6]})
     for indexed in (frame.set_index("key"), frame.set_index("key", drop=False)):
         assert data.from_pandas(indexed).take_all() == frame.to_dict("records")
-    assert values(data.from_pandas(frame).add_column("b", lambda one: one.set_index("key")["a"]), "b") == [5, 6]
+    assert values(data.from_pandas(frame).add_column("b", lambda batch: batch.set_index("key")["a"]), "b") == [5, 6]
 
 
-def test_masked_values_are_missing():
+def test_masked_values_become_null_or_nan():
     masked = np.ma.masked_equal([1, -999, 3], -999)
     assert values(data.from_numpy(masked), "data") == values(data.from_items(masked), "item") == [1, None, 3]
     for source in (data.from_numpy(masked[None]), data.from_items([{"data": masked}])):
@@ -153,7 +153,7 @@ def test_numpy_times_get_the_finest_unit():
     "keys",
     [pd.period_range("2026-01", periods=2, freq="M"), pd.cut([1, 7], [0, 5, 10]), [uuid.UUID(int=1), uuid.UUID(int=2)]],
 )
-def test_keys_keep_their_type(keys, tmp_path):
+def test_group_keys_keep_their_extension_type(keys, tmp_path):
     is_uuid = isinstance(keys, list)
     source = (
         data.from_arrow(pa.table({"a": pa.array([key.bytes for key in keys], pa.uuid())}))
@@ -176,7 +176,7 @@ def test_blocks_may_have_different_categories(part_bytes, monkeypatch):
         conflicting.max("a")
 
 
-def test_ordered_categories_in_expressions_and_boundaries():
+def test_ordered_categories_work_in_expressions_and_sort_boundaries():
     source = data.from_pandas(levels(["high", None, "low"])).with_column("a", col("a").fill_null("medium"))
     assert values(source.sort("a", boundaries=["medium"])) == LEVELS
     with pytest.raises(TypeError, match="not one of the ordered categories"):
@@ -240,7 +240,7 @@ def test_csv_does_not_mix_units_of_durations(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_column_of_the_last_of_many_files(tmp_path):
+def test_a_column_that_only_the_last_of_many_files_has_is_found(tmp_path):
     for number in range(1100):
         pq.write_table(pa.table({"id": [number]}), tmp_path / f"{number:04}.parquet")
     pq.write_table(pa.table({"late": [5]}), tmp_path / "last.parquet")

@@ -1,4 +1,4 @@
-"""Tables, workbooks and media that their own libraries wrote, and the export to Arrow streams."""
+"""Delta Lake, Iceberg, Excel, audio and video files written by their own libraries, and the Arrow stream export."""
 
 import contextlib
 import datetime as dt
@@ -36,7 +36,7 @@ def test_duckdb_and_polars_accept_a_dataset():
 
 
 @pytest.mark.parametrize("configuration", [None, {"delta.enableDeletionVectors": "true"}])
-def test_delta_with_deleted_rows_a_new_column_and_versions(configuration, tmp_path):
+def test_read_delta_handles_deletes_added_columns_and_time_travel(configuration, tmp_path):
     delta = library("deltalake")
     first = pa.table({"id": [1, 2, 3], "town": ["a b/c", "a b/c", None]})
     delta.write_deltalake(tmp_path, first, partition_by=["town"], configuration=configuration)
@@ -83,7 +83,7 @@ def test_write_delta_commits_all_rows_or_none(tmp_path):
 
 
 @pytest.mark.slow
-def test_iceberg_with_deleted_rows_a_renamed_column_and_snapshots(tmp_path):
+def test_read_iceberg_handles_deletes_renamed_columns_and_snapshots(tmp_path):
     options = {"name": "test", "type": "sql", "uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": tmp_path.as_uri()}
     first = pa.table({"id": [1, 2], "town": ["a", "b"]})
     read = functools.partial(data.read_iceberg, table_identifier="shop.sales", catalog_kwargs=options)
@@ -172,7 +172,7 @@ def test_a_workbook_with_a_title_and_gaps_reads_like_a_clean_one(above, margin, 
     ]
 
 
-def test_doubtful_cells_of_a_workbook(tmp_path, caplog):
+def test_error_cells_mixed_types_and_uncalculated_formulas_are_reported(tmp_path, caplog):
     source = data.read_excel(workbook(tmp_path, [["a", "b"], [1, "#N/A"], ["x", 2]]))
     assert source.take_all() == [{"a": "1", "b": None}, {"a": "x", "b": 2}]
     assert all(text in caplog.text for text in ("#N/A", "read as text"))
@@ -183,7 +183,7 @@ def test_doubtful_cells_of_a_workbook(tmp_path, caplog):
     assert data.read_excel(workbook(tmp_path, [["a", "b"], [1, 2], [], [3, 4, "a", "note"]])).sum("a") == 4
 
 
-def test_a_workbook_whose_first_column_has_no_name(tmp_path):
+def test_a_header_may_have_an_unnamed_first_column(tmp_path):
     assert data.read_excel(workbook(tmp_path, [[None, "v"], ["x", 5], ["y", 6]])).sum("v") == 11
 
 
@@ -208,7 +208,7 @@ def test_times_ascend_in_an_avi_file_with_b_frames(tmp_path):
     assert np.diff(starts) == pytest.approx([0.1] * 29)
 
 
-def test_audio(tmp_path):
+def test_read_audio_returns_the_samples_and_the_rate(tmp_path):
     stereo = np.array([[0.5, -0.25]] * 30)
     library("soundfile").write(tmp_path / "a.wav", stereo, 8000)
     library("soundfile").write(tmp_path / "b.flac", stereo[:20, 0], 16_000)
@@ -217,7 +217,7 @@ def test_audio(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["a.mp4", "a.mkv", "a.avi"])
-def test_video(name, tmp_path):
+def test_read_videos_returns_frames_with_indexes_and_timestamps(name, tmp_path):
     av = library("av")
     with av.open(tmp_path / name, "w") as container:
         stream = container.add_stream("mpeg4", rate=10, width=32, height=16)
@@ -240,7 +240,7 @@ def test_a_corrupt_file_is_named_or_skipped(reader, package, save):
 
 
 def check_truncations(read, path):
-    """Cut a file at several places. Return the rows of the whole file, and those of the last cut with skipping."""
+    """Check that truncations raise. Return the row counts of the intact file, and of a truncated one when skipping."""
     content, rows = path.read_bytes(), read(path).count()
     for share in (0.31, 0.83, 0.57):
         path.write_bytes(content[: int(len(content) * share)])
@@ -288,7 +288,7 @@ def test_truncated_video_is_an_error(name, codec, options, tmp_path):
     assert 0 < kept < rows == 30
 
 
-def test_unknown_lengths_and_trailing_bytes_are_no_truncation(save, tmp_path):
+def test_unknown_lengths_and_trailing_bytes_are_not_taken_for_truncation(save, tmp_path):
     library("soundfile").write(tmp_path / "a.wav", np.zeros(100), 8000)
     content = (tmp_path / "a.wav").read_bytes()
     save(content[:4] + b"\xff" * 4 + content[8:40] + b"\xff" * 4 + content[44:], "piped.wav")
@@ -355,7 +355,7 @@ def test_the_header_of_a_workbook_is_checked_as_in_csv(rows, names, warning, tmp
     assert warning in caplog.text
 
 
-def test_a_table_above_a_wider_one_is_no_title(tmp_path):
+def test_a_table_above_a_wider_one_is_not_skipped_as_a_title(tmp_path):
     rows = [["id", "n"], [1, 2], [2, 4], [3, 6], [], ["w", "x", "y", "z"], [1, 2, 3, 4]]
     with pytest.raises(ValueError, match="skip_rows=5"):
         data.read_excel(workbook(tmp_path, rows)).count()
@@ -411,7 +411,7 @@ def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path, cap
 
 
 @pytest.mark.parametrize("is_calculated", [False, True])
-def test_the_placeholder_of_a_formula_gets_a_warning(is_calculated, tmp_path, caplog):
+def test_a_formula_with_a_placeholder_result_warns(is_calculated, tmp_path, caplog):
     with zipfile.ZipFile(workbook(tmp_path, [["a"], ["=1+1"]]) / "a.xlsx") as archive:
         parts = {name: archive.read(name).decode() for name in archive.namelist()}
     with zipfile.ZipFile(tmp_path / "a.xlsx", "w") as archive:
@@ -534,7 +534,7 @@ def test_a_lasting_delta_conflict_says_that_nothing_was_written(mode, tmp_path, 
 
 
 class Pipe(io.RawIOBase):
-    """Keeps an encoder from going back to fill in lengths."""
+    """An unseekable stream, which keeps an encoder from filling in the lengths afterwards."""
 
     content = b""
 
@@ -550,7 +550,7 @@ class Pipe(io.RawIOBase):
 @pytest.mark.parametrize(
     ("extension", "codec"), [("mp3", "libmp3lame"), ("ogg", "libopus"), ("flac", "flac"), ("wav", "pcm_s16le")]
 )
-def test_a_recording_is_read_whole(extension, codec, form, tmp_path):
+def test_streamed_and_joined_recordings_are_read_in_full(extension, codec, form, tmp_path):
     av, path, pipe, rate = library("av"), tmp_path / f"a.{extension}", Pipe(), 48_000
     sound = np.sin(np.arange(3 * rate, dtype="float32") / 20) / 10
     sound[: rate // 2] = np.random.default_rng(0).uniform(-0.5, 0.5, rate // 2)  # the beginning takes the most bits
@@ -570,7 +570,7 @@ def test_a_recording_is_read_whole(extension, codec, form, tmp_path):
     assert np.abs(row["amplitude"][0, rate : 2 * rate]).max() == pytest.approx(0.1, abs=0.02)
 
 
-def test_videos_with_foreign_tags_are_sampled_and_resized(tmp_path):
+def test_videos_with_non_utf8_tags_are_sampled_and_resized(tmp_path):
     av = library("av")
     write_noise(av, tmp_path / "a.mts", "mpeg2video", {})
     with av.open(tmp_path / "b.avi", "w") as container:
@@ -624,7 +624,7 @@ def test_a_delta_overwrite_removes_only_the_constraints_that_its_rows_violate(fi
     assert caplog.text.count("removed its NOT NULL") == 1
 
 
-def test_delta_merges_what_changes_no_value(tmp_path):
+def test_a_delta_append_merges_schemas_if_no_value_changes(tmp_path):
     library("deltalake")
     data.from_items([{"id": 1, "coupon": None, "tags": [], "at": {"x": 1}}]).write_delta(tmp_path)
     second = {"id": 2.0, "coupon": "SPRING", "tags": ["a"], "at": {"x": 2, "y": "b"}}
@@ -635,7 +635,7 @@ def test_delta_merges_what_changes_no_value(tmp_path):
         data.from_items([{"took": dt.timedelta(1)}]).write_delta(tmp_path)
 
 
-def test_delta_opens_only_the_files_that_it_needs_and_refuses_others(tmp_path):
+def test_read_delta_prunes_partitions_and_write_parquet_refuses_the_table(tmp_path):
     library("deltalake").write_deltalake(tmp_path, pa.table({"day": ["a b", "c%20"], "n": [1, 2]}), partition_by="day")
     for path, mode in (tmp_path, "append"), (tmp_path, "overwrite"), (tmp_path / "day=new", "append"):
         with pytest.raises(ValueError, match="holds a Delta Lake table"):
@@ -671,7 +671,7 @@ def test_an_option_of_another_reader_is_refused_with_advice(read, option, advice
         read(workbook(tmp_path, [["a"]]), **{option: "x"})
 
 
-def test_a_column_named_path_and_late_versions_get_warnings(save, caplog):
+def test_a_path_column_and_version_numbers_in_late_rows_warn(save, caplog):
     path = save("path,version\n" + "a,1.5\n" * 1000 + "a,3.1\na,3.10\n", "a.csv")
     assert data.read_csv(path, include_paths=True).take_all()[0]["path"] == "a"
     assert "include_paths has no effect" in caplog.text

@@ -61,13 +61,13 @@ def test_blocks_are_written_before_the_last_is_computed(tmp_path):
     assert sink.events[1].num_rows == 40
 
 
-def test_small_blocks_are_merged_if_the_sink_asks(tmp_path):
+def test_small_blocks_are_merged_up_to_min_rows_per_write(tmp_path):
     sink = type("Merging", (Sink,), {"min_rows_per_write": 30, "supports_distributed_writes": False})(tmp_path)
     data.range(100, override_num_blocks=10).write_datasink(sink)
     assert [len(ids) for ids, _ in sink.events[1].write_returns] == [30, 30, 40]
 
 
-def test_an_empty_dataset_starts_and_completes(tmp_path):
+def test_an_empty_dataset_still_calls_the_start_and_complete_hooks(tmp_path):
     sink = Sink(tmp_path)
     data.range(3).filter(lambda row: False).write_datasink(sink)
     assert sink.events == [None, data.datasink.WriteResult(0, 0, [])]

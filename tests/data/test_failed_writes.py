@@ -1,4 +1,4 @@
-"""Writes that fail, or whose worker or program is killed: what is there afterwards, and what is said."""
+"""Writes that fail, or whose worker or driver is killed: which files remain, and what the error says."""
 
 import contextlib
 import json
@@ -25,7 +25,7 @@ from pyarrow import fs  # noqa: E402
 
 from zmesh import data  # noqa: E402
 
-KILLED = """
+KILLED_OVERWRITE = """
 import os, signal, sys
 import zmesh
 from zmesh.data._engine.formats.output_directory import OutputDirectory
@@ -53,55 +53,58 @@ def ids(path: Any, **options: Any) -> list[int]:
     return sorted(row["id"] for row in data.read_parquet(path, **options).take_all())
 
 
-@pytest.mark.parametrize(("after", "found"), [("remove", [0, 1]), ("commit", [10, 11, 12]), ("_move", [10, 11, 12])])
-def test_a_program_that_is_killed_while_it_overwrites_leaves_the_old_rows_or_the_new(
-    tmp_path: pathlib.Path, after: str, found: list[int]
+@pytest.mark.parametrize(("after", "expected"), [("remove", [0, 1]), ("commit", [10, 11, 12]), ("_move", [10, 11, 12])])
+def test_an_overwrite_whose_driver_is_killed_leaves_the_old_rows_or_the_new(
+    tmp_path: pathlib.Path, after: str, expected: list[int]
 ) -> None:
-    """The first `remove` comes when all new files are whole."""
+    """`remove` is first called when all new files are complete, just before the commit."""
     data.range(2).write_parquet(tmp_path)
-    assert subprocess.run([sys.executable, "-c", KILLED, tmp_path, after], check=False).returncode == -signal.SIGKILL
-    assert ids(tmp_path) == found
+    assert (
+        subprocess.run([sys.executable, "-c", KILLED_OVERWRITE, tmp_path, after], check=False).returncode
+        == -signal.SIGKILL
+    )
+    assert ids(tmp_path) == expected
     data.range(1).write_parquet(tmp_path, mode="overwrite")
     assert len([*tmp_path.rglob("*")]) == 1
 
 
-def test_a_plan_removes_nothing_outside_of_its_directory(tmp_path: pathlib.Path) -> None:
+def test_a_manifest_removes_nothing_outside_its_directory(tmp_path: pathlib.Path) -> None:
     data.range(1).write_parquet(tmp_path / "in")
-    (tmp_path / "dear").touch()
-    (tmp_path / "in" / "link").symlink_to(tmp_path / "dear")
-    (tmp_path / "in" / f".zmesh-{'0' * 32}.json").write_text(json.dumps(["/../dear", "/link"]))
+    (tmp_path / "outside").touch()
+    (tmp_path / "in" / "link").symlink_to(tmp_path / "outside")
+    (tmp_path / "in" / f".zmesh-{'0' * 32}.json").write_text(json.dumps(["/../outside", "/link"]))
     assert ids(tmp_path / "in") == [0]
-    assert (tmp_path / "dear").exists()
+    assert (tmp_path / "outside").exists()
 
 
-def test_a_plan_moves_nothing_out_of_its_directory(tmp_path: pathlib.Path) -> None:
-    waiting = tmp_path / "in" / f".zmesh-{'0' * 32}"
-    (waiting / "link").mkdir(parents=True)
-    (waiting / "link" / "evil").touch()
+def test_a_manifest_moves_nothing_out_of_its_directory(tmp_path: pathlib.Path) -> None:
+    staging_dir = tmp_path / "in" / f".zmesh-{'0' * 32}"
+    (staging_dir / "link").mkdir(parents=True)
+    (staging_dir / "link" / "evil").touch()
     (tmp_path / "in" / "link").symlink_to(tmp_path / "in" / ".." / "home")
     (tmp_path / "home").mkdir()
-    waiting.with_name(f"{waiting.name}.json").write_text("[]")
+    staging_dir.with_name(f"{staging_dir.name}.json").write_text("[]")
     with pytest.raises(OSError, match="behind a symbolic link"):
         data.read_parquet(tmp_path / "in")
     assert not os.listdir(tmp_path / "home")
 
 
-def test_files_are_overwritten_in_a_filesystem_of_the_user(tmp_path: pathlib.Path) -> None:
-    space = fs.SubTreeFileSystem(str(tmp_path), fs.LocalFileSystem())
+def test_overwrite_works_on_a_custom_filesystem(tmp_path: pathlib.Path) -> None:
+    filesystem = fs.SubTreeFileSystem(str(tmp_path), fs.LocalFileSystem())
     for rows in (3, 2):
-        data.range(rows).write_parquet("bucket/out/", filesystem=space, mode="overwrite")
-    assert ids("bucket/out", filesystem=space) == ids(tmp_path / "bucket/out") == [0, 1]
+        data.range(rows).write_parquet("bucket/out/", filesystem=filesystem, mode="overwrite")
+    assert ids("bucket/out", filesystem=filesystem) == ids(tmp_path / "bucket/out") == [0, 1]
 
 
 @pytest.mark.parametrize("is_named", [False, True])
-def test_a_failed_write_says_which_files_there_are(tmp_path: pathlib.Path, is_named: bool) -> None:
+def test_a_failed_write_lists_the_remaining_files(tmp_path: pathlib.Path, is_named: bool) -> None:
     names = types.SimpleNamespace(get_filename_for_task=lambda run, number: f"{number}.csv") if is_named else None
     (tmp_path / "0.csv").write_text("old")
     source = data.range(20, override_num_blocks=20).map(lambda row: {"n": 1 // (19 - row["id"])})
     with pytest.raises(ZeroDivisionError) as raised:
         source.write_csv(tmp_path, filename_provider=names)
-    said = f"no file of this write is left in {tmp_path}; earlier files are unchanged: 0.csv"
-    assert said in "".join(traceback.format_exception(raised.value))
+    note = f"no file of this write is left in {tmp_path}; earlier files are unchanged: 0.csv"
+    assert note in "".join(traceback.format_exception(raised.value))
     assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
 
 
@@ -115,16 +118,16 @@ def test_write_sql_inserts_no_row_twice_if_its_worker_dies_after_the_commit(tmp_
         real = sqlite3.connect(tmp_path / "base")
         return types.SimpleNamespace(cursor=real.cursor, commit=real.commit, close=lambda: die_once("close"))
 
-    with contextlib.closing(sqlite3.connect(tmp_path / "base")) as base:
-        base.execute("create table t (id)")
+    with contextlib.closing(sqlite3.connect(tmp_path / "base")) as database:
+        database.execute("create table t (id)")
         source = data.range(3, override_num_blocks=1).map(lambda row: die_once("map") or row)  # type: ignore[func-returns-value]
         with pytest.raises(WorkerDiedError) as raised:
             source.write_sql("insert into t values (?)", connect)
         assert "remain in the database" in raised.value.__notes__[-1]
-        assert base.execute("select id from t").fetchall() == [(0,), (1,), (2,)]
+        assert database.execute("select id from t").fetchall() == [(0,), (1,), (2,)]
 
 
-def test_a_write_keeps_its_own_options_after_a_function(tmp_path: pathlib.Path) -> None:
+def test_a_write_after_a_map_keeps_its_own_task_options(tmp_path: pathlib.Path) -> None:
     def name(run: str, number: int) -> str:
         return f"{zmesh.get_runtime_context().get_assigned_resources()['CPU']}.csv"
 
@@ -133,7 +136,7 @@ def test_a_write_keeps_its_own_options_after_a_function(tmp_path: pathlib.Path) 
     assert os.listdir(tmp_path) == ["0.5.csv"]
 
 
-def test_of_two_overwrites_at_once_the_last_stays(tmp_path: pathlib.Path) -> None:
+def test_the_last_of_two_concurrent_overwrites_wins(tmp_path: pathlib.Path) -> None:
     def overwrite_meanwhile(batch: Any) -> Any:
         data.range(5).write_parquet(tmp_path, mode="overwrite")
         return batch

@@ -29,11 +29,11 @@ def numbers(paths, **options):
     return [row["n"] for row in rows(paths, **options)]
 
 
-def test_files_are_chosen_and_ordered(save, tmp_path):
+def test_the_listing_options_select_and_order_the_files(save, tmp_path):
     paths = [save(str(number), f"{number}.num") for number in range(9)]
     save("text", "notes.txt")
     assert numbers(tmp_path, file_extensions=["num"]) == numbers(tmp_path, file_extensions="num") == list(range(9))
-    assert numbers(paths, partition_filter=lambda found: found[3:5]) == [3, 4]
+    assert numbers(paths, partition_filter=lambda listed: listed[3:5]) == [3, 4]
     assert numbers(tmp_path / "absent", ignore_missing_paths=True) == []
     assert numbers("7.num", filesystem=fs.SubTreeFileSystem(str(tmp_path), fs.LocalFileSystem())) == [7]
     shuffled = numbers(paths, shuffle=data.RandomSeedConfig(1))
@@ -42,7 +42,7 @@ def test_files_are_chosen_and_ordered(save, tmp_path):
         numbers(tmp_path)
 
 
-def test_compression_and_the_columns_of_the_path(save, tmp_path):
+def test_files_are_decompressed_and_get_partition_columns(save, tmp_path):
     (tmp_path / "year=2026").mkdir()
     path = save(gzip.compress(b"1"), "year=2026/a.gz")
     assert rows(path) == [{"n": 1}]
@@ -56,7 +56,7 @@ def test_a_read_task_can_be_called_directly(save):
     assert list(task()) == [pa.table({"n": [1]}, schema)]
 
 
-def test_json_source(save):
+def test_the_json_datasource_reads_lines_and_rejects_a_custom_meta_provider(save):
     paths = [save('{"a": 1}\n', "a.jsonl"), save("", "b.jsonl")]
     source = ArrowJSONDatasource(paths, meta_provider=DefaultFileMetadataProvider())
     assert data.read_datasource(source).take_all() == [{"a": 1}]

@@ -1,4 +1,4 @@
-"""Which files of a directory are read, what a failing store does to a run, and images as cameras save them."""
+"""File selection in directories, failures of remote storage, and unusual image formats."""
 
 import gzip
 import io
@@ -24,7 +24,7 @@ def fill(folder, files):
         (folder / name).write_bytes(content)
 
 
-def test_notes_and_other_formats_beside_tables_are_left_out(tmp_path, caplog):
+def test_documentation_and_other_formats_beside_csv_files_are_skipped(tmp_path, caplog):
     tables = {"a.csv": b"n\n1\n", "b.txt": b"n\n2\n", "c.csv.xz": lzma.compress(b"n\n3\n"), "part-0": b"n\n4\n"}
     others = {"README.txt": b"Ask\nus\n", "LICENSE": b"Free\nto use\n", "todo.txt": b"Buy\nmilk\n"}
     fill(tmp_path, tables | others | {"d.json.gz": gzip.compress(b"{}"), "~$a.csv": b"lock", "_SUCCESS": b""})
@@ -41,7 +41,7 @@ def test_a_file_whose_name_begins_with_an_underscore_is_reported(tmp_path, caplo
     assert data.read_csv(sorted(tmp_path.iterdir())).count() == 2
 
 
-def test_a_delta_table_is_refused(tmp_path):
+def test_read_parquet_refuses_a_delta_table(tmp_path):
     data.from_items([{"n": 1, "year": 2026}]).write_parquet(tmp_path, partition_cols=["year"])
     fill(tmp_path, {"_delta_log/0.json": b"{}"})
     for path in (tmp_path, tmp_path / "year=2026"):
@@ -62,7 +62,7 @@ class FailingStore(LocalFileSystem):
 
 
 @pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
-def test_a_lost_connection_ends_a_run_that_skips_damaged_files(tmp_path, kind):
+def test_a_lost_connection_fails_the_run_even_if_errors_are_skipped(tmp_path, kind):
     getattr(data.range(4), f"write_{kind}")(tmp_path)
     read = getattr(data, f"read_{kind}")
     fill(tmp_path, {f"a.{kind}": b"\x1f\x8b damaged"})
@@ -94,7 +94,7 @@ def test_a_palette_is_reported_unless_a_mode_is_given(tmp_path, caplog):
     assert "palette" in caplog.text
 
 
-def test_an_orientation_is_applied_on_request_and_else_reported(tmp_path, caplog):
+def test_exif_orientation_is_applied_on_request_and_warns_by_default(tmp_path, caplog):
     exif = Image.Exif()
     exif[0x0112] = 6
     Image.new("RGB", (16, 8)).save(tmp_path / "a.jpg", exif=exif)
@@ -111,7 +111,7 @@ def test_an_invalid_url_is_reported_without_its_secret():
     assert "hush" not in str(caught.value)
 
 
-def test_files_that_hold_several(save, tmp_path, caplog):
+def test_a_multipage_image_warns_and_a_tar_archive_is_refused(save, tmp_path, caplog):
     image = pytest.importorskip("PIL.Image").new("L", (2, 2))
     image.save(tmp_path / "a.tif", save_all=True, append_images=[image])
     assert len(data.read_images(tmp_path / "a.tif").take_all()) == 1

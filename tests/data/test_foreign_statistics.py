@@ -1,4 +1,4 @@
-"""Statistics of other writers, whether absent, truncated or NaN, and a table's metadata never change a result."""
+"""Pruning by the statistics of other writers never changes a result, even if they are absent, truncated or NaN."""
 
 import datetime as dt
 import math
@@ -17,7 +17,7 @@ import pyarrow.parquet as pq  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
-MARKERS = (-123456.789, 123456.789)  # become NaN in the pages and the footer, where they are the bounds
+MARKERS = (-123456.789, 123456.789)  # replaced by NaN in the file's bytes, including the statistics
 COMPARISONS = (operator.lt, operator.le, operator.eq, operator.ne, operator.gt, operator.ge)
 VALUES = {
     "x": [-1.5, -0.0, 0.0, 2.0, 7.25, math.inf],
@@ -74,7 +74,7 @@ WRITERS = write_with_nan, write_without_statistics, write_with_polars, write_wit
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 24))])
-def test_a_filter_and_a_sort_find_their_rows(seed, tmp_path):
+def test_filter_and_sort_are_correct_with_the_statistics_of_any_writer(seed, tmp_path):
     rng = random.Random(seed)
     count = (64, 24_000)[seed // len(WRITERS) % 2]  # polars reads only large files
     columns = {"id": range(count)}

@@ -1,4 +1,4 @@
-"""Files of other programs, and files that change: every value arrives, or a message names the option to pass."""
+"""Files from other programs, and files that change: all values are read, or a message names the option to pass."""
 
 import bz2
 import csv
@@ -125,7 +125,7 @@ def test_a_decimal_key_is_not_rounded_to_match_a_float():
     ],
     ids=range(6),
 )
-def test_a_file_that_was_rewritten_is_examined_again(save, read, before, after, blocks):
+def test_a_rewritten_file_has_its_schema_inferred_again(save, read, before, after, blocks):
     os.utime(path := save(before), (0, 0))
     unused, used = (read(path, override_num_blocks=blocks) for _ in range(2))
     used.take_all()
@@ -209,7 +209,7 @@ def test_lines_appended_in_another_encoding_are_noticed(save, caplog, read):
         ("Staff, March\n\n", "name,town\nAnn,Ulm\n"),
     ],
 )
-def test_a_title_is_named_with_the_option_that_skips_it(save, caplog, title, table):
+def test_a_title_warning_names_the_skip_rows_to_pass(save, caplog, title, table):
     data.read_csv(save(title + table)).take_all()
     lines = title.count("\n")
     assert f"skip_rows={lines}" in caplog.text
@@ -248,7 +248,7 @@ def escaped(values, quoting=csv.QUOTE_NONNUMERIC):
 
 
 @pytest.mark.parametrize("chunk", [20, 1 << 20])
-def test_backslashes_mean_the_same_in_all_values(save, caplog, monkeypatch, chunk):
+def test_backslash_escapes_apply_to_all_values_of_a_file(save, caplog, monkeypatch, chunk):
     monkeypatch.setattr(streams, "CHUNK_BYTES", chunk)
     values = [r"C:\x", r'C:\x "q"', "C:\\", r"\\host\x", '5"', 'a\n"b"\\\nc', '",', ""]
     assert column(data.read_csv(save(escaped(values)), override_num_blocks=3), "p") == values
@@ -260,7 +260,7 @@ def test_backslashes_mean_the_same_in_all_values(save, caplog, monkeypatch, chun
 
 
 @pytest.mark.parametrize(("rows", "quoting"), [(300, csv.QUOTE_NONNUMERIC), (1, csv.QUOTE_MINIMAL)])
-def test_backslashes_that_the_dialect_does_not_explain_warn(save, caplog, rows, quoting):
+def test_undetected_backslash_escapes_warn(save, caplog, rows, quoting):
     values = [*[r"C:\x"] * rows, 'say "q"']
     path = save(escaped(values, quoting))
     data.read_csv(path).take_all()
@@ -292,7 +292,7 @@ def test_times_and_nan_round_trip_through_csv(tmp_path, values, others):
     assert [*map(str, column(data.read_csv(tmp_path), "v"))] == [*map(str, values)]
 
 
-def test_nan_and_fractions_of_other_writers_are_read_as_before(save):
+def test_nan_and_fractional_times_of_other_writers_are_not_read_like_those_of_write_csv(save):
     assert column(data.read_csv(save('"v","n"\n"nan","1"\n"3","2"\n')), "v") == [None, 3]
     assert column(data.read_csv(save('"v","n"\nnan,1\n3,2\n'), column_types={"v": int}), "v") == [None, 3]
     for text in ("v,n\n01:23:45.678,1\n", '"v","n"\n"01:23:45.678",1\n'):
@@ -346,7 +346,7 @@ def tiff():
 @pytest.mark.parametrize(
     "content", [png(2, 3), png(4, 2), png(6, 4), tiff(), b"P6 1 1 65535\n" + b"\x0f\xff" * 3], ids=range(5)
 )
-def test_colors_of_16_bits_warn(save, caplog, content):
+def test_images_with_16_bit_color_warn(save, caplog, content):
     data.read_images(save(content, "a.png"), mode="RGB").take_all()
     assert column(data.read_images(save(png(0, 1), "b.png")), "image")[0].tolist() == [[4095]]
     assert not caplog.messages

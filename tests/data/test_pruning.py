@@ -24,7 +24,7 @@ from zmesh.data.expressions import col  # noqa: E402
         ("timestamp[us]", 2**63 - 1, datetime.datetime(2000, 1, 1)),
     ],
 )
-def test_statistics_that_python_cannot_represent(kind, stored, limit, tmp_path):
+def test_statistics_that_python_cannot_represent_do_not_prune_rows(kind, stored, limit, tmp_path):
     pq.write_table(pa.table({"x": pa.array([0, stored], kind)}), tmp_path / "a.parquet")
     assert data.read_parquet(tmp_path).filter(expr=col("x") > limit).count() == 1
 

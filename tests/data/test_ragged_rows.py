@@ -29,7 +29,7 @@ def test_rows_are_padded_and_truncated_in_order(seed, chunk_bytes, save, monkeyp
     assert padded.take_all() == [row for row in expected if len(rows[row["a"]]) <= 3]
 
 
-def test_errors_name_the_option_and_the_line(save):
+def test_ragged_row_errors_name_the_option_and_the_line(save):
     path = save("a,b\n1\n2,3,,\n4,x,6\n")
     with pytest.raises(ValueError, match=r"line 2.*ragged_rows='pad'"):
         data.read_csv(path).take_all()

@@ -14,9 +14,7 @@ pytest.importorskip("polars", reason="in the extra `data`")
 from zmesh import data  # noqa: E402
 
 
-def test_what_a_reader_leaves_out_or_fails_at_is_named(
-    tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_skipped_files_and_invalid_lines_are_named(tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "a.json").write_text('{"a": 1}\n{"a":\n{"a": 3}\n')
     (tmp_path / "b.parquet").write_text("no parquet")
     source = data.read_json(tmp_path)
@@ -27,39 +25,39 @@ def test_what_a_reader_leaves_out_or_fails_at_is_named(
     assert (source.count(), len(source.errors())) == (0, 1)
 
 
-def test_a_line_that_is_no_text_is_skipped_alone(tmp_path: pathlib.Path) -> None:
+def test_only_the_undecodable_line_is_skipped(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.txt").write_bytes(b"a\n\xff\nb\n")
     lines = data.read_text(tmp_path, encoding="utf-8", on_error="skip")
     assert lines.take_all() == [{"text": "a"}, {"text": "b"}]
-    assert [one["row"] for one in lines.errors()] == [2]
+    assert [error["row"] for error in lines.errors()] == [2]
 
 
 @pytest.mark.parametrize("parts", [1, 4])
-def test_a_value_of_the_wrong_type_costs_its_line_of_csv(tmp_path: pathlib.Path, parts: int) -> None:
+def test_a_csv_value_of_the_wrong_type_skips_only_its_row(tmp_path: pathlib.Path, parts: int) -> None:
     from pyarrow.csv import ConvertOptions
 
     lines = [{3: "oops,a", 50: "1,2,3", 98: "x,a"}.get(number, f"{number},a") for number in range(100)]
     (tmp_path / "a.csv").write_text("\n".join(["id,text", *lines]))
-    types_ = ConvertOptions(column_types={"id": pa.int64()})
-    source = data.read_csv(tmp_path, on_error="skip", convert_options=types_, override_num_blocks=parts)
+    converting = ConvertOptions(column_types={"id": pa.int64()})
+    source = data.read_csv(tmp_path, on_error="skip", convert_options=converting, override_num_blocks=parts)
     assert [row["id"] for row in source.take_all()] == [number for number in range(100) if number not in (3, 50, 98)]
     assert len(source.errors()) == 3
-    assert [one["row"] for one in source.errors() if "oops" in one["text"]] == [5]
+    assert [error["row"] for error in source.errors() if "oops" in error["text"]] == [5]
 
 
-def test_lines_of_json_that_are_no_objects_are_left_out(tmp_path: pathlib.Path) -> None:
+def test_json_lines_that_are_not_objects_are_skipped(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"a":1}\n{bad\nnull\n7\n{"a":2}\n')
     assert data.read_json(tmp_path, lines=True, on_error="skip").take_all() == [{"a": 1}, {"a": 2}]
 
 
-def test_a_line_of_json_with_a_rare_type_costs_only_itself(tmp_path: pathlib.Path) -> None:
+def test_only_json_lines_with_a_minority_type_are_skipped(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"a": "n/a"}\n{"a": 1}\n{"a": null}\n{"a": 2.5}\n{"a": [1]}\n')
     rows = data.read_json(tmp_path, lines=True, on_error="skip")
     assert [row["a"] for row in rows.take_all()] == [1, None, 2.5]
     assert len(rows.errors()) == 2
 
 
-def test_ends_of_lines_in_quotes_are_not_skipped_over(tmp_path: pathlib.Path) -> None:
+def test_line_breaks_in_a_quoted_value_are_not_taken_for_bad_rows(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.csv").write_text("a,b\n" + 100_000 * "1,x\n" + '2,"' + 100_000 * "3,y\n" + '"\n')
     assert data.read_csv(tmp_path, on_error="skip", override_num_blocks=3).count() == 100_001
 
@@ -83,7 +81,7 @@ def test_the_rows_before_a_truncation_are_kept(save, compress, decompressor, row
             read(save(cut)).take_all()
 
 
-def test_unusual_json(save, caplog):
+def test_truncated_arrays_empty_objects_and_overflowing_numbers_are_read(save, caplog):
     assert data.read_json(save('[{"a":1},{"a":2},{"a"'), on_error="skip").take_all() == [{"a": 1}, {"a": 2}]
     assert data.read_json(save("{}\n{}\n")).take_all() == [{}, {}]
     assert data.read_json(save('{"a":1e400}\n')).take_all() == [{"a": float("inf")}]

@@ -16,7 +16,7 @@ def server():
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
-def test_an_overwrite_replaces_the_rows_behind_a_url_with_a_query(server, kind):
+def test_overwrite_works_with_a_url_that_has_a_query_string(server, kind):
     url = server.url()
     getattr(zmesh.data.range(100, override_num_blocks=2), f"write_{kind}")(url)
     assert getattr(zmesh.data, f"read_{kind}")(url).count() == 100
@@ -24,7 +24,7 @@ def test_an_overwrite_replaces_the_rows_behind_a_url_with_a_query(server, kind):
     assert getattr(zmesh.data, f"read_{kind}")(url).take_all() == [{"id": number} for number in range(10)]
 
 
-def test_partitions_come_back(server):
+def test_partition_columns_round_trip(server):
     url, rows = server.url(), [{"n": 1, "../km/h": "a/b"}, {"n": 2, "../km/h": "c?d=e"}]
     zmesh.data.from_items(rows).write_parquet(url, partition_cols=["../km/h"])
     assert zmesh.data.read_parquet(url).sort("n").take_all() == rows
@@ -36,7 +36,7 @@ def test_a_missing_bucket_is_an_error_even_if_missing_paths_are_ignored(server):
         zmesh.data.read_csv(server.url().replace(s3.BUCKET, "typo"), ignore_missing_paths=True)
 
 
-def test_no_secret_is_shown(server, caplog, capsys):
+def test_credentials_appear_in_no_output_or_error(server, caplog, capsys):
     url, rows = server.url("shown"), zmesh.data.range(2)
     rows.write_parquet(url)
     server.put("shown/notes.md", b"not parquet")
@@ -64,9 +64,9 @@ def test_a_lost_connection_ends_the_run_even_if_errors_are_skipped():
             getattr(rows, f"write_{kind}")(doomed.url(kind))
             readers.append(getattr(zmesh.data, f"read_{kind}")(doomed.url(kind), on_error="skip"))
         readers.append(zmesh.data.read_text(doomed.url("json"), file_extensions=["json"], on_error="skip"))
-        assert [len(one.take_all()) for one in readers] == [8] * 4
+        assert [len(reader.take_all()) for reader in readers] == [8] * 4
         doomed.kill()
-        for one in readers:
+        for reader in readers:
             with pytest.raises(OSError, match=r"(?i)connect") as caught:
-                one.take_all()
+                reader.take_all()
             assert s3.SECRET not in s3.all_said(caught.value)

@@ -1,4 +1,4 @@
-"""No name or value is written outside of the target directory, or becomes a formula if that is to be prevented."""
+"""Writes stay inside the target directory, and `escape_formulas` neutralizes spreadsheet formulas."""
 
 import csv
 
@@ -12,7 +12,7 @@ NAMES = ["km/h", "../up", "/root", "..", ".hidden", "_id", "a=b", "50%2F", "a\\b
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_partition_column_stays_inside_and_comes_back(tmp_path, name):
+def test_any_partition_column_name_stays_inside_the_directory_and_round_trips(tmp_path, name):
     rows = [{"n": number, name: value} for number, value in enumerate([*NAMES, "", None])]
     zmesh.data.from_items(rows, override_num_blocks=1).write_parquet(tmp_path / "out", partition_cols=[name])
     assert {path.parent.parent for path in tmp_path.rglob("*.parquet")} == {tmp_path / "out"}
@@ -40,4 +40,4 @@ def test_write_csv_escapes_formulas_if_asked(tmp_path, escapes):
         header, *rows = csv.reader(file)
     mark = "'" * escapes
     assert header == [f"{mark}=name", "bytes", "category", "number"]
-    assert rows == [[text] * 3 + ["-1"] for text in [*(mark + one for one in formulas), *harmless]]
+    assert rows == [[text] * 3 + ["-1"] for text in [*(mark + formula for formula in formulas), *harmless]]

@@ -1,4 +1,4 @@
-"""All parts of CSV and JSON input get the same columns and types, and ambiguous input warns."""
+"""All blocks of CSV and JSON input get the same columns and types, and ambiguous input warns."""
 
 import pathlib
 from typing import Any
@@ -16,7 +16,7 @@ from zmesh.data.expressions import col  # noqa: E402
 
 
 @pytest.mark.parametrize(("late", "expected"), [("007", "007"), ("0.5", 0.5), ("70", 70)])
-def test_codes_keep_their_zeros_in_a_column_of_csv_that_begins_empty(
+def test_a_csv_column_that_starts_empty_keeps_later_leading_zeros(
     tmp_path: pathlib.Path, late: str, expected: Any
 ) -> None:
     (tmp_path / "a.csv").write_text("id,code\n" + "1,\n" * 200_000 + f"2,{late}\n3\n")
@@ -26,7 +26,7 @@ def test_codes_keep_their_zeros_in_a_column_of_csv_that_begins_empty(
     assert len(read.errors()) == 1
 
 
-def test_the_parts_of_a_file_of_csv_have_the_same_types(tmp_path: pathlib.Path) -> None:
+def test_all_blocks_of_a_csv_file_have_the_same_types(tmp_path: pathlib.Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("\nzip,note\nAB1,\n" + "007,\n" * 99 + "007,t\n")
     source = data.read_csv(path, override_num_blocks=4)
@@ -40,7 +40,7 @@ def test_the_parts_of_a_file_of_csv_have_the_same_types(tmp_path: pathlib.Path) 
 
 
 @pytest.mark.parametrize("before", [0, 50_000])
-def test_a_key_of_any_line_of_json_is_a_column_in_all_parts(tmp_path: pathlib.Path, before: int) -> None:
+def test_a_json_key_in_any_line_is_a_column_of_all_blocks(tmp_path: pathlib.Path, before: int) -> None:
     usual = '{"id": 1, "in": {"a": 1}}\n'
     (tmp_path / "a.jsonl").write_text(usual * before + '{"id": 1.5, "in": {"b": 3}, "rare": 2}\n' + usual * 99)
     source = data.read_json(tmp_path, lines=True, override_num_blocks=4)
@@ -68,13 +68,13 @@ def test_an_empty_file_hides_no_column_of_later_ones(tmp_path: pathlib.Path) -> 
     assert data.read_csv(tmp_path).sum("b") == 2
 
 
-def test_a_key_of_json_with_numbers_and_texts_may_be_converted(tmp_path: pathlib.Path) -> None:
+def test_a_json_key_with_numbers_and_strings_can_be_converted_in_a_map(tmp_path: pathlib.Path) -> None:
     (tmp_path / "0.json").write_text('{"a": 1}')
     (tmp_path / "1.json").write_text('{"a": "x"}')
     assert data.read_json(tmp_path).map(lambda row: {"a": str(row["a"])}).unique("a") == ["1", "x"]
 
 
-def test_csv_without_a_header_is_read_in_parts(tmp_path: pathlib.Path) -> None:
+def test_a_csv_file_without_a_header_can_be_split(tmp_path: pathlib.Path) -> None:
     from pyarrow.csv import ReadOptions
 
     (tmp_path / "a.csv").write_text("1,x\n" * 100)
@@ -114,12 +114,12 @@ def test_an_ambiguous_csv_file_warns(save, caplog, text, options, words):
 @pytest.mark.parametrize(
     "text", ["a\tb\n1.200\t0.5\n", "k,v\na,4\nb,2\n,3\n", "# x,y\n1,2\n3,4\n", "a\n99999999999999.5\n3.10\n"]
 )
-def test_a_clean_csv_file_does_not(save, caplog, text):
+def test_an_unambiguous_csv_file_does_not_warn(save, caplog, text):
     data.read_csv(save(text)).take_all()
     assert not caplog.messages
 
 
-def test_the_advice_for_row_names_works(save):
+def test_the_suggested_options_read_a_file_with_r_row_names(save):
     path = save("a\tb\nr1\t1\t2\n")
     with pytest.raises(ValueError, match="skip_rows=1 and read_options"):
         data.read_csv(path).take_all()
@@ -127,7 +127,7 @@ def test_the_advice_for_row_names_works(save):
     assert data.read_csv(path, skip_rows=1, read_options=names).take_all() == [{"row": "r1", "a": 1, "b": 2}]
 
 
-def test_codes_are_not_taken_for_other_numbers(save):
+def test_hexadecimal_overflow_and_zero_padded_strings_are_not_converted_silently(save):
     with pytest.raises(ValueError, match="not a valid int64"):
         data.read_csv(save("a\n0xFFFFFFFFFFFFFFFF\n"), column_types={"a": int}).take_all()
     assert data.read_csv(save("a\n0xFF\n-1\n"), column_types={"a": int}).take_all() == [{"a": 255}, {"a": -1}]

@@ -42,37 +42,37 @@ LINES = ["", "null", '{"id": 1}{"id": 2}', '{"id":\n1}', '{"id": "x"}', '{"id": 
 LINES += ['{"part": "own"}', '[{"id": 1}]', '{"town": "\\ud83d"}']
 
 
-def csv_text(rng, header, odd):
+def csv_text(rng, header, anomaly_rate):
     rows = [[str(rng.randrange(99)), '"Ulm"'] for _ in range(rng.randint(1, 4))]
-    lines = [",".join(rng.choice(CELLS) if rng.random() < odd else cell for cell in row) for row in rows]
+    lines = [",".join(rng.choice(CELLS) if rng.random() < anomaly_rate else cell for cell in row) for row in rows]
     return "\n".join([header, *lines])
 
 
-def write(path, rng, header, odd):
+def write(path, rng, header, anomaly_rate):
     rows = [{"id": rng.randrange(99), "town": "Ulm"} for _ in range(3)]
     if path.suffix == ".parquet":
         table = pa.Table.from_pylist(rows)
         changed = [table[:0], table.select([1, 0]), table.select([1]), table.set_column(0, "id", [[0.5] * 3])]
-        pq.write_table(rng.choice(changed) if rng.random() < 2 * odd else table, path, row_group_size=2)
-        if rng.random() < odd:
+        pq.write_table(rng.choice(changed) if rng.random() < 2 * anomaly_rate else table, path, row_group_size=2)
+        if rng.random() < anomaly_rate:
             path.write_bytes(b"PAR1" + bytes(20) + path.read_bytes()[24:])
         return
     if path.suffix == ".csv":
-        text = csv_text(rng, rng.choice(HEADERS) if rng.random() < odd else header, odd)
+        text = csv_text(rng, rng.choice(HEADERS) if rng.random() < anomaly_rate else header, anomaly_rate)
     else:
-        text = "\n".join(rng.choice(LINES) if rng.random() < odd else json.dumps(row) for row in rows)
+        text = "\n".join(rng.choice(LINES) if rng.random() < anomaly_rate else json.dumps(row) for row in rows)
     path.write_bytes((text + rng.choice(("\n", ""))).encode())
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
-def test_random_files_read_as_they_do_separately(kind, seed, tmp_path, monkeypatch, caplog):
+def test_random_files_give_the_same_result_bundled_and_separately(kind, seed, tmp_path, monkeypatch, caplog):
     rng = random.Random(seed)
-    header, odd = rng.choice(HEADERS[:3]), rng.choice((0.02, 0.1))
+    header, anomaly_rate = rng.choice(HEADERS[:3]), rng.choice((0.02, 0.1))
     options = {"on_error": rng.choice(("raise", "skip")), "include_paths": rng.random() < 0.3}
     for number in range(18):
         (folder := tmp_path / f"part={number // 7}").mkdir(exist_ok=True)
-        write(folder / f"{number:02}.{kind}", rng, header, odd)
+        write(folder / f"{number:02}.{kind}", rng, header, anomaly_rate)
 
     def outcome():
         caplog.clear()
@@ -87,7 +87,7 @@ def test_random_files_read_as_they_do_separately(kind, seed, tmp_path, monkeypat
     assert together == outcome()
 
 
-def test_plain_csv_files_with_one_key_have_one_dialect(save):
+def test_csv_files_with_the_same_bundle_key_have_the_same_dialect(save):
     rng, dialects = random.Random(0), {}
     inference = data.read_csv(save("a,b\n"))._node.inference
     for _ in range(200 * len(SEEDS)):
@@ -135,7 +135,7 @@ def test_a_json_file_that_exceeds_a_limit_is_refused_among_others(tmp_path):
     assert data.read_json(tmp_path, override_num_blocks=1, on_error="skip").count() == 11
 
 
-def test_some_columns_of_json_files_are_those_of_a_full_read(save, tmp_path):
+def test_projecting_json_columns_agrees_with_a_full_read(save, tmp_path):
     lines = ['{"a": 1, "b": {"c": [1]}}', '{"b": null}', '{"a": 2.5, "d": "x"}', '{"d": 1e999, "a": 3, "a": 4}', "{}"]
     for number, line in enumerate(lines):
         save(f"{line}\n" * 3, f"{number}.json")

@@ -86,10 +86,10 @@ def test_a_url_in_place_of_the_factory_is_rejected():
 
 
 @pytest.mark.slow
-def test_a_statement_gets_values_in_one_order_whatever_that_of_the_keys(tmp_path: pathlib.Path) -> None:
+def test_write_sql_passes_values_in_one_column_order_for_all_blocks(tmp_path: pathlib.Path) -> None:
     connect = functools.partial(sqlite3.connect, tmp_path / "a.db")
-    with contextlib.closing(connect()) as base:
-        base.execute("create table t (a int, b int)")
+    with contextlib.closing(connect()) as database:
+        database.execute("create table t (a int, b int)")
         first, *others = (data.from_items([row]) for row in ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 3}))
         first.union(*others).write_sql("insert into t values (?, ?)", connect)
-        assert base.execute("select * from t order by b").fetchall() == [(1, 2), (1, 2), (None, 3)]
+        assert database.execute("select * from t order by b").fetchall() == [(1, 2), (1, 2), (None, 3)]

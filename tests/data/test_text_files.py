@@ -1,4 +1,4 @@
-"""CSV, JSON and text files as people save them: the result of a clean file, or a message that names the cause."""
+"""Messy CSV, JSON and text files give the rows of a clean file, or a message that names the cause."""
 
 import bz2
 import datetime
@@ -32,7 +32,7 @@ GERMAN = CSV.replace(",", ";").replace(".", ",")
 
 @pytest.fixture
 def as_if_large(monkeypatch):
-    """Treat files of a few lines like large ones: surveyed by tasks, guessed from a sample, read in many chunks."""
+    """Treat files of a few lines like large ones: scanned by tasks, typed from a sample, and read in many chunks."""
     monkeypatch.setattr(inference, "SMALL_BYTES", 0)
     monkeypatch.setattr(csv_inference, "SAMPLE_BYTES", 100)
     monkeypatch.setattr(json_files, "SAMPLE_BYTES", 100)
@@ -70,7 +70,7 @@ STORED = {
 
 
 @pytest.mark.parametrize("way", STORED)
-def test_the_way_a_file_is_stored_does_not_change_its_rows(save, caplog, way):
+def test_encoding_line_endings_and_compression_do_not_change_the_rows(save, caplog, way):
     for blocks in (1, 4):
         assert data.read_csv(save(STORED[way](CSV)), override_num_blocks=blocks).take_all() == ROWS
         for text in (JSON_LINES, json.dumps(ROWS, ensure_ascii=False, indent=1)):
@@ -198,7 +198,7 @@ def test_explicit_options_win(save):
         first(CSV, sep=";")
 
 
-def test_small_oddities(save, caplog):
+def test_totals_header_only_files_decimal_commas_and_null_markers_are_handled(save, caplog):
     assert data.read_csv(save(CSV + "Total,,15.75\n")).count() == 3
     assert "seems to hold totals" in caplog.text
     assert data.read_csv(save("a,b")).columns() == ["a", "b"]
@@ -247,7 +247,7 @@ def test_a_stray_quote_swallows_no_rows(save, caplog, blocks):
     ],
     ids=range(7),
 )
-def test_a_late_value_decides_for_all_rows(save, usual, late, expected):
+def test_a_late_value_determines_the_type_of_the_whole_column(save, usual, late, expected):
     path = save("n,v\n" + f"1,{usual}\n" * 300 + f"2,{late}\n")
     wanted = repr([expected[0]] * 300 + [expected[1]])
     assert repr(column(data.read_csv(path, override_num_blocks=4), "v")) == wanted
@@ -265,7 +265,7 @@ def test_the_unit_of_timestamps_holds_the_dates_of_all_files(save, tmp_path, day
 
 
 @pytest.mark.usefixtures("as_if_large")
-def test_a_wrong_guess_never_shows(save):
+def test_a_wrong_type_guess_is_invisible_to_results_udfs_and_writes(save):
     path = save("v\n" + "3\n" * 300 + "3.5\n")
     halves = data.read_csv(path, override_num_blocks=4).with_column("h", col("v") / 2)
     assert sorted(halves.unique("h")) == [1.5, 1.75]
@@ -278,7 +278,7 @@ def test_a_wrong_guess_never_shows(save):
     data.read_csv(path, override_num_blocks=4).map_batches(logged).count()
     assert path.with_suffix(".csv.log").read_text() == "float64\n" * 301
     data.read_csv(path, override_num_blocks=4).write_parquet(path.with_name("out"))
-    assert [data.read_parquet(one).schema().types for one in path.with_name("out").iterdir()] == [[pa.float64()]] * 4
+    assert [data.read_parquet(file).schema().types for file in path.with_name("out").iterdir()] == [[pa.float64()]] * 4
 
 
 @pytest.mark.usefixtures("as_if_large")
@@ -288,7 +288,7 @@ def test_an_aggregate_reads_a_regular_file_once(save):
     assert "read_csv: columns" not in source.stats()
 
 
-def test_files_that_disagree_get_one_schema(save, tmp_path, caplog):
+def test_files_with_different_dialects_and_columns_get_one_schema(save, tmp_path, caplog):
     save("ID,code,price\n1,12,3\n", "1.csv")
     save("Code;id;price;note\nA1;2;3,5;é\n".encode("utf-16"), "2.csv")
     save(gzip.compress(b"ID\n3\n"), "3.CSV.GZ")
@@ -333,7 +333,7 @@ def test_json_times_without_a_zone_are_timestamps_unless_lines_is_given(save):
     assert data.read_json(path, lines=True).take_all() == [json.loads(path.read_text())]
 
 
-def test_the_same_lines_of_a_rare_kind_are_skipped_wherever_the_file_is_split(save):
+def test_skipping_minority_types_does_not_depend_on_split_points(save):
     path = save("".join(json.dumps({"v": value}) + "\n" for value in (2**70, 0.5, 1, "a rare string in its own block")))
     for blocks in (1, 9):
         source = data.read_json(path, on_error="skip", override_num_blocks=blocks)
@@ -346,12 +346,12 @@ def test_an_explicit_json_schema_wins(save):
     assert (repr(column(source, "v")), len(source.errors())) == ("[1.0, 2.0]", 1)
 
 
-def test_keys_that_are_data_do_not_become_columns(save, caplog):
+def test_json_objects_with_many_distinct_keys_do_not_become_columns(save, caplog):
     rows = [{"likes": {f"user{number}": 1}} for number in range(3000)]
     path = save("\n".join(map(json.dumps, rows)))
-    done = data.read_json(path).materialize()
-    assert done.take_all() == rows
-    assert done.size_bytes() < 5 * path.stat().st_size
+    materialized = data.read_json(path).materialize()
+    assert materialized.take_all() == rows
+    assert materialized.size_bytes() < 5 * path.stat().st_size
     assert "distinct keys" in caplog.text
     with pytest.raises(ValueError, match=r"a\.csv: the rows have 3,000 distinct keys"):
         data.read_json(save("\n".join(json.dumps(row["likes"]) for row in rows))).count()
@@ -377,7 +377,7 @@ def test_keys_that_are_data_do_not_become_columns(save, caplog):
     ],
     ids=range(11),
 )
-def test_a_refusal_names_the_file_and_the_cause(save, monkeypatch, reader, content, message):
+def test_limit_and_format_errors_name_the_file_and_the_cause(save, monkeypatch, reader, content, message):
     monkeypatch.setattr(streams, "LINE_BYTES_MAX", 300_000)
     with pytest.raises((ValueError, OSError), match=rf"a\.csv.*{message}"):
         getattr(data, f"read_{reader}")(save(content)).take_all()
@@ -476,18 +476,18 @@ def test_written_files_are_read_back_unchanged(tmp_path, kind, seed):
     assert getattr(data, f"read_{kind}")(tmp_path, override_num_blocks=rng.randrange(1, 20)).take_all() == rows
 
 
-def test_a_text_whose_line_ends_have_two_bytes_is_not_cut(tmp_path: pathlib.Path) -> None:
+def test_a_utf16_text_file_is_not_split(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.txt").write_text("line\n" * 100, "utf-16")
     assert data.read_text(tmp_path, encoding="utf-16", override_num_blocks=4).unique("text") == ["line"]
 
 
-def test_packed_bytes_are_unpacked(tmp_path: pathlib.Path) -> None:
+def test_read_binary_files_decompresses_by_extension(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.gz").write_bytes(gzip.compress(b"abc"))
     assert data.read_binary_files(tmp_path).take_all() == [{"bytes": b"abc"}]
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
-def test_a_file_that_is_listed_twice_keeps_both_places(kind, tmp_path):
+def test_a_file_that_is_listed_twice_is_read_at_both_positions(kind, tmp_path):
     for number in (1, 2):
         getattr(data.from_items([number]), f"write_{kind}")(tmp_path / str(number))
     for order in ([1, 2, 1], [1, 1, 2, 1, 2, 2]):

@@ -18,7 +18,7 @@ from zmesh import data  # noqa: E402
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
-def test_what_a_dataset_without_rows_and_columns_writes_can_be_read(tmp_path: pathlib.Path, kind: str) -> None:
+def test_an_empty_dataset_without_columns_round_trips(tmp_path: pathlib.Path, kind: str) -> None:
     getattr(data.range(0).map(dict), f"write_{kind}")(tmp_path)
     assert getattr(data, f"read_{kind}")(tmp_path).take_all() == []
 
@@ -32,20 +32,20 @@ def test_a_column_without_values_in_the_first_block_is_written_with_its_later_ty
     assert not (tmp_path / "mixed").exists()
 
 
-def test_null_and_the_text_for_it_share_a_directory(tmp_path: pathlib.Path) -> None:
+def test_null_and_the_hive_null_marker_share_a_partition_directory(tmp_path: pathlib.Path) -> None:
     table = pa.table({"key": ["__HIVE_DEFAULT_PARTITION__", None], "x": [1, 2]})
     data.from_arrow(table).repartition(1).write_parquet(tmp_path, partition_cols=["key"])
     assert data.read_parquet(tmp_path).sum("x") == 3
 
 
-def test_an_error_in_a_write_by_partitions_is_told_and_leaves_nothing(tmp_path: pathlib.Path) -> None:
+def test_a_failed_partitioned_write_raises_and_leaves_no_files(tmp_path: pathlib.Path) -> None:
     rows = data.range(40, override_num_blocks=4).map(lambda row: {"key": row["id"] // 10, "x": 1 / (39 - row["id"])})
     with pytest.raises(ZeroDivisionError):
         rows.write_parquet(tmp_path / "out", partition_cols=["key"])
     assert not (tmp_path / "out").exists()
 
 
-def test_two_files_of_one_name_are_an_error(tmp_path: pathlib.Path) -> None:
+def test_duplicate_file_names_are_an_error(tmp_path: pathlib.Path) -> None:
     names = types.SimpleNamespace(get_filename_for_task=lambda run, number: "all.csv")
     with pytest.raises(ValueError, match="returned a duplicate name"):
         data.range(4, override_num_blocks=2).write_csv(tmp_path, filename_provider=names)
@@ -61,24 +61,24 @@ def test_all_files_of_a_write_have_the_same_types(tmp_path: pathlib.Path) -> Non
     assert [parquet.read_schema(file).types for file in tmp_path.iterdir()] == [[pa.float64()]] * 3
 
 
-def test_odd_names_and_values_of_partitions_are_read_back(tmp_path: pathlib.Path) -> None:
+def test_underscored_partition_names_and_nan_values_are_read_back(tmp_path: pathlib.Path) -> None:
     rows = [{"_day": 1.5, "v": 1}, {"_day": float("nan"), "v": 2}]
     data.from_items(rows).write_parquet(tmp_path, partition_cols=["_day"], try_create_dir=False)
     assert data.read_parquet(tmp_path).take_all() == [{"v": 1, "_day": "1.5"}, {"v": 2, "_day": None}]
 
 
-def test_nulls_of_the_only_column_come_back_from_csv(tmp_path: pathlib.Path) -> None:
+def test_nulls_in_a_single_column_round_trip_through_csv(tmp_path: pathlib.Path) -> None:
     rows = [{"a": None}, {"a": 1}, {"a": None}]
     data.from_items(rows, override_num_blocks=1).write_csv(tmp_path)
     assert data.read_csv(tmp_path).take_all() == rows
 
 
-def test_a_value_has_one_directory_and_an_empty_path_none(tmp_path: pathlib.Path) -> None:
-    one, other = (data.from_items([{"k": k, "b": True, "v": 0}]) for k in (1, 1.0))
-    one.union(other).write_parquet(tmp_path, partition_cols=["k", "b"])
+def test_equal_partition_values_share_a_directory_and_an_empty_path_is_rejected(tmp_path: pathlib.Path) -> None:
+    integers, floats = (data.from_items([{"k": k, "b": True, "v": 0}]) for k in (1, 1.0))
+    integers.union(floats).write_parquet(tmp_path, partition_cols=["k", "b"])
     assert list(tmp_path.glob("k=*/*")) == [tmp_path / "k=1" / "b=true"]
     with contextlib.chdir(tmp_path), pytest.raises(ValueError, match="is empty"):
-        one.write_parquet("", mode="overwrite")
+        integers.write_parquet("", mode="overwrite")
 
 
 def test_an_unnamed_column_round_trips(tmp_path):
