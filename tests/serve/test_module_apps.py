@@ -94,6 +94,8 @@ def test_the_copy_of_a_changed_app_replaces_the_variables_of_its_module(served, 
         ("", {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}}),
         ("import os\napp.state.host = os.urandom(8)", {}),
         ("import os\nkeys.valid.add(os.urandom(8))", {}),
+        ("import os\nINFO = {}\nINFO['host'] = os.urandom(8)\napp.state.info = INFO", {}),
+        ("import os\nINFO = []\ndef load():\n    INFO.append(os.urandom(8))\nload()\napp.state.info = INFO", {}),
         ("services = {'keys': keys}", {}),
         ("class Service:\n    valid = keys.valid", {}),
         ("def check(keys=keys):\n    pass", {}),
@@ -117,6 +119,9 @@ PORT = 0
 if True:
     PORT = os.urandom(8)
 settings = Settings("dev")
+started = Settings(os.urandom(8))
+INFO = {}
+INFO["host"] = os.urandom(8)
 """
 CHANGES = {
     "RATE": lambda shop: setattr(shop, "RATE", 5),

@@ -5,9 +5,11 @@ and the replica warns about a difference in one that the module's source sets to
 """
 
 import ast
+import contextlib
 import dataclasses
 import inspect
 import logging
+import operator
 import sys
 import types
 import zlib
@@ -62,37 +64,58 @@ def warn_of_changes(summaries: Summaries, *, has_runtime_env: bool) -> None:
         values = getattr(sys.modules.get(module), "__dict__", {})
         if name not in values or _checksum(values[name]) == checksum:
             continue
-        if (_is_settings(values[name]) and not has_runtime_env) or name in literal_targets(module):
+        is_settings = _is_settings(values[name]) and _has_literal_arguments(_assignments(module).get(name))
+        if (is_settings and not has_runtime_env) or name in literal_targets(module):
             changed.append(f"{module}.{name}")
     if changed:
         _log.warning(
-            "replicas import modules themselves, and do not see the deploying program's value of %s. Set it in the "
-            "module, or pass it to .bind() or in user_config",
+            "replicas import modules themselves, and do not see the deploying program's value of %s. If they need "
+            "that value, set it in the module, or pass it to .bind() or in user_config",
             ", ".join(changed),
         )
 
 
-def literal_targets(module: str) -> set[str]:
-    """Return the targets, such as "LIMIT" or "app.state.model", that importing a module sets once, to a literal."""
+def _assignments(module: str) -> dict[str, ast.expr]:
+    """Return the source of each target, such as "LIMIT" or "app.state.model", that a module's import only assigns once.
+
+    A target that the import also indexes for an assignment, or whose method it calls, is left out.
+    """
     try:
         body = ast.parse(inspect.getsource(sys.modules[module])).body
     except (KeyError, OSError, SyntaxError, TypeError, ValueError):
-        return set()
-    stores = Counter(
-        ast.unparse(node)
-        for statement in body
-        if not isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
-        for node in ast.walk(statement)
-        if isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Store)
-    )
-    targets: set[str] = set()
+        return {}
+    changes: Counter[str] = Counter()
     for statement in body:
-        if not isinstance(statement, ast.Assign | ast.AnnAssign) or statement.value is None:
-            continue
-        if ast.unparse(statement.value) in targets or _is_literal(statement.value):
+        is_definition = isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+        for node in () if is_definition else ast.walk(statement):
+            match node:
+                case ast.Name(ctx=ast.Store()) | ast.Attribute(ctx=ast.Store()):
+                    changes[ast.unparse(node)] += 1
+                case ast.Subscript(ctx=ast.Store(), value=owner) | ast.Call(func=ast.Attribute(value=owner)):
+                    changes[ast.unparse(owner).partition("[")[0]] += 1
+    sources: dict[str, ast.expr] = {}
+    for statement in body:
+        if isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:
+            source = sources.get(ast.unparse(statement.value), statement.value)
             assigned = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
-            targets.update(name for name in map(ast.unparse, assigned) if stores[name] == 1)
+            sources |= {name: source for name in map(ast.unparse, assigned) if changes[name] == 1}
+    return sources
+
+
+def literal_targets(module: str) -> set[str]:
+    """Return the targets that a module sets to a literal, and that still have that value after its import."""
+    targets = set()
+    for name, source in _assignments(module).items():
+        with contextlib.suppress(Exception):  # it is no literal, or the value cannot be compared
+            if operator.attrgetter(name)(sys.modules[module]) == ast.literal_eval(source):
+                targets.add(name)
     return targets
+
+
+def _has_literal_arguments(source: ast.expr | None) -> bool:
+    return isinstance(source, ast.Call) and all(
+        _is_literal(argument) for argument in (*source.args, *(keyword.value for keyword in source.keywords))
+    )
 
 
 def _is_literal(node: ast.expr) -> bool:
