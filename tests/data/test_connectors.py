@@ -346,6 +346,11 @@ def workbooks(folder, *sheets):
         ([["name", "age"], ["Al", 31, "check"], ["Bo", 40], ["Cy", 41]], ["name", "age", ""], ""),
         ([["name", "age"], ["Al", 31, "check"], ["Bo", 40, "done"]], ["name", "age", ""], ""),
         ([["name", "town"], ["Al", "Ulm", None, "check"], ["Bo", "Rom"]], ["name", "town", ""], ""),
+        (
+            [["Staff", "all"], ["name", "town", "team", "note"], ["Al", "Ulm", "a"]],
+            ["name", "town", "team", "note"],
+            "a title",
+        ),
         ([["Staff", "all"], ["name", "age", "note"], ["Al", 31], ["Bo", 40]], ["name", "age", "note"], "a title"),
         ([["a", "b"], [1, 2], ["a", "b"], [3, 4]], ["a", "b"], "repeats its header"),
     ],
@@ -489,6 +494,7 @@ def test_a_delta_overwrite_does_not_silently_undo_commits_since_the_read(tmp_pat
 
     materialized = data.read_delta(tmp_path).materialize()
     delta.write_deltalake(tmp_path, pa.table({"id": [100]}), mode="append")
+    data.read_delta(tmp_path).count()
     materialized.write_delta(tmp_path, mode="overwrite")
     assert caplog.text.count("still has them") == 2
 

@@ -229,6 +229,8 @@ def test_a_title_warning_names_the_skip_rows_to_pass(save, caplog, title, table)
         ("id,1,2\n7,5,6\n", False),
         ("land,2025,2026-01\nDE,5,6\n", False),
         (",0\na,1\n", False),
+        ("id,0,1,2\na,5,6,7\n", False),
+        ("0,1,label\n5,6,a\n", False),
         ("0,1\n5,6\n", False),
         ("2019,2020\n5,6\n", False),
         ("name\nAnn\n\nBob\n\nCy\n", False),

@@ -756,7 +756,9 @@ class Dataset:
     @shortened
     def materialize(self) -> "MaterializedDataset":
         """Execute the dataset. The blocks stay in the object store for as long as the returned dataset exists."""
-        materialized = MaterializedDataset(Materialized(tuple(self._run(retains_blocks=True))), self.name)
+        node = Materialized(tuple(self._run(retains_blocks=True)))
+        plan.inherit_table_versions(node, self._node)
+        materialized = MaterializedDataset(node, self.name)
         materialized._report = self._report
         return materialized
 

@@ -546,7 +546,8 @@ def resembles_data(header: Record, rows: Sequence[Record]) -> bool:
     """
     names = header.cells
     labels = names if names[0] else names[1:]
-    if labels == [*map(str, range(len(labels)))]:
+    numbers = [name for name in names if _VALUE.fullmatch(name)]
+    if labels == [*map(str, range(len(labels)))] or (len(numbers) > 1 and numbers == [*map(str, range(len(numbers)))]):
         return False
     below = [row.cells for row in rows if len(row.fields) >= len(names)]
     has_value = False

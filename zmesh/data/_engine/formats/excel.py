@@ -236,7 +236,8 @@ def _is_annotated_data(row: Record, rows: Sequence[Record]) -> bool:
         return False
     if not csv_dialect.has_only_words(Record(row.cells[-1:], row.start, row.end)):
         return False
-    return csv_dialect.resembles_data(row, below) or 2 * sum(bool(other.cells[-1]) for other in below) < len(below)
+    is_rare = 2 * sum(bool(other.cells[-1]) for other in below) < len(below)
+    return csv_dialect.resembles_data(row, below) or (is_rare and _width(row) == _width(header) + 1)
 
 
 def _width(row: Record) -> int:

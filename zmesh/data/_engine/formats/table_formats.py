@@ -262,6 +262,8 @@ def write_delta(
         else:
             if warning:
                 _log.warning("%s", warning)
+            if target is not None and mode == "overwrite":
+                _last_read_versions.pop(_table_key(target), None)
             return
 
 
@@ -274,16 +276,17 @@ def _check_commits_since_read(dataset: Any, table: Any) -> str | None:
     """Return a warning if an overwrite will replace commits that were made after this process read the table.
 
     Raises:
-        deltalake.exceptions.CommitFailedError: They are those of another process, and the dataset reads the table. The
-            plan of a materialized dataset does not show what it has read, so that gets the warning.
+        deltalake.exceptions.CommitFailedError: They are those of another process, and the dataset reads the table. A
+            materialized dataset may be a backup that is restored on purpose, so that gets the warning.
     """
     from deltalake.exceptions import CommitFailedError
 
     key, latest = _table_key(table), table.version()
     sources = (vars(node).get("delta_versions", {}) for node in walk(dataset._node))
     read_versions = [versions[key] for versions in sources if key in versions]
-    last_read = _last_read_versions.pop(key, latest)
-    version = max(read_versions, default=last_read)
+    copies = (vars(node).get("materialized_versions", {}) for node in walk(dataset._node))
+    copied_versions = [versions[key] for versions in copies if key in versions]
+    version = max(read_versions or copied_versions, default=_last_read_versions.get(key, latest))
     if version >= latest:
         return None
     history = list(table.history(latest - version))

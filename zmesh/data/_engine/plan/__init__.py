@@ -411,6 +411,13 @@ def with_inputs(node: Node, inputs: Sequence[Node]) -> Node:
     return node if isinstance(node, Read | Materialized) else replace(node, inputs=tuple(inputs))
 
 
+def inherit_table_versions(result: Materialized, source: Node) -> None:
+    """Record on a plan's result which versions of Delta tables it has read, for the check before an overwrite."""
+    for node in walk(source):
+        if versions := vars(node).get("delta_versions") or vars(node).get("materialized_versions"):
+            vars(result).setdefault("materialized_versions", {}).update(versions)
+
+
 def input_files(node: Node) -> list[str]:
     """Return the paths of all files that are read."""
     if isinstance(node, Read):
