@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import parse_count
 from zmesh.data._engine.execution import locality
-from zmesh.data._engine.execution.chain import count_live_hosts
 from zmesh.data._engine.execution.dependencies import PANDAS_MODULES
 from zmesh.data._engine.execution.executor import execute
 from zmesh.data._engine.execution.settings import RunSettings

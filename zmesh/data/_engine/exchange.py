@@ -22,10 +22,9 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._api import functions as api
-from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, joins, kernels
+from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, joins, kernels, missing_columns
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.columns import distinct_rows
-from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.group_runs import GroupRun, group_runs
 from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_groups, partial_keys, sort_by_key

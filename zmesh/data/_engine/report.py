@@ -9,7 +9,7 @@ from typing import Any
 
 from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
-from zmesh.data._engine.execution.chain import TaskResult
+from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.task_context import SKIPPED_MAX, WARNINGS_MAX, collect_diagnostics
 from zmesh.data._types import (
     SkippedRecord,

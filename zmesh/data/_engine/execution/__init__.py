@@ -1,1 +1,1 @@
-"""Executes an optimized plan: the driver's scheduler and pipeline, and the chains of steps that workers run."""
+"""Executes an optimized plan from the driver: divides it into tasks, and decides which of them starts next."""

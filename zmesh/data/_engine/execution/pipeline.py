@@ -8,8 +8,7 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.data._engine import release_changes
-from zmesh.data._engine.execution.chain import TaskResult
-from zmesh.data._engine.execution.missing_columns import ColumnTracker
+from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
@@ -19,6 +18,7 @@ from zmesh.data._engine.execution.workers import (
     ActorPool,
     TaskPool,
 )
+from zmesh.data._engine.missing_columns import ColumnTracker
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     Block,

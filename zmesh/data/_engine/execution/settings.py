@@ -16,7 +16,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._version import __version__
 from zmesh.data._engine.allocators import polars_variables
-from zmesh.data._engine.execution.chain import count_live_hosts
+from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.pieces import (
     SLACK,
 )

@@ -13,7 +13,7 @@ from zmesh._api import internal
 from zmesh.actor import kill
 from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.execution.chain import count_live_hosts, run_chain
+from zmesh.data._engine.chain import count_live_hosts, run_chain
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
