@@ -548,13 +548,16 @@ def test_an_asgi_app_can_be_built_by_a_factory_function_or_method(client: http.c
     assert fetch(client, "/made") == (200, "function")
 
 
-def test_a_version_waiting_for_resources_is_aborted_by_the_next_run(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_version_waiting_for_resources_is_aborted_by_the_next_run() -> None:
+    holder = zmesh.remote(num_cpus=1)(type("Holder", (), {})).remote()
+    zmesh.get(holder.__ray_ready__.remote())
     with ThreadPoolExecutor() as threads:
-        pending = threads.submit(serve.run, lambda request: 1, num_replicas=5, ray_actor_options={"num_cpus": 1})
-        until(lambda: "need 5 CPU, but the mesh has 4" in caplog.text and not zmesh.available_resources().get("CPU"))
+        pending = threads.submit(serve.run, lambda request: 1, num_replicas=4, ray_actor_options={"num_cpus": 1})
+        until(lambda: not zmesh.available_resources().get("CPU"))
         assert serve.run(lambda request: 2, ray_actor_options={"num_cpus": 1}).remote(None).result() == 2
         with pytest.raises(RayServeException, match="or replaced"):
             pending.result()
+    zmesh.kill(holder)
     until(lambda: zmesh.available_resources().get("CPU") == 3)
 
 
