@@ -2,6 +2,7 @@
 
 import errno
 import os
+import socket
 import subprocess
 import time
 
@@ -52,7 +53,7 @@ def test_tasks_move_away_from_a_broken_host_and_its_reason_is_shown(broken, defe
 
     def run_some():
         assert zmesh.get([task.remote(unloadable if defect == "argument" else 0) for _ in range(20)]) == [1] * 20
-        return f"{defect} keeps failing on node {broken}" in caplog.text
+        return f"{defect} keeps failing on {socket.gethostname()} (node {broken})" in caplog.text
 
     until(run_some)
     assert reason in caplog.text
