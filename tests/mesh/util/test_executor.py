@@ -111,6 +111,35 @@ def test_calls_batched_behind_a_crashing_call_run_on_another_worker(tmp_path: pa
         assert isinstance(killer.exception(), BrokenProcessPool)
 
 
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_call_that_starts_while_it_is_withdrawn_keeps_its_outcome(tmp_path, monkeypatch, raises):
+    started, go, wait = tmp_path / "started", tmp_path / "go", zmesh.wait
+
+    def wait_until_it_has_started(*args, **kwargs):
+        ready, late = wait(*args, **kwargs)
+        if len(late) > 1:
+            go.touch()
+            until(started.exists)
+        return ready, late
+
+    def overtake_the_withdrawal():
+        subtask = zmesh.remote(num_cpus=0)(wait_for).remote(tmp_path / "withdrawn")
+        started.touch()
+        until(zmesh.get_runtime_context().is_canceled)
+        (tmp_path / "withdrawn").touch()
+        return 1 // 0 if raises else zmesh.get(subtask)
+
+    with zmesh.Executor(max_workers=1) as executor:
+        assert len(list(executor.map(double, range(2000)))) == 2000  # later calls are sent in batches
+        busy = executor.submit(wait_for, tmp_path / "queued")
+        until(busy.running)
+        monkeypatch.setattr("zmesh._api.functions.wait", wait_until_it_has_started)
+        executor.submit(wait_for, go)
+        late = executor.submit(overtake_the_withdrawal)
+        (tmp_path / "queued").touch()
+        assert isinstance(late.exception(60), ZeroDivisionError) if raises else late.result(60) == 0
+
+
 def test_map_yields_results_and_errors_in_input_order(pool: zmesh.Executor) -> None:
     assert list(pool.map(pow, range(40), range(40))) == list(map(pow, range(40), range(40)))
     assert list(pool.map(pow, range(40), range(40), chunksize=7)) == list(map(pow, range(40), range(40)))

@@ -533,6 +533,14 @@ class OwnedTasks:
         self._cancelled(task)
         self.announce(task, now)
 
+    def withdraw(self, call: Task, now: float) -> None:
+        """Cancel an actor call unless it has started. If it has, it keeps its subtasks and its result or exception."""
+        if call.state is LEASED:
+            assert call.thief is not None
+            self._effects.append(Send(call.thief.peer, Cancel(call.seq, call.attempt, False)))
+        else:
+            self.cancel(call, now, force=False, recursive=False)
+
     def _cancelled(self, task: Task, *, started: bool = False) -> None:
         attributes = {"function": task.spec.name} if started else {}
         self.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", attributes))

@@ -394,6 +394,13 @@ class Session:
             with self.reactor.turn():
                 self.core.effects.append(fx.Send(home_of(oid), CancelObject(oid, force, recursive)))
 
+    def withdraw(self, entry: Entry) -> None:
+        """Cancel an actor call of this process unless it has started; see OwnedTasks.withdraw."""
+        call = self.core.tasks.producer_of(entry)
+        if call is not None:
+            with self.reactor.turn() as now:
+                self.core.tasks.withdraw(call, now)
+
     def abandon(self, entry: Entry) -> None:
         """Cancel an object's task after an `await` was cancelled, if this process owns it and nothing else needs it."""
         tasks = self.core.tasks
