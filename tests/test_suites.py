@@ -52,5 +52,5 @@ def test_suites_and_samples_name_files_and_tests_that_exist():
 
 
 def test_ci_names_tests_of_every_library():
-    named = [prefix for prefix in SAMPLES["libraries"] if "::" in prefix]
+    named = [prefix for prefix in SAMPLES["libraries-sample"] if "::" in prefix]
     assert {suite_of(prefix) for prefix in named} >= set(LIBRARIES)
