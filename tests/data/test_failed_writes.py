@@ -1,6 +1,7 @@
 """Writes that fail, or whose worker or driver is killed: which files remain, and what the error says."""
 
 import contextlib
+import functools
 import json
 import os
 import pathlib
@@ -24,6 +25,7 @@ pytest.importorskip("polars", reason="in the extra `data`")
 from pyarrow import fs  # noqa: E402
 
 from zmesh import data  # noqa: E402
+from zmesh.data._engine.formats.output_directory import OutputDirectory  # noqa: E402
 
 KILLED_OVERWRITE = """
 import os, signal, sys
@@ -143,3 +145,57 @@ def test_the_last_of_two_concurrent_overwrites_wins(tmp_path: pathlib.Path) -> N
 
     data.range(2, override_num_blocks=1).map_batches(overwrite_meanwhile).write_parquet(tmp_path, mode="overwrite")
     assert ids(tmp_path) == [0, 1]
+
+
+def meanwhile(monkeypatch: pytest.MonkeyPatch, method: str, action: Any) -> None:
+    """Run `action` just before the next call of a method of `OutputDirectory`."""
+    original = getattr(OutputDirectory, method)
+
+    def delayed(*args: Any) -> Any:
+        monkeypatch.setattr(OutputDirectory, method, original)
+        action()
+        return original(*args)
+
+    monkeypatch.setattr(OutputDirectory, method, delayed)
+
+
+@pytest.mark.parametrize("method", ["remove", "commit", "apply_manifest", "_move"])
+def test_an_overwrite_that_another_overtakes_raises_and_leaves_the_others_rows(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    meanwhile(monkeypatch, method, lambda: data.range(5).write_parquet(tmp_path, mode="overwrite"))
+    with pytest.raises(OSError, match="another write has changed"):
+        data.range(2, override_num_blocks=1).write_parquet(tmp_path, mode="overwrite")
+    assert ids(tmp_path) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("is_overwrite", [False, True])
+def test_files_that_appear_during_a_commit_are_an_error_only_if_they_were_staged(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_overwrite: bool
+) -> None:
+    out = tmp_path / "out"
+    other = (out / f".zmesh-{'0' * 32}" if is_overwrite else tmp_path) / "other.parquet"
+
+    def start_other(batch: Any) -> Any:
+        other.parent.mkdir(exist_ok=True)
+        other.touch()
+        return batch
+
+    meanwhile(monkeypatch, "commit", lambda: other.rename(out / other.name))
+    with pytest.raises(OSError, match="parquet is not its own") if is_overwrite else contextlib.nullcontext():
+        data.range(1).map_batches(start_other).write_parquet(out, mode="overwrite")
+    assert ("another write has added files" in caplog.text) != is_overwrite
+
+
+def test_an_append_warns_if_an_overwrite_has_removed_its_files(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "elsewhere").mkdir()
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "part=1").symlink_to(tmp_path / "elsewhere")  # listings do not follow it
+    data.from_items([{"id": 0, "part": 1}]).write_parquet(tmp_path / "out", partition_cols=["part"])
+    assert "are missing" not in caplog.text
+    overwrite = functools.partial(data.range(5).write_parquet, tmp_path / "new", mode="overwrite")
+    meanwhile(monkeypatch, "files", lambda: meanwhile(monkeypatch, "files", overwrite))
+    data.range(1).write_parquet(tmp_path / "new")
+    assert "1 of the 1 files that were appended" in caplog.text

@@ -198,35 +198,45 @@ def write_files(
         if isinstance(target_fs, fs.LocalFileSystem) and internal.may_use_other_hosts():
             sink = replace(sink, marker=stamps.marker(f"{folder.path}/.{sink.run}"))  # removed below, or in rollback
         written = _run_sink(dataset, sink, min_rows, resources)
-        present = {*folder.files(sink.run)}
+        # One listing serves both the check and the commit. An overwrite that started later deletes the staged files of
+        # this one before it shows its own, so this one either fails here or does not delete those.
+        listed = folder.files("" if mode == "overwrite" else sink.run)
+        present = {file for file in listed if sink.run in file.removeprefix(folder.path)}
         if is_staged and not present >= written:
             raise FileNotFoundError(
-                f"{min(written - present)} was written, but is missing on this host; all hosts must share {root}"
+                f"{min(written - present)} was written, but is missing on this host; all hosts must share {root}, and "
+                "nothing else may overwrite it meanwhile"
             )
         folder.remove(
             file for file in present - written if os.path.basename(file).startswith(".")
         )  # temporary files of killed tasks
+        own_files = {folder.destination(file) for file in written}
         if is_staged:
-            current_files = folder.files() if mode == "overwrite" else []  # another write may have finished meanwhile
-            replaced = {*old_files, *(file for file in current_files if "/." not in file.removeprefix(folder.path))}
-            folder.commit(sink.run, replaced - {folder.path + file.removeprefix(staging_dir) for file in written})
+            replaced = {*old_files, *filter(folder.is_visible, listed)} if mode == "overwrite" else set()
+            folder.commit(sink.run, replaced - own_files)
     except BaseException as error:
         error.add_note(_roll_back(folder, sink.run, is_new))
         raise
     if is_staged:
         try:
             folder.apply_manifest(f"{staging_dir}.json")
+        except FileNotFoundError as error:
+            error.add_note(f"zmesh.data: another write has changed {root} meanwhile, so this one is incomplete")
+            raise
         except BaseException as error:
             error.add_note(
                 f"zmesh.data: all files are complete; the next read or write of {root} moves them into place"
             )
             raise
     if mode == "overwrite":
-        own_files = {folder.path + path.removeprefix(staging_dir) for path in written}
-        if others := [
-            path for path in folder.files() if path not in own_files and "/." not in path.removeprefix(folder.path)
-        ]:
-            _log.warning("another write has added files while %s was overwritten, such as %s", root, others[0])
+        folder.check_overwritten(own_files, listed)
+    elif missing := [info.path for info in target_fs.get_file_info(sorted(written - present)) if not info.is_file]:
+        # This is no error, because another program may consume the files as they appear.
+        _log.warning(
+            "%s of the %s files that were appended to %s are missing, such as %s. If it was overwritten meanwhile, "
+            "their rows are lost",
+            *(len(missing), len(written), root, missing[0]),
+        )
 
 
 def _write_block(sink: FileSink, table: Table | Frame, task: TaskContext) -> Any:

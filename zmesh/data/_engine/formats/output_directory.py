@@ -26,6 +26,9 @@ class OutputDirectory:
     lists the files to delete, which commits the write. Finally the manifest is applied, by the next reader or writer if
     this process dies.
 
+    There is no lock, because object storage has none and a killed writer would leave it behind. Instead, each overwrite
+    ends with `check_overwritten`, so the one that changes the directory last notices if two have interfered.
+
     Attributes:
         filesystem: The pyarrow filesystem.
     """
@@ -63,6 +66,36 @@ class OutputDirectory:
         """Return whether a directory exists and is empty."""
         exists = self.filesystem.get_file_info(folder).type == fs.FileType.Directory
         return exists and not self.filesystem.get_file_info(fs.FileSelector(folder))
+
+    def is_visible(self, path: str) -> bool:
+        """Return whether a file is neither hidden nor in a hidden directory."""
+        return "/." not in path.removeprefix(self.path)
+
+    def destination(self, path: str) -> str:
+        """Return where a staged file of any write will be moved. Other paths are returned unchanged."""
+        return self.path + re.sub(rf"^/\{STAGING_PREFIX}[0-9a-f]{{32}}/", "/", path.removeprefix(self.path))
+
+    def check_overwritten(self, own: set[str], listed: Iterable[str]) -> None:
+        """Check that the directory holds exactly the files of a finished overwrite, and warn of any that were added.
+
+        Args:
+            own: The paths of its files.
+            listed: The files that it found just before its commit.
+
+        Raises:
+            OSError: Another overwrite has removed some of its files, or has mixed its own with them.
+        """
+        files = {*self.files()}
+        others = {*filter(self.is_visible, files - own)}
+        staged = {self.destination(path) for path in listed if not self.is_visible(path)}
+        if own - files or others & staged:
+            problem = f"{min(own - files)} is missing" if own - files else f"{min(others & staged)} is not its own"
+            raise OSError(
+                f"another write has changed {self.path} while this one replaced its files: {problem}. The directory "
+                "may hold rows of both; overwrite it again, with one write at a time"
+            )
+        if others:
+            _log.warning("another write has added files while %s was overwritten, such as %s", self.path, min(others))
 
     def commit(self, run: str, old: Iterable[str]) -> None:
         """Write the manifest that replaces the `old` files with the staged files of a write."""
