@@ -2,6 +2,7 @@
 
 import json
 import os
+import pathlib
 import signal
 
 import pytest
@@ -135,3 +136,5 @@ def test_one_instance_of_a_detached_actor_remains_after_a_partition():
         heal()
         until(lambda: len(remaining := instances()) == 1 and remaining != original)
         assert [add(host) for host in range(3)] == [5, 6, 7]
+        (log,) = pathlib.Path(cluster.hosts.runtime(0)).glob("zmesh/*/detached.log")
+        assert log.read_text().count(f"the detached actor 'counter' ({original[0]}) is stopped") == 1

@@ -102,6 +102,11 @@ def record_name(full_name: tuple[str, str]) -> str:
     return f"{name_hash(full_name).hex()}/{full_name[0]}\0{full_name[1]}"
 
 
+def name_of(record: Record) -> str:
+    """Return the name of a record's actor or group, without its namespace."""
+    return record.order.name.partition("\0")[2]
+
+
 def encode_new_actor(
     actor_id: bytes, order: Mapping[str, Any], package: bytes, pinned_ids: list[bytes], node: str, now: float
 ) -> Record:

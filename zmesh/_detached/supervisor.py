@@ -25,6 +25,7 @@ from zmesh._jobs.manager import BUSY_INTERVAL_S, HANDOVER_TIMEOUT_S, MIN_INTERVA
 from zmesh._jobs.peers import Peers
 from zmesh._jobs.record import COPIES, RUNNING, Record, Run
 from zmesh._jobs.runner import NoStore
+from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.session.detached import can_supervise, suitable_hosts
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import current
@@ -200,6 +201,7 @@ class Supervisor:
         for run in actions.stop:
             self._terminate(self._instances[run], superseded=False)
         for run in actions.kill:
+            self._log_superseded(run)
             self._terminate(self._instances.pop(run), superseded=True)
         for record in actions.start:
             self._instances[record.run] = _Instance()
@@ -240,11 +242,22 @@ class Supervisor:
             self._table.on_progress(run, durable.encode_group_progress(row["bundles_to_node_id"]))
 
     def _on_ended(self, run: Run, why: str, now: float) -> None:
-        self._instances.pop(run, None)
         if why == SUPERSEDED:
+            self._log_superseded(run)
             self._table.on_superseded(run, now)
         else:
             self._table.on_failed(run, why, now)
+        self._instances.pop(run, None)
+
+    def _log_superseded(self, run: Run) -> None:
+        """Record in detached.log that an actor of this node is stopped in favor of another instance."""
+        record, actor = self._table.records.get(run.job_id), self._instances.get(run, _Instance()).actor
+        if record is not None and actor is not None and not record.stop:
+            DetachedLog(self._session.information["run_dir"]).write(
+                f"zmesh: {time.strftime('%Y-%m-%d %H:%M:%S')}: this node's instance of the detached actor "
+                f"{durable.name_of(record)!r} ({actor.oid.hex()}) is stopped, because the rest of the mesh "
+                "considered it dead, as in a partition. The changes to its state since then are lost\n"
+            )
 
     def _terminate(self, instance: _Instance, *, superseded: bool) -> None:
         with self._session.reactor.turn() as now:
