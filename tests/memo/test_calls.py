@@ -197,3 +197,21 @@ def test_a_graph_of_1000_steps_that_is_killed_ten_times_runs_each_step_about_onc
     assert run(tmp_path, GRAPH) == total
     assert runs(tmp_path) == []
     print(len(steps), "runs of 1000 steps")
+
+
+@pytest.mark.parametrize("is_captured", [False, True])
+def test_refs_of_different_local_sessions_share_no_result(tmp_path, is_captured):
+    code = f"""
+import zmesh
+
+@zmesh.remote(memo={str(tmp_path)!r})
+def read(*args):
+    return {"zmesh.get(ref)" if is_captured else "args[0]"}
+
+for value in 1, 2:
+    with zmesh.init(local=True):
+        ref = zmesh.put(value)
+        print(zmesh.get(read.remote({"" if is_captured else "ref"})))
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["1", "2"], done.stderr

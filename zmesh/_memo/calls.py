@@ -11,6 +11,7 @@ import inspect
 import logging
 import re
 import uuid
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +37,8 @@ _FUNCTION = "function"  # the key of the function's digest; those of arguments s
 _PLAIN = (bool, int, float, str, type(None))  # their repr is their digest, which is 100 times faster
 
 _log = logging.getLogger("zmesh.memo")
-_ref_digests: dict[bytes, str] = {}  # {ObjectID and class digests: digest of the value}
+# {ObjectID and class digests: digest of the value} for each session. In local mode, all sessions use the same IDs.
+_ref_digests: "weakref.WeakKeyDictionary[object, dict[bytes, str]]" = weakref.WeakKeyDictionary()
 
 
 class _PendingRefError(MeshError):
@@ -326,10 +328,11 @@ def _ref_digest(ref: ObjectRef[Any]) -> str:
 
     if ref._session.values.classes.attached(ref._entry):  # the value has newer classes than those stored with it
         return _digest(api.get(ref), _ref_digest)
+    digests = _ref_digests.setdefault(ref._session, {})
     name = ref.binary() + _class_digests([ref])
-    known = _ref_digests.get(name)
+    known = digests.get(name)
     if known is None:
-        while len(_ref_digests) >= _CACHED_DIGESTS_MAX:
-            _ref_digests.pop(next(iter(_ref_digests)), None)
-        known = _ref_digests[name] = _digest(api.get(ref), _ref_digest)
+        while len(digests) >= _CACHED_DIGESTS_MAX:
+            digests.pop(next(iter(digests)), None)
+        known = digests[name] = _digest(api.get(ref), _ref_digest)
     return known
