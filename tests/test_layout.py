@@ -131,7 +131,6 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
             for name in ("async_hyperband", "hyperband", "median_stopping_rule", "pbt", "scheduler")
         },
     },
-    "controllers start controllers": {"serve._controller.bootstrap": ["serve._controller.controller"]},
 }
 # What libraries may import: the public API, the modules that implement it, and shared helpers.
 PUBLIC = (

@@ -4,59 +4,32 @@ They outlive the program that deployed the application. On other hosts they are 
 program's environment, so that the program's modules and files are available.
 
 Hosts with other releases unpickle `AppSpec` and `_start_on_host` from this module, so neither may be moved or renamed.
-This module and the controller therefore import each other: controllers create the controllers of other hosts.
+Controllers create those of other hosts through their spec, so they do not import this module.
 """
 
 import functools
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 from zmesh import actor, remote_function
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh.serve._controller.app_spec import BaseAppSpec
 from zmesh.serve._system_actors import NAMESPACE, listener_name
 from zmesh.serve.config import HTTPOptions
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
-@dataclass(slots=True, frozen=True)
-class AppSpec:
-    """One version of an application, as it is sent to each of its controllers.
+class AppSpec(BaseAppSpec):
+    """A spec whose controllers are created by this module."""
 
-    Attributes:
-        name: Name of the application.
-        version: A random ID of this version.
-        created_at: When it was deployed. Of two versions, the later one wins.
-        origin: ID of the host from which it was deployed.
-        digest: Digest of its code and of the options that require new replicas.
-        deployments: [(serialized class and arguments, the refs in them, modules to preload)], ingress first.
-        prefix: Its route prefix, or None if it does not serve HTTP.
-        options: {deployment: its DeploymentOptions}, in the order of `deployments`.
-        http: The HTTP options for hosts that have no listener yet.
-        source: See `Application.source`.
-        scarce: Resources that the previous version's replicas must release; see rolling_update.py.
-        on_every_host: Every host gets a controller. Otherwise only those that are needed or have a listener do.
-        creator: ID of the host that created the controller which receives this spec. The new controller contacts it
-            first, to learn whether the application is live.
-    """
+    __slots__ = ()
 
-    name: str
-    version: str
-    created_at: float
-    origin: str
-    digest: str
-    deployments: list[Any]
-    prefix: str | None
-    options: dict[str, Any]
-    http: HTTPOptions
-    source: dict[str, Any]
-    scarce: frozenset[str]
-    on_every_host: bool
-    creator: str
-
-    def controller_name(self, host: str) -> str:
-        """Return the actor name of this version's controller on a host."""
-        return f"{self.name}-{self.version}-{host}"
+    async def start_controller(self, host: str) -> Any:
+        """Run a task on the host, which creates the actors with the code of its own release."""
+        on_host = NodeAffinitySchedulingStrategy(host)
+        start = remote_function.remote(_start_on_host).options(num_cpus=0, scheduling_strategy=on_host)
+        return await start.remote(self, host)
 
 
 def _get_or_create(cls: type[Any], name: str, host: str, *args: Any) -> Any:
@@ -98,14 +71,6 @@ def ensure_controller(spec: AppSpec, host: str, listener: Any) -> Any:
     from zmesh.serve._controller.controller import Controller
 
     return _get_or_create(Controller, spec.controller_name(host), host, spec, listener)
-
-
-async def start_remote_controller(spec: AppSpec, host: str) -> Any:
-    """Create the listener and the controller on another host, and return the controller."""
-    on_host = NodeAffinitySchedulingStrategy(host)
-    return (
-        await remote_function.remote(_start_on_host).options(num_cpus=0, scheduling_strategy=on_host).remote(spec, host)
-    )
 
 
 def options_for_host(http: HTTPOptions, origin: str, host: str) -> HTTPOptions:

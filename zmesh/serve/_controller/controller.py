@@ -17,9 +17,9 @@ from zmesh import actor as actors
 from zmesh import runtime_context
 from zmesh.exceptions import ActorError, ConfigError, MeshError
 from zmesh.serve._controller import rolling_update
+from zmesh.serve._controller.app_spec import BaseAppSpec
 from zmesh.serve._controller.app_state import AppState, HostReport, ReportFeed
 from zmesh.serve._controller.autoscaling import Autoscaler
-from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._controller.peers import Peers
 from zmesh.serve._controller.replica_set import CALLS_MAX, OTHER_HOSTS, RETRY_DELAY_S, HostContext, ReplicaSet
 from zmesh.serve._outages import outage_of
@@ -53,7 +53,7 @@ class Controller:
 
     __preload__ = PRELOAD_MODULES
 
-    def __init__(self, spec: AppSpec, listener: Any) -> None:
+    def __init__(self, spec: BaseAppSpec, listener: Any) -> None:
         self._spec = spec
         self._name = spec.name
         self._listener = listener

@@ -14,9 +14,8 @@ from typing import Any
 
 from zmesh import actor
 from zmesh.exceptions import ActorError, ActorNotFoundError, MeshError
-from zmesh.serve._controller import bootstrap
+from zmesh.serve._controller.app_spec import BaseAppSpec
 from zmesh.serve._controller.app_state import AppState
-from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._routing import event_loop
 from zmesh.serve._system_actors import NAMESPACE, find_listener
 
@@ -41,7 +40,7 @@ class Peers:
         controllers: {host: its controller}, for the hosts that are being watched.
     """
 
-    def __init__(self, spec: AppSpec, listener: Any, state: AppState, changed: Callable[[], None]) -> None:
+    def __init__(self, spec: BaseAppSpec, listener: Any, state: AppState, changed: Callable[[], None]) -> None:
         self.controllers: dict[str, Any] = {}
         self._spec = spec
         self._listener = listener
@@ -194,7 +193,7 @@ class Peers:
                 return None
             if host not in await self._listener.members.remote([]):  # it has just died
                 return None
-            return await bootstrap.start_remote_controller(replace(self._spec, creator=self._state.me), host)
+            return await replace(self._spec, creator=self._state.me).start_controller(host)
 
     async def _poll_reports(self, host: str, controller: Any) -> None:
         """Merge each report of a host, until its controller is gone."""
