@@ -124,7 +124,6 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
         "_runtime.worker.actor_loop": ["_runtime.worker.main"],
         "_wire.messages.monitoring": ["_wire.rows"],
         "data._engine.formats.paths": ["data._engine.formats.sent_files"],
-        "data.expressions": ["data._identity.descriptions", "data._identity.released_plans"],
         "tune.reporting": ["tune._execution.session"],
         **{
             f"tune.schedulers.{name}": ["tune._study"]

@@ -45,7 +45,7 @@ from zmesh.data._engine.report import RunStats
 from zmesh.data._engine.schemas import concat_tables, unify_schemas
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
-from zmesh.data._identity import descriptions, recipes, released_plans
+from zmesh.data._identity import descriptions, recipes, released_code, released_plans
 from zmesh.data._types import (
     AddColumnOptions,
     Batch,
@@ -148,7 +148,7 @@ class Dataset:
 
     def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
         """Return what the cache keys of a release hash in place of this dataset; see `zmesh._memo.keys`."""
-        if release in released_plans.RELEASES:
+        if release in released_code.RELEASES:
             cache["modified_s"] = max(cache.get("modified_s", 0), descriptions.last_modified(self._get_recipe()))
             rebuilt = released_plans.rebuild_dataset(release, self._get_recipe(), self.name, cache)
             if rebuilt is not None:

@@ -103,11 +103,9 @@ class Expr:
 
     def __zmesh_key__(self, release: Text | None, cache: dict[Any, Any]) -> Any:
         """Return what the cache keys of a release hash in place of this expression; see `zmesh._memo.keys`."""
-        from zmesh.data._identity import descriptions, released_plans
+        from zmesh.data._identity import expression_keys
 
-        if release in released_plans.RELEASES:
-            return released_plans.rebuild_expression(release, self, cache)
-        return self if release else ("expression", descriptions.describe_expression(self))
+        return expression_keys.key_of(_walk(self), release, cache)
 
     def compute(self, column: Callable[[str], Any], step: int | None = None) -> Any:
         """Evaluate the expression to an array or a scalar.

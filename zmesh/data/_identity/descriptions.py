@@ -1,4 +1,4 @@
-"""Turns recipes and expressions into the plain values that cache keys hash.
+"""Turns recipes into the plain values that cache keys hash.
 
 Stored results are found only as long as these values stay the same, which `tests/memo/test_datasets.py` checks.
 """
@@ -6,7 +6,6 @@ Stored results are found only as long as these values stay the same, which `test
 import functools
 import hashlib
 import os
-import types
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
@@ -14,7 +13,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data import expressions
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.lazy_modules import pc
 from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Recipe
@@ -32,7 +30,9 @@ def describe_recipe(recipe: Recipe) -> list[Any]:
         elif name == TABLES:
             positional = [*map(_describe_table, args)]
         elif name == BLOCKS:
-            positional = [[one.ref, one.start, one.rows, one.schema if one.is_narrow else None] for one in args]
+            positional = [
+                [block.ref, block.start, block.rows, block.schema if block.is_narrow else None] for block in args
+            ]
         else:
             positional = [*args]
         described.append([name, inputs, positional, [[key, _ordered(kwargs[key])] for key in sorted(kwargs)]])
@@ -53,32 +53,6 @@ def _ordered(value: Any) -> Any:
     if type(value) is dict:
         return ["dict", [[*item] for item in value.items()]]
     return ["list", [*value]] if type(value) in (list, tuple) else value
-
-
-def describe_expression(root: expressions.Expr) -> list[Any]:
-    """Return a description of each subexpression, which refers to its parts by position."""
-    nodes = list(expressions._walk(root))
-    positions = {id(node): position for position, node in enumerate(nodes)}
-    return [
-        [
-            _describe_operator(node._function),
-            [[positions[id(part)]] if id(part) in positions else ["value", part] for part in node._parts],
-            node.name,
-        ]
-        for node in nodes
-    ]
-
-
-def _describe_operator(value: Any) -> Any:
-    """Replace the functions of zmesh and Arrow by their names, without their modules or code."""
-    if isinstance(value, functools.partial):
-        return [*map(_describe_operator, (value.func, *value.args)), {**value.keywords}]
-    is_built_in = isinstance(value, types.FunctionType) and value.__module__.partition(".")[0] in ("zmesh", "pyarrow")
-    return ["operator", value.__name__] if (is_built_in and not value.__closure__) or _is_kernel(value) else value
-
-
-def _is_kernel(value: Any) -> bool:
-    return isinstance(value, types.FunctionType) and getattr(pc, value.__name__, None) is value
 
 
 def _describe_files(files: Sequence[File]) -> list[Any]:
@@ -118,7 +92,9 @@ def _content_digest(path: str, *version: int) -> str:
 
 def _describe_table(table: pa.Table) -> list[Any]:
     """Describe the values of a table. Its pickle would also hold its chunks, and memory that belongs to no value."""
-    columns = [[name, [*_describe_column(one)]] for name, one in zip(table.column_names, table.columns, strict=True)]
+    columns = [
+        [name, [*_describe_column(column)]] for name, column in zip(table.column_names, table.columns, strict=True)
+    ]
     return [len(table), columns, table.schema.metadata or None]
 
 
@@ -128,17 +104,17 @@ def _describe_column(values: Any) -> Iterator[Any]:
     if isinstance(kind, pa.BaseExtensionType):
         yield str(kind) if isinstance(kind, pa.FixedShapeTensorType) else kind.extension_name
         yield kind.__arrow_ext_serialize__() if isinstance(kind, pa.ExtensionType) and not _is_own(kind) else None
-        yield from _describe_column(pa.chunked_array([one.storage for one in values.chunks], kind.storage_type))
+        yield from _describe_column(pa.chunked_array([chunk.storage for chunk in values.chunks], kind.storage_type))
         return
     yield _digest(values.is_valid()) if values.null_count and not pa.types.is_null(kind) else len(values)
     values = values.drop_null() if values.null_count else values
     if pa.types.is_struct(kind):
         yield "struct"
-        yield [[field.name, [*_describe_column(one)]] for field, one in zip(kind, values.flatten(), strict=True)]
+        yield [[field.name, [*_describe_column(child)]] for field, child in zip(kind, values.flatten(), strict=True)]
     elif pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind):
         yield f"list {getattr(kind, 'list_size', '')}"
         yield _digest(pc.list_value_length(values))
-        yield from _describe_column(pa.chunked_array([one.flatten() for one in values.chunks], kind.value_type))
+        yield from _describe_column(pa.chunked_array([chunk.flatten() for chunk in values.chunks], kind.value_type))
     elif pa.types.is_dictionary(kind):
         yield str(kind)
         parts = (part for chunk in values.chunks for part in (chunk.indices, chunk.dictionary))

@@ -8,6 +8,7 @@ import copy
 import functools
 import inspect
 import io
+import itertools
 import operator
 from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence
 from typing import Any, TypeVar, cast
@@ -55,7 +56,7 @@ def recorded(function: Function) -> Function:
         for name, value in bound.arguments.items():
             kind = signature.parameters[name].kind
             if name in _INPUTS:
-                inputs += [one._get_recipe() for one in (value if kind is kind.VAR_POSITIONAL else [value])]
+                inputs += [source._get_recipe() for source in (value if kind is kind.VAR_POSITIONAL else [value])]
             elif kind is kind.VAR_POSITIONAL:
                 positional = value
             else:
@@ -63,7 +64,7 @@ def recorded(function: Function) -> Function:
         if listing := vars(dataset).pop("_listing", None):
             inputs.append(((FILES, 0, listing, {}),))
             named = {name: value for name, value in named.items() if name not in _LISTING}
-        earlier = (one for recipe in inputs for one in recipe)
+        earlier = itertools.chain.from_iterable(inputs)
         dataset._recipe = (*earlier, (function.__name__, len(inputs), positional, named))
         return dataset
 

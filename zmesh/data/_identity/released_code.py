@@ -10,9 +10,14 @@ import gzip
 import importlib
 import json
 import logging
+import threading
 import types
 from pathlib import Path
 from typing import Any
+
+RELEASES = ("0.2.0", "0.3.0")  # those whose plans can be rebuilt
+
+lock = threading.RLock()  # held while a plan is rebuilt, so that each class of a release is defined once
 
 # The classes of these public modules are those of the values that a program passes, so the plans use today's.
 _LIVE = (
@@ -94,6 +99,11 @@ class _Names(dict[str, Any]):
 def load(release: str, name: str) -> Module:
     """Return a module of a release."""
     return Module(release, name)
+
+
+def data_module(release: str, name: str) -> Any:
+    """Return a module of a release, given its name within `zmesh.data`."""
+    return load(release, f"zmesh.data.{name}")
 
 
 @functools.cache
