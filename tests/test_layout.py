@@ -123,7 +123,6 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
         "_runtime.worker.actor": ["_runtime.worker.actor_loop", "_runtime.worker.main"],
         "_runtime.worker.actor_loop": ["_runtime.worker.main"],
         "_wire.messages.monitoring": ["_wire.rows"],
-        "data._engine.formats.paths": ["data._engine.formats.sent_files"],
         "tune.reporting": ["tune._execution.session"],
         **{
             f"tune.schedulers.{name}": ["tune._study"]

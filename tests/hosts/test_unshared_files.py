@@ -84,7 +84,7 @@ print(json.dumps(list(found.values())))
 
 def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
     found, errors = run("""
-from zmesh.data._engine.formats import paths
+from zmesh.data._engine.formats import sent_files
 
 def read(name):
     return [row["text"] for row in zmesh.data.read_text(own / name, on_error="skip").take_all()]
@@ -94,7 +94,7 @@ for name, there in {"same-size": "old", "other-size": "older", "copied": "new", 
     if there:
         zmesh.get(write_there.remote(own / name, there))
 small = [read(name) for name in ("same-size", "other-size", "copied", "missing")]
-paths.SENT_BYTES_MAX = 2
+sent_files.SENT_BYTES_MAX = 2
 large = [read("copied"), error_of(lambda: read("other-size")), error_of(lambda: read("missing"))]
 print("regenerated", file=sys.stderr, flush=True)
 os.utime(own / "same-size", (time.time() + 60,) * 2)

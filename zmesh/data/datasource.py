@@ -10,10 +10,9 @@ import pyarrow as pa
 
 from zmesh.data._engine.block_builder import from_batch
 from zmesh.data._engine.formats.files import read_files
-from zmesh.data._engine.formats.paths import File, as_endings, list_files, shuffle_files
+from zmesh.data._engine.formats.paths import File, as_endings, for_other_hosts, list_files, openable_path, shuffle_files
 from zmesh.data._engine.formats.paths import Partitioning as Partitioning
 from zmesh.data._engine.formats.paths import PathPartitionFilter as PathPartitionFilter
-from zmesh.data._engine.formats.sent_files import for_other_hosts, openable_path
 from zmesh.data._types import (
     Batch,
     FileSystem,

@@ -17,8 +17,7 @@ from zmesh.data._engine import arrow_numpy
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.formats import streams
-from zmesh.data._engine.formats.paths import COMPRESSED, File, is_connection_lost, refresh_files
-from zmesh.data._engine.formats.sent_files import for_other_hosts
+from zmesh.data._engine.formats.paths import COMPRESSED, File, for_other_hosts, is_connection_lost, refresh_files
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.task_context import is_collecting, record_skipped, track_file, warn
 from zmesh.exceptions import ConfigError

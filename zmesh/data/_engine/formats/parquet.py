@@ -28,8 +28,7 @@ from zmesh.data._engine.formats.files import (
 )
 from zmesh.data._engine.formats.parquet_footers import Columns, Footer, read_footer
 from zmesh.data._engine.formats.parquet_reader import ParquetReader
-from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.formats.sent_files import for_other_hosts
+from zmesh.data._engine.formats.paths import File, for_other_hosts
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.queries import Query, failures

@@ -7,8 +7,9 @@ import logging
 import os
 import random
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal, TypedDict, Unpack
 from urllib.parse import unquote
 
@@ -20,6 +21,7 @@ from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine import release_changes
+from zmesh.data._engine.formats import sent_files
 from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.data._engine.lazy_modules import fs
 from zmesh.data._types import (
@@ -30,7 +32,6 @@ from zmesh.exceptions import ConfigError
 
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # null in a partition directory's name, as in Arrow, polars and Spark
 COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
-SENT_BYTES_MAX, SENT_FILES_MAX = 64 << 20, 1000  # the largest source that is sent to other hosts
 LISTED_MAX = 5  # files that a message names
 _MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
 _TABLE_FORMATS = {
@@ -69,11 +70,10 @@ class File:
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """A dataset that is passed to a task or actor keeps referring to the files of the host that has listed them."""
-        if type(self) is File and self.is_mounted and internal.is_serializing():
-            from zmesh.data._engine.formats import sent_files
-
-            if (sent := sent_files.for_a_plan(self)) is not None:
-                return sent_files.on_arrival, (sent,)
+        if type(self) is File and self.is_mounted and internal.is_serializing() and sent_files.has_other_hosts():
+            original = sent_files.capture_file(self.path, is_source_small=self.may_be_sent)
+            if original is not None:
+                return _on_arrival, (SentFile(**vars(self), original=original),)
         return super().__reduce_ex__(protocol)
 
     def stat(self) -> Any:
@@ -103,9 +103,55 @@ class File:
         return pa.PythonFile(_RemoteFile(self.path, opened), "r")
 
 
-def may_be_sent(sizes: Sequence[int]) -> bool:
-    """Return whether a source whose files have these sizes is small enough to be sent to other hosts."""
-    return len(sizes) <= SENT_FILES_MAX and sum(sizes) <= SENT_BYTES_MAX
+@dataclass(frozen=True)
+class SentFile(File):
+    """A local file of the program, in a task that may run on another host."""
+
+    original: sent_files.Original = field(kw_only=True)
+
+    def stat(self) -> Any:
+        """Return the status of the program's file."""
+        return self.original.status
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the file at this path on this host can be read in place of the program's."""
+        return self.original.has_local_copy()
+
+    def open(self, *, seekable: bool = True) -> Any:
+        """Open the file, or else its stored contents."""
+        return super().open(seekable=seekable) if self.is_local else self.original.fetch()
+
+
+def _on_arrival(file: SentFile) -> File:
+    """Unpickle a file of a dataset. One that this host shares becomes a plain `File`, which sees changes."""
+    if file.original.is_shared():
+        return File(**{attribute.name: getattr(file, attribute.name) for attribute in fields(File)})
+    return file
+
+
+def for_other_hosts(files: Sequence[File]) -> Sequence[File]:
+    """Prepare the files of a source for tasks. Local files become `SentFile`s if tasks may run on other hosts."""
+    if not (files and sent_files.has_other_hosts()):
+        return files
+    originals = sent_files.capture_source(
+        (file.path, file.size) for file in files if file.is_mounted and not isinstance(file, SentFile)
+    )
+    return [
+        SentFile(**vars(file), original=original) if (original := originals.get(file.path)) else file for file in files
+    ]
+
+
+@contextlib.contextmanager
+def openable_path(file: File) -> Iterator[str]:
+    """Yield a path at which the file's filesystem can open it on this host: its own, or that of a temporary copy."""
+    if not isinstance(file, SentFile) or file.is_local:
+        yield file.path
+        return
+    with tempfile.TemporaryDirectory() as directory, file.open() as stream:
+        path = os.path.join(directory, os.path.basename(file.path))
+        stream.download(path)
+        yield path
 
 
 def refresh_files(files: Sequence[File]) -> list[File]:
@@ -251,7 +297,7 @@ class PathPartitionFilter:
 
     Example:
         >>> from zmesh.data.datasource import PathPartitionFilter
-        >>> PathPartitionFilter.of(lambda found: found["year"] == "2026")(["/sales/year=2025/a", "/sales/year=2026/b"])
+        >>> PathPartitionFilter.of(lambda parts: parts["year"] == "2026")(["/sales/year=2025/a", "/sales/year=2026/b"])
         ['/sales/year=2026/b']
     """
 
@@ -348,7 +394,7 @@ def list_files(
         _log.warning("%s of %s paths do not exist and were skipped", missing, len(locations))
     examples = {file.path.rpartition("/")[0]: file.path for file in reversed(files)}  # a file of each directory
     extras = {folder: _partitions(path, partitioning) for folder, path in examples.items()}
-    is_small = may_be_sent([file.size for file in files])
+    is_small = sent_files.may_be_sent([file.size for file in files])
     with_extra = [
         File(file.path, file.size, file.filesystem, extras[file.path.rpartition("/")[0]], skips, may_be_sent=is_small)
         for file in files

@@ -12,11 +12,10 @@ import hashlib
 import logging
 import os
 import socket
-import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, fields
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import pyarrow as pa
@@ -24,10 +23,10 @@ import pyarrow as pa
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base import stamps
-from zmesh.data._engine.formats.paths import SENT_BYTES_MAX, SENT_FILES_MAX, File, may_be_sent
 from zmesh.exceptions import ConfigError
 from zmesh.runtime_context import get_runtime_context
 
+SENT_BYTES_MAX, SENT_FILES_MAX = 64 << 20, 1000  # the largest source that is sent to other hosts
 MTIME_RESOLUTION_S = 2.0  # some tools and file systems round the time of a copy
 
 _lock = threading.Lock()
@@ -36,8 +35,8 @@ _stored: dict[tuple[int, str, str, int, int], tuple[Any, bytes]] = {}
 
 
 @dataclass(frozen=True)
-class SentFile(File):
-    """A local file of the program, in a task that may run on another host.
+class Original:
+    """What other hosts know about a local file of the program.
 
     Attributes:
         status: The result of `os.stat` in the program.
@@ -45,17 +44,18 @@ class SentFile(File):
         digest: The digest of those bytes.
     """
 
-    status: Any = None
+    path: str
+    status: os.stat_result
     content: Any = None
     digest: bytes = b""
 
-    def stat(self) -> Any:
-        """Return the status of the program's file."""
-        return self.status
+    def is_shared(self) -> bool:
+        """Return whether this host has the very same file."""
+        # Hosts cloned from one image have equal inode numbers, so the ctime must match too.
+        return stamps.read(self.path) == (self.path, self.status.st_ino, self.status.st_ctime_ns)
 
-    @property
-    def is_local(self) -> bool:
-        """Whether the file at this path on this host can be read in place of the program's."""
+    def has_local_copy(self) -> bool:
+        """Return whether the file at this path on this host can be read in place of the program's."""
         try:
             local, original = os.stat(self.path), self.status
         except OSError:
@@ -67,22 +67,20 @@ class SentFile(File):
         ):
             return True
         if self.content is not None:
-            return bool(local.st_size == original.st_size) and _digest_of(self.path, local.st_ctime_ns) == self.digest
+            return local.st_size == original.st_size and _digest_of(self.path, local.st_ctime_ns) == self.digest
         is_older = local.st_mtime < original.st_mtime - MTIME_RESOLUTION_S
         if local.st_size != original.st_size:  # a shared file may have grown
-            return bool(local.st_ino == original.st_ino and not is_older)
+            return local.st_ino == original.st_ino and not is_older
         if is_older:
             _warn_of_older_copy(os.path.dirname(self.path))
         return True
 
-    def open(self, *, seekable: bool = True) -> Any:
-        """Open the file, or its contents.
+    def fetch(self) -> pa.BufferReader:
+        """Open the stored contents.
 
         Raises:
-            ConfigError: This host has neither. Unlike an OSError, that is never skipped as a corrupt file.
+            ConfigError: They were not stored. Unlike an OSError, that is never skipped as a corrupt file.
         """
-        if self.is_local:
-            return super().open(seekable=seekable)
         if self.content is not None:
             return pa.BufferReader(api.get(self.content))
         problem = "has another size" if os.path.exists(self.path) else "is missing"
@@ -108,46 +106,43 @@ def _warn_of_older_copy(directory: str) -> None:
     )
 
 
-def for_other_hosts(files: Sequence[File]) -> Sequence[File]:
-    """Prepare the files of a source for tasks. Local files become `SentFile`s if tasks may run on other hosts."""
-    if not (files and api.is_initialized() and internal.may_use_other_hosts()):
-        return files
+def may_be_sent(sizes: Sequence[int]) -> bool:
+    """Return whether a source whose files have these sizes is small enough to be sent to other hosts."""
+    return len(sizes) <= SENT_FILES_MAX and sum(sizes) <= SENT_BYTES_MAX
+
+
+def has_other_hosts() -> bool:
+    """Return whether tasks may run on other hosts."""
+    return api.is_initialized() and internal.may_use_other_hosts()
+
+
+def capture_source(sizes: Iterable[tuple[str, int]]) -> dict[str, Original | None]:
+    """Return {path: its original} for the local files of a source, given each path with its listed size."""
     context, statuses = get_runtime_context(), {}
     is_driver = context.get_task_id() is None and context.get_actor_id() is None
-    for file in files:
-        if file.is_mounted and not isinstance(file, SentFile):
-            with contextlib.suppress(OSError):  # the task that reads the file reports the error
-                # A task may hold a source that was listed on another host. It must not send its own file of that name.
-                if (status := file.stat()).st_size == file.size or is_driver:
-                    statuses[file.path] = status
+    for path, size in sizes:
+        with contextlib.suppress(OSError):  # the task that reads the file reports the error
+            # A task may hold a source that was listed on another host. It must not send its own file of that name.
+            if (status := os.stat(path)).st_size == size or is_driver:
+                statuses[path] = status
     is_small = may_be_sent([status.st_size for status in statuses.values()])
-    return [(file.path in statuses and _sent(file, statuses[file.path], is_small)) or file for file in files]
+    return {path: _capture(path, status, is_small) for path, status in statuses.items()}
 
 
-def for_a_plan(file: File) -> SentFile | None:
-    """Prepare a local file for pickling with its dataset. Return None if it can be pickled unchanged."""
-    if not (api.is_initialized() and internal.may_use_other_hosts()):
-        return None
+def capture_file(path: str, *, is_source_small: bool) -> Original | None:
+    """Return the original of one file of a source, or None if it cannot be read."""
     try:
-        status = file.stat()
+        status = os.stat(path)
     except OSError:
         return None
-    return _sent(file, status, file.may_be_sent and status.st_size <= SENT_BYTES_MAX)
+    return _capture(path, status, is_source_small and status.st_size <= SENT_BYTES_MAX)
 
 
-def on_arrival(file: SentFile) -> File:
-    """Unpickle a result of `for_a_plan`. A file that this host shares becomes a plain `File`, which sees changes."""
-    # Hosts cloned from one image have equal inode numbers, so the ctime must match too.
-    is_shared = stamps.read(file.path) == (file.path, file.status.st_ino, file.status.st_ctime_ns)
-    return File(**{field.name: getattr(file, field.name) for field in fields(File)}) if is_shared else file
-
-
-def _sent(file: File, status: os.stat_result, has_contents: bool) -> SentFile | None:
+def _capture(path: str, status: os.stat_result, has_contents: bool) -> Original | None:
     try:
-        content, digest = _store(file.path, status) if has_contents else (None, b"")
+        return Original(path, status, *_store(path, status)) if has_contents else Original(path, status)
     except OSError:
         return None
-    return SentFile(**vars(file), status=status, content=content, digest=digest)
 
 
 def _store(path: str, status: os.stat_result) -> tuple[Any, bytes]:
@@ -164,15 +159,3 @@ def _store(path: str, status: os.stat_result) -> tuple[Any, bytes]:
             while not may_be_sent([size for size, *_ in _stored]):
                 del _stored[next(iter(_stored))]
     return stored
-
-
-@contextlib.contextmanager
-def openable_path(file: File) -> Iterator[str]:
-    """Yield a path at which the file's filesystem can open it on this host: its own, or that of a temporary copy."""
-    if not isinstance(file, SentFile) or file.is_local:
-        yield file.path
-        return
-    with tempfile.TemporaryDirectory() as directory, file.open() as stream:
-        path = os.path.join(directory, os.path.basename(file.path))
-        stream.download(path)
-        yield path
