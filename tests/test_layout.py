@@ -106,8 +106,8 @@ UPWARDS = {  # {(importer, what it imports from above): why}
 }
 CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a cycle}}
     "public classes that return or contain each other": {
-        **{f"data.{name}": ["data.dataset"] for name in ("_write", "datasink", "grouped", "iterator")},
-        "data.dataset": ["data._split"],
+        "data.grouped": ["data.dataset"],
+        "data.iterator": ["data.dataset"],
         "data._types": ["data.datasource"],
         "rl": ["rl.algorithm", "rl.config", "rl.module", "rl.training", "rl.vector.vec"],
         "rl.config": ["rl", "rl.algorithm"],

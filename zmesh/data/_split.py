@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import parse_count
@@ -20,7 +21,6 @@ from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.pieces import Block, split_blocks
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
 from zmesh.data.context import DataContext
-from zmesh.data.dataset import Dataset
 from zmesh.data.iterator import DataIterator
 from zmesh.exceptions import OwnerDiedError
 from zmesh.remote_function import remote
@@ -41,7 +41,7 @@ class Epoch:
         error: The exception that ended the execution, if any.
     """
 
-    def __init__(self, dataset: Dataset, readers: int, equal: bool, hosts: Sequence[str] = ()) -> None:
+    def __init__(self, dataset: DatasetLike, readers: int, equal: bool, hosts: Sequence[str] = ()) -> None:
         dataset._report = RunStats(dataset.name or "")
         settings = RunSettings(dataset._report, readers=readers)
         self.budget_bytes = settings.budget_bytes
@@ -120,7 +120,7 @@ class SplitCoordinator:
     __preload__ = PANDAS_MODULES
 
     def __init__(
-        self, dataset: Dataset, readers: int, equal: bool, context: DataContext, hosts: Sequence[str] = ()
+        self, dataset: DatasetLike, readers: int, equal: bool, context: DataContext, hosts: Sequence[str] = ()
     ) -> None:
         DataContext._current = context
         self._dataset = dataset
@@ -240,7 +240,9 @@ class SplitCoordinator:
         return ", ".join(str(reader) for reader in sorted({reader for reader, size in queued_bytes if size}))
 
 
-def streaming_split(dataset: Dataset, count: int, equal: bool, hints: Sequence[object] | None) -> list[DataIterator]:
+def streaming_split(
+    dataset: DatasetLike, count: int, equal: bool, hints: Sequence[object] | None
+) -> list[DataIterator]:
     """Return an iterator for each reader."""
     count = parse_count("n", count)
     actor: Any = remote(SplitCoordinator)

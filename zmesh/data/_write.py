@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pyarrow as pa
 
@@ -21,6 +21,7 @@ from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.extras import require
 from zmesh._base.urls import redact, redacted_errors
+from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine import categories, exchange
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
@@ -42,10 +43,6 @@ from zmesh.data._types import (
     Path,
 )
 from zmesh.exceptions import SchemaError
-
-if TYPE_CHECKING:
-    from zmesh.data.dataset import Dataset
-
 
 LISTED_MAX = 20  # files that an error message lists
 MODES = ("append", "overwrite", "error", "ignore")
@@ -83,7 +80,7 @@ def _ordered(names: tuple[str, ...], table: Table) -> Iterator[Any]:
 
 
 def write_sql(
-    dataset: "Dataset", statement: str, connection_factory: Callable[[], Any], options: Mapping[str, Any]
+    dataset: DatasetLike, statement: str, connection_factory: Callable[[], Any], options: Mapping[str, Any]
 ) -> None:
     """Execute a statement for each row. Tasks are not retried, because one that died may have committed its rows."""
     options = dict(options)
@@ -103,7 +100,7 @@ def write_sql(
 
 @redacted_errors()
 def write_delta(
-    dataset: "Dataset",
+    dataset: DatasetLike,
     path: Path,
     mode: str,
     schema_mode: str,
@@ -134,7 +131,7 @@ def _absolute_path(path: str | os.PathLike[str], filesystem: Any) -> str:
 
 @redacted_errors()
 def write_files(
-    dataset: "Dataset",
+    dataset: DatasetLike,
     path: Path,
     ending: str,
     function: Callable[..., None],
@@ -259,7 +256,7 @@ def _check_duration_units(schemas: Iterable[bytes]) -> None:
             )
 
 
-def _run_sink(dataset: "Dataset", sink: FileSink, min_rows: int | None, resources: dict[str, Any]) -> set[str]:
+def _run_sink(dataset: DatasetLike, sink: FileSink, min_rows: int | None, resources: dict[str, Any]) -> set[str]:
     """Execute a dataset into a sink, and return the paths of the files. `min_rows` applies to each file."""
     source = dataset
     if min_rows is not None and sink.rows_max:

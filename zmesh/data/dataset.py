@@ -16,6 +16,7 @@ from zmesh._base.validation import check_integer
 from zmesh.data import _write
 from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
+from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine import blocks, columns, exchange, plan
 from zmesh.data._engine.batch_formats import BLOCK_FORMAT, check_batch_format, to_arrays, to_batch, with_structs
 from zmesh.data._engine.columns import Schema
@@ -607,7 +608,7 @@ class Dataset:
             raise ValueError(f"the dataset has more than {limit} rows; raise limit=, or use take()")
         return rows
 
-    def _run_for(self, other: "Dataset") -> Iterator[Block]:
+    def _run_for(self, other: DatasetLike) -> Iterator[Block]:
         """Execute this dataset on behalf of `other`, whose `stats()` and `errors()` then describe the execution."""
         for block in self._run():
             other._report = self._report

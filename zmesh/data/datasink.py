@@ -4,12 +4,13 @@ import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import pyarrow as pa
 
 from zmesh._api import internal
 from zmesh._base import pickling
+from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine import exchange
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.blocks import arrow_schema
@@ -19,9 +20,6 @@ from zmesh.data._engine.plan import Exchange
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-if TYPE_CHECKING:
-    from zmesh.data.dataset import Dataset
 
 __all__ = ["Datasink", "WriteContext", "WriteResult"]
 
@@ -85,7 +83,7 @@ class Datasink(Generic[T]):
         return None
 
 
-def write(dataset: "Dataset", sink: Datasink[Any], options: Mapping[str, Any]) -> None:
+def write(dataset: DatasetLike, sink: Datasink[Any], options: Mapping[str, Any]) -> None:
     """Execute a dataset into a sink. See `Dataset.write_datasink`."""
     if not isinstance(sink, Datasink):
         raise TypeError(f"write_datasink() requires an instance of a Datasink subclass; got {sink!r}")
