@@ -108,7 +108,6 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
     "public classes that return or contain each other": {
         "data.grouped": ["data.dataset"],
         "data.iterator": ["data.dataset"],
-        "data._types": ["data.datasource"],
         "rl": ["rl.algorithm", "rl.config", "rl.module", "rl.training", "rl.vector.vec"],
         "rl.config": ["rl", "rl.algorithm"],
         "rl.module": ["rl.algorithm"],

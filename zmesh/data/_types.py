@@ -1,26 +1,28 @@
 """Type aliases and keyword options of the public API. Docstrings of the methods describe the options."""
 
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, TypedDict
 
 import numpy as np
 
+from zmesh.data._engine.aliases import Batch as Batch
+from zmesh.data._engine.aliases import FileSystem as FileSystem
+from zmesh.data._engine.aliases import Path as Path
+from zmesh.data._engine.aliases import Paths as Paths
+from zmesh.data._engine.aliases import Seed as Seed
 from zmesh.data.context import ActorPoolStrategy, RandomSeedConfig, SaveMode, TaskPoolStrategy
 
 if TYPE_CHECKING:
-    import fsspec
-    import pandas
     import pyarrow as pa
     import torch
-    from pyarrow import csv, fs, json
+    from pyarrow import csv, json
 
-    from zmesh.data.datasource import FilenameProvider, Partitioning
+    from zmesh.data._engine.formats.paths import PartitioningLike
+    from zmesh.data.datasource import FilenameProvider
     from zmesh.data.datatype import DataType
 
 Row: TypeAlias = dict[str, Any]
 NumpyBatch: TypeAlias = dict[str, np.ndarray[Any, Any]]
-Batch: TypeAlias = "Mapping[str, Any] | pandas.DataFrame | pa.Table | pa.RecordBatch"
 NumpyFormat: TypeAlias = Literal["default", "numpy"]
 BatchFormat: TypeAlias = Literal["default", "numpy", "pandas", "pyarrow"] | None
 JoinType: TypeAlias = Literal[
@@ -29,11 +31,6 @@ JoinType: TypeAlias = Literal[
 OnError: TypeAlias = Literal["raise", "skip"]
 Compute: TypeAlias = ActorPoolStrategy | TaskPoolStrategy | Literal["actors", "tasks"] | None
 Concurrency: TypeAlias = int | tuple[int, int] | tuple[int, int, int] | None
-Seed: TypeAlias = int | RandomSeedConfig | None
-Path: TypeAlias = str | os.PathLike[str]
-Paths: TypeAlias = Path | Iterable[Path]
-FileSystem: TypeAlias = "fs.FileSystem | fsspec.AbstractFileSystem | None"
-PartitioningLike: TypeAlias = "Partitioning | Literal['hive'] | None"
 TypeLike: TypeAlias = "DataType | pa.DataType | type | str"
 TorchDtypes: TypeAlias = "torch.dtype | dict[str, torch.dtype] | None"
 TorchDevice: TypeAlias = "torch.device | str | int"
@@ -68,14 +65,6 @@ class Connection(Protocol):
 
     def close(self) -> object:
         """Close the connection."""
-
-
-class SkippedRecord(TypedDict):
-    """An entry of `Dataset.errors()`."""
-
-    file: str
-    row: int | None
-    text: str
 
 
 class RemoteOptions(TypedDict, total=False):
@@ -161,7 +150,7 @@ class FileOptions(ReadOptions, total=False):
     """Options of all file readers."""
 
     filesystem: FileSystem
-    partitioning: PartitioningLike
+    partitioning: "PartitioningLike"
     partition_filter: Callable[[list[str]], list[str]] | None
     file_extensions: Sequence[str] | None
     include_paths: bool

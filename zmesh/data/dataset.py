@@ -18,6 +18,7 @@ from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine import blocks, columns, exchange, plan
+from zmesh.data._engine.aliases import SkippedRecord
 from zmesh.data._engine.batch_formats import BLOCK_FORMAT, check_batch_format, to_arrays, to_batch, with_structs
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import check_number, parse_count, parse_optional_count
@@ -70,7 +71,6 @@ from zmesh.data._types import (
     Row,
     RowFunction,
     Seed,
-    SkippedRecord,
     SqlWriteOptions,
     TorchIterOptions,
     WriteOptions,

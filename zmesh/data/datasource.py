@@ -8,17 +8,20 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
+from zmesh.data._engine.aliases import Batch, FileSystem, Paths
 from zmesh.data._engine.block_builder import from_batch
 from zmesh.data._engine.formats.files import read_files
-from zmesh.data._engine.formats.paths import File, as_endings, for_other_hosts, list_files, openable_path, shuffle_files
+from zmesh.data._engine.formats.paths import (
+    File,
+    PartitioningLike,
+    as_endings,
+    for_other_hosts,
+    list_files,
+    openable_path,
+    shuffle_files,
+)
 from zmesh.data._engine.formats.paths import Partitioning as Partitioning
 from zmesh.data._engine.formats.paths import PathPartitionFilter as PathPartitionFilter
-from zmesh.data._types import (
-    Batch,
-    FileSystem,
-    PartitioningLike,
-    Paths,
-)
 from zmesh.data.context import DataContext, RandomSeedConfig
 
 

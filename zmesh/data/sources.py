@@ -26,7 +26,7 @@ from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.json_inference import JsonInference
 from zmesh.data._engine.formats.parquet import ParquetSource
-from zmesh.data._engine.formats.paths import File, as_endings, list_files, shuffle_files
+from zmesh.data._engine.formats.paths import File, PartitioningLike, as_endings, list_files, shuffle_files
 from zmesh.data._engine.formats.sql import read_query
 from zmesh.data._engine.operations import Inspect
 from zmesh.data._engine.options import check_options, parse_resources
@@ -43,7 +43,6 @@ from zmesh.data._types import (
     FileSystem,
     JsonReadOptions,
     OnError,
-    PartitioningLike,
     Paths,
     ReadOptions,
 )

@@ -20,7 +20,7 @@ import pyarrow as pa
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh.data._engine import allocators, blocks, kernels, missing_columns
-from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.queries import Query, computed
@@ -38,9 +38,6 @@ from zmesh.data._engine.task_context import (
     collect_diagnostics,
     column_reports,
     last_file,
-)
-from zmesh.data._types import (
-    SkippedRecord,
 )
 
 SLICE_ROWS_MAX = 1 << 20  # the maximum number of rows that are fed to a user function's chain at a time

@@ -23,7 +23,7 @@ import pyarrow as pa
 
 from zmesh._api import functions as api
 from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, joins, kernels, missing_columns
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.aliases import Seed, Table
 from zmesh.data._engine.columns import distinct_rows
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.group_runs import GroupRun, group_runs
@@ -32,9 +32,6 @@ from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of
 from zmesh.data._engine.report import OperatorStats
 from zmesh.data._engine.schemas import concat_tables, conform, unify_blocks
 from zmesh.data._engine.sorting import KeyRows, Order
-from zmesh.data._types import (
-    Seed,
-)
 from zmesh.data.context import RandomSeedConfig
 from zmesh.remote_function import remote
 

@@ -6,9 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from zmesh.data._types import (
-    SkippedRecord,
-)
+from zmesh.data._engine.aliases import SkippedRecord
 
 _local = threading.local()
 SKIPPED_MAX = 1000  # the maximum number of skipped files and rows that a task lists

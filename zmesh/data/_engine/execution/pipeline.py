@@ -8,6 +8,7 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.data._engine import release_changes
+from zmesh.data._engine.aliases import SkippedRecord
 from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
@@ -31,9 +32,6 @@ from zmesh.data._engine.plan import Read
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, OperatorStats, SourceWarnings
 from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.task_context import TaskContext
-from zmesh.data._types import (
-    SkippedRecord,
-)
 from zmesh.exceptions import (
     ActorError,
     MeshError,

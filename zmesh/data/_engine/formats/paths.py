@@ -10,7 +10,7 @@ import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Any, Literal, TypeAlias, TypedDict, Unpack
 from urllib.parse import unquote
 
 import pyarrow as pa
@@ -21,13 +21,10 @@ from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine import release_changes
+from zmesh.data._engine.aliases import FileSystem, Paths
 from zmesh.data._engine.formats import sent_files
 from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.data._engine.lazy_modules import fs
-from zmesh.data._types import (
-    FileSystem,
-    Paths,
-)
 from zmesh.exceptions import ConfigError
 
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # null in a partition directory's name, as in Arrow, polars and Spark
@@ -280,6 +277,7 @@ class Partitioning:
 
 
 HIVE = Partitioning()
+PartitioningLike: TypeAlias = Partitioning | Literal["hive"] | None
 
 
 class PartitioningOptions(TypedDict, total=False):
