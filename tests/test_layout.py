@@ -108,8 +108,7 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
     "public classes that return or contain each other": {
         "data.grouped": ["data.dataset"],
         "data.iterator": ["data.dataset"],
-        "rl": ["rl.algorithm", "rl.config", "rl.module", "rl.training", "rl.vector.vec"],
-        "rl.config": ["rl", "rl.algorithm"],
+        "rl.config": ["rl.algorithm"],
         "rl.module": ["rl.algorithm"],
         "rl.trainable": ["rl.config"],
         "tune.search._samplers": ["tune.search.sample"],

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Seq
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar, Unpack, cast
 
+from zmesh._base.extras import require
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _options
 from zmesh.rl._callbacks import RLlibCallback, callback_methods
@@ -285,9 +286,10 @@ class AlgorithmConfig(Mapping[str, Any]):
                 raise ConfigError(
                     f"{name} is a search space. Pass this config to tune.Tuner as param_space instead of building it"
                 )
-        from zmesh import rl  # the lazy import reports missing packages
+        require("zmesh.rl", "gymnasium", install="gymnasium threadpoolctl")
+        from zmesh.rl.algorithm import Algorithm
 
-        return rl.Algorithm(self)
+        return Algorithm(self)
 
     build = build_algo
 
