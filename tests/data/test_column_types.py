@@ -71,8 +71,8 @@ def test_in_place_changes_of_a_udf_are_kept():
 def test_a_type_conversion_in_a_udf_is_not_reverted():
     floats = data.from_arrow(pa.table({"a": [1, None]})).map_batches(lambda batch: {"a": batch["a"].astype(float)})
     assert values(floats.with_column("a", col("a") / 2))[0] == 0.5
-    texts = data.from_arrow(pa.table({"a": [[], None, ["1"]]}), override_num_blocks=3)
-    assert values(texts.map(lambda row: {"a": row["a"] and [int(row["a"][0])]}).repartition(1)) == [[], None, [1]]
+    lists = data.from_arrow(pa.table({"a": [[], None, ["1"]]}), override_num_blocks=3)
+    assert values(lists.map(lambda row: {"a": row["a"] and [int(row["a"][0])]}).repartition(1)) == [[], None, [1]]
 
 
 @pytest.mark.parametrize("blocks", [1, 3])

@@ -86,7 +86,7 @@ def test_polars_agrees_with_arrow_on_two_columns(name):
 
 def test_polars_agrees_with_arrow_on_random_patterns():
     rng = random.Random(0)
-    texts = ["".join(rng.choices("aab/.é\n-1A", k=rng.randrange(7))) * rng.choice((1, 1, 9)) for _ in range(200)]
+    strings = ["".join(rng.choices("aab/.é\n-1A", k=rng.randrange(7))) * rng.choice((1, 1, 9)) for _ in range(200)]
     atoms = ["a", "b", "/", ".", "-", r"\.", "[^/]", "[a-z]", "[^a-z0-9.]", "[:A]", r"\w", "[a-]", "|", "^", "$"]
 
     def part(depth):
@@ -100,7 +100,7 @@ def test_polars_agrees_with_arrow_on_random_patterns():
         pattern = rng.choice(["", "^", "^"]) + "".join(part(1) for _ in range(rng.randrange(4))) + rng.choice(["", "$"])
         replacement = "".join(rng.choices([r"\0", r"\1", r"\1", r"\2", "x", "1", "$1"], k=rng.randrange(3)))
         expressions += [a.str.match_regex(pattern), a.str.replace_regex(pattern, replacement)]
-    table = pa.table({"a": [*texts, None]})
+    table = pa.table({"a": [*strings, None]})
     assert count_translated(table, expressions[::2]) > 200
     assert count_translated(table, expressions[1::2]) > 60
 

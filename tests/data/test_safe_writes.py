@@ -32,9 +32,9 @@ def test_a_filename_provider_cannot_leave_the_directory(tmp_path):
 @pytest.mark.parametrize("escapes", [False, True])
 def test_write_csv_escapes_formulas_if_asked(tmp_path, escapes):
     formulas, harmless = ["=1+1", "+A1", "-A1", "@SUM(A1)", "\tx", "\rx", " =1", "\uff1d1"], ["a=1", "a\n=1", "'x", ""]
-    texts = pa.array(formulas + harmless)
-    columns = {"=name": texts, "bytes": texts.cast("binary"), "category": texts.dictionary_encode()}
-    table = pa.table(columns | {"number": [-1] * len(texts)})
+    strings = pa.array(formulas + harmless)
+    columns = {"=name": strings, "bytes": strings.cast("binary"), "category": strings.dictionary_encode()}
+    table = pa.table(columns | {"number": [-1] * len(strings)})
     zmesh.data.from_arrow(table).write_csv(tmp_path, escape_formulas=escapes)
     with next(tmp_path.iterdir()).open(newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)

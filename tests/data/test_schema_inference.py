@@ -52,8 +52,8 @@ def test_a_json_key_in_any_line_is_a_column_of_all_blocks(tmp_path: pathlib.Path
 @pytest.mark.parametrize("blocks", [1, 2])
 @pytest.mark.parametrize("kind", ["csv", "json"])
 def test_a_column_that_a_file_lacks_is_null(tmp_path: pathlib.Path, kind: str, blocks: int) -> None:
-    texts = {"csv": ["a\n1\n", "b,a\nx,2\n"], "json": ['{"a": 1}', '{"b": "x", "a": 2}']}[kind]
-    for number, text in enumerate(texts):
+    contents = {"csv": ["a\n1\n", "b,a\nx,2\n"], "json": ['{"a": 1}', '{"b": "x", "a": 2}']}[kind]
+    for number, text in enumerate(contents):
         (tmp_path / f"{number}.{kind}").write_text(text)
     source = getattr(data, f"read_{kind}")(tmp_path, override_num_blocks=blocks)
     assert str(source.map(dict).take_all()) == "[{'a': 1, 'b': None}, {'a': 2, 'b': 'x'}]"

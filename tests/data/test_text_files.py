@@ -220,8 +220,8 @@ def test_a_stray_quote_swallows_no_rows(save, caplog, blocks):
     def read(text, **options):
         return data.read_csv(save(text), override_num_blocks=blocks, **options)
 
-    texts = ['"Great, he said', "fine", 'a nail of 5"', '"Yes" and no', '"open']
-    assert column(read("id\ttext\n" + "".join(f"1\t{text}\n" for text in texts)), "text") == texts
+    strings = ['"Great, he said', "fine", 'a nail of 5"', '"Yes" and no', '"open']
+    assert column(read("id\ttext\n" + "".join(f"1\t{text}\n" for text in strings)), "text") == strings
     assert column(read('id,text\n1,"a \\"b\\", c"\n2,"Yes" and no\n'), "text") == ['a "b", c', '"Yes" and no']
     for rest in ("3,c\n4,d\n", '3,"c"\n4,d\n'):
         text = 'id,text\n1,a\n2,"no end\n' + rest
@@ -392,8 +392,8 @@ def test_a_compressed_file_is_streamed(save, monkeypatch):
     monkeypatch.setattr(streams, "CHUNK_BYTES", 1 << 16)
     monkeypatch.setattr(json_files, "SCAN_BYTES", 1 << 16)
     rows = [{"n": number} for number in range(50_000)]
-    texts = {"csv": "n\n" + "".join(f"{row['n']}\n" for row in rows), "json": json.dumps(rows)}
-    for kind, text in texts.items():  # the damage at the end is not reached
+    contents = {"csv": "n\n" + "".join(f"{row['n']}\n" for row in rows), "json": json.dumps(rows)}
+    for kind, text in contents.items():  # the damage at the end is not reached
         source = getattr(data, f"read_{kind}")(save(gzip.compress(text.encode())[:-100]))
         assert source.take(1) == [{"n": 0}]
         with pytest.raises(OSError, match=r"(?i)truncated"):
@@ -451,13 +451,13 @@ def test_the_result_does_not_depend_on_blocks_or_workers(save, tmp_path, monkeyp
 @pytest.mark.parametrize("kind", ["csv", "json"])
 def test_written_files_are_read_back_unchanged(tmp_path, kind, seed):
     rng = random.Random(seed)
-    texts = ["", " a ", "NA", "007", "a,b;c", 'say "x"', '"', "1,2\n3,4", "\r\n", "é😀", "\\", "#", "=1+1"]
+    strings = ["", " a ", "NA", "007", "a,b;c", 'say "x"', '"', "1,2\n3,4", "\r\n", "é😀", "\\", "#", "=1+1"]
     makers = {
         "id": lambda: rng.randrange(-(2**63), 2**63),
         "unsigned": lambda: rng.randrange(2**64),
         "float": lambda: rng.uniform(-1, 1) * 10.0 ** rng.randrange(-30, 30),
         "flag": lambda: rng.random() < 0.5,
-        "text": lambda: rng.choice(texts),
+        "text": lambda: rng.choice(strings),
         "digits": lambda: str(rng.randrange(100)),
     }
     if kind == "csv":

@@ -232,8 +232,8 @@ class DataIterator:
 
         def moved() -> Iterator[Any]:
             for batch in batches:
-                made = collate_fn(batch) if collate_fn is not None else _to_tensors(batch, dtypes)
-                yield _to_device(made, place, pin_memory=pin_memory)
+                tensors = collate_fn(batch) if collate_fn is not None else _to_tensors(batch, dtypes)
+                yield _to_device(tensors, place, pin_memory=pin_memory)
 
         return _Reiterable(moved)
 

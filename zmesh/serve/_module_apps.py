@@ -329,5 +329,5 @@ def _may_depend_on_host(module: str, name: str, variables: Variables) -> bool:
     if issubclass(type(copy), app_classes()) and not is_router(copy):
         ours, theirs = (getattr(getattr(app, "state", None), "_state", {}) for app in (original, copy))
         pairs = {f"{name}.state.{key}": (ours[key], theirs[key]) for key in ours.keys() & theirs.keys()}
-    differing = {target for target, (one, other) in pairs.items() if fingerprint(one) != fingerprint(other)}
+    differing = {target for target, (local, sent) in pairs.items() if fingerprint(local) != fingerprint(sent)}
     return bool(differing and differing.difference(*map(literal_targets, {holder for holder, _ in variables})))

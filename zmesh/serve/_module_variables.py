@@ -1,4 +1,4 @@
-"""Compares the variables of the user's modules between the driver and a replica, which imports the modules anew.
+"""Compares the variables of the user's modules between the driver and a replica, which imports them itself.
 
 A replica keeps its own values, because they may depend on its host. The driver only sends a summary of each variable,
 and the replica warns about a difference in one that the module's source sets to a literal, or in a settings object.

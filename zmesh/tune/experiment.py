@@ -161,8 +161,8 @@ class Trial:
     def experiment_tag(self) -> str:
         """The trial's number and `evaluated_params` as a short string that is safe in file names."""
         params = {name.rpartition("/")[2]: value for name, value in sorted(self.evaluated_params.items())}
-        texts = [f"{name}={value:.4f}" if type(value) is float else f"{name}={value}" for name, value in params.items()]
-        return re.sub("[^\\w=.,-]+", "_", "_".join([str(self.number), *([",".join(texts)] if texts else [])]))
+        pairs = [f"{name}={value:.4f}" if type(value) is float else f"{name}={value}" for name, value in params.items()]
+        return re.sub("[^\\w=.,-]+", "_", "_".join([str(self.number), *([",".join(pairs)] if pairs else [])]))
 
     def checkpoints(self) -> list[tuple[Checkpoint, int]]:
         """Return (checkpoint, report index) for each retained checkpoint."""

@@ -199,9 +199,9 @@ class CLIReporter:
             values = [*(config.get(name) for name in parameters), *(lookup(result, name, None) for name in metrics)]
             lines.append([trial.trial_id, trial.status, *map(_format_cell, values)])
         widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        texts = ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in lines]
+        aligned = ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in lines]
         omitted = [f"... {len(trials) - len(shown)} more"] if len(trials) > len(shown) else []
-        return "\n".join(line.rstrip() for line in (*texts, *omitted))
+        return "\n".join(line.rstrip() for line in (*aligned, *omitted))
 
 
 def _column_headers(columns: list[str] | dict[str, str] | None) -> dict[str, str] | None:

@@ -110,7 +110,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         if self._workers is None:
             variables = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
             options = {"runtime_env": {"env_vars": variables}} if threads else None
-            initargs = tuple(ByReference(one) if writable_map_of(one) is None else FileView(one) for one in initargs)
+            initargs = tuple(ByReference(arg) if writable_map_of(arg) is None else FileView(arg) for arg in initargs)
             self._workers = Executor(workers, initializer=initializer, initargs=initargs, options=options)
         return count
 
@@ -124,7 +124,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         """Send a batch of calls to a worker."""
         assert self._workers is not None, "configured"
         func.items = [
-            (function, tuple(map(self._share, args)), {name: self._share(one) for name, one in kwargs.items()})
+            (function, tuple(map(self._share, args)), {name: self._share(arg) for name, arg in kwargs.items()})
             for function, args, kwargs in func.items
         ]
         total, sent = getattr(self.parallel, "n_tasks", None), getattr(self.parallel, "n_dispatched_tasks", 0)
@@ -200,7 +200,7 @@ def _expire_later() -> None:
 def _size(value: Any) -> int:
     """Return the size in bytes of an array or table, or of a sparse matrix's values."""
     data = getattr(value, "data", None)
-    return max(sys.getsizeof(value), *(getattr(one, "nbytes", 0) for one in (value, data)))
+    return max(sys.getsizeof(value), *(getattr(buffer, "nbytes", 0) for buffer in (value, data)))
 
 
 def _run(batch: Any) -> tuple[Any, ...]:
@@ -208,7 +208,7 @@ def _run(batch: Any) -> tuple[Any, ...]:
     started_s = monotonic()
     register()  # its calls may name the backend, too
     batch.items = [
-        (function, tuple(map(value_of, args)), {name: value_of(one) for name, one in kwargs.items()})
+        (function, tuple(map(value_of, args)), {name: value_of(arg) for name, arg in kwargs.items()})
         for function, args, kwargs in batch.items
     ]
     return batch(), monotonic() - started_s, *written_copies()

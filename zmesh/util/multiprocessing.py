@@ -351,8 +351,8 @@ class Pool(SentAsStub, standard.Pool):
         captured: Any = self._executor._capture(func if chunksize == 1 else partial(_each, func))
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
         feeder = _Feeder(partial(self._executor.submit, captured), items, ordered=ordered)
-        self._feeders = [one for one in self._feeders if one.thread.is_alive()] + [feeder]
-        return feeder.results if chunksize == 1 else (one for chunk in feeder.results for one in chunk)
+        self._feeders = [other for other in self._feeders if other.thread.is_alive()] + [feeder]
+        return feeder.results if chunksize == 1 else (result for chunk in feeder.results for result in chunk)
 
     # Shutdown.
 

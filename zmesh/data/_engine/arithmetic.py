@@ -238,8 +238,10 @@ def cast(value: Any, kind: Any, safe: bool) -> Any:
     result = pc.cast(value, kind, safe=safe)
     source = operand(value).type if safe and pa.types.is_signed_integer(result.type) else pa.null()
     if getattr(source, "value_type", source) in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
-        texts = _column(operand(value)).cast(pa.large_string())
-        wrapped = texts.filter(pc.and_(pc.less(_column(result), _scalar(0, result.type)), pc.starts_with(texts, "0")))
+        strings = _column(operand(value)).cast(pa.large_string())
+        wrapped = strings.filter(
+            pc.and_(pc.less(_column(result), _scalar(0, result.type)), pc.starts_with(strings, "0"))
+        )
         if len(wrapped):
             raise OverflowError(f"overflow: {wrapped[0]} does not fit {result.type}; {ADVICE}")
     return result

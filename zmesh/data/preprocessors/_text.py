@@ -1,4 +1,4 @@
-"""Preprocessors that split texts into tokens and count them. A missing text stays missing."""
+"""Preprocessors that split strings into tokens and count them. Nulls stay null."""
 
 import hashlib
 from collections.abc import Callable, Sequence

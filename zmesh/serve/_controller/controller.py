@@ -179,11 +179,11 @@ class Controller:
         while True:
             others, decision = dict(self._peers.controllers), self._state.own.decision
             waits = [self.wait_until_ready(), *(peer.wait_until_ready.remote(decision) for peer in others.values())]
-            errors = [peer for peer in await asyncio.gather(*waits, return_exceptions=True) if peer is not None]
+            errors = [error for error in await asyncio.gather(*waits, return_exceptions=True) if error is not None]
             for error in errors:
                 if not isinstance(error, ActorError):
-                    for result in others.values():
-                        result.retire.remote()
+                    for peer in others.values():
+                        peer.retire.remote()
                     raise error
             if errors or others != self._peers.controllers:
                 await asyncio.sleep(RETRY_DELAY_S)  # a host has joined or left in the meantime

@@ -289,8 +289,10 @@ class CsvInference(SchemaInference):
             plan = replace(plan, wanted=[name for name in plan.wanted if name in columns])
         types = {name: plan.types[name] for name in plan.wanted}
         if self._options.converting.auto_dict_encode:
-            texts = [name for name in types if types[name] == pa.string() and self._options.declared_type(name) is None]
-            types |= dict.fromkeys(texts, pa.dictionary(pa.int32(), pa.string()))
+            inferred_strings = [
+                name for name in types if types[name] == pa.string() and self._options.declared_type(name) is None
+            ]
+            types |= dict.fromkeys(inferred_strings, pa.dictionary(pa.int32(), pa.string()))
         return self.reads(
             partial(read, self._options, plan), types, sizes, self._split_offsets, self._with_dialect, keep
         )

@@ -164,7 +164,7 @@ def _convert(cells: excel.SheetColumn, name: str, kind: pa.DataType, file: File)
     values = cells.values
     if kind == pa.string():
         return _as_text([cells.zero_padded.get(index, value) for index, value in enumerate(values)])
-    texts = _as_text([value if type(value) is str else None for value in values])
+    strings = _as_text([value if type(value) is str else None for value in values])
     typed = [None if type(value) is str else value for value in values]
     if pa.types.is_temporal(kind) and any(isinstance(value, int | float) for value in typed):
         raise ValueError(  # Arrow would count from 1970, and in another unit than Excel's days
@@ -173,9 +173,9 @@ def _convert(cells: excel.SheetColumn, name: str, kind: pa.DataType, file: File)
         )
     try:
         column = build_column(typed, name, "read_excel").cast(kind)
-        if texts.null_count == len(texts):
+        if strings.null_count == len(strings):
             return column
-        return pc.coalesce(column, _converter().declared(texts, kind))
+        return pc.coalesce(column, _converter().declared(strings, kind))
     except (pa.ArrowException, SchemaError) as error:
         raise ValueError(f"{file.path}: column {name!r} cannot be read as {kind}: {error}") from None
 

@@ -220,8 +220,8 @@ def read_lines(encoding: str | None, drop_empty: bool, file: File, span: Span = 
             lines.pop()
         lines = [row.rstrip("\r") for row in lines]
         line, is_empty = line and line + data.count(storage.newline), False
-        texts = arrow_numpy.array([row for row in lines if row.strip()] if drop_empty else lines)
-        yield pa.table({"text": texts.cast(pa.string())})
+        column = arrow_numpy.array([row for row in lines if row.strip()] if drop_empty else lines)
+        yield pa.table({"text": column.cast(pa.string())})
     if is_empty:
         yield pa.table({"text": pa.nulls(0, pa.string())})
 

@@ -67,8 +67,8 @@ def _source(
     def pieces(sizes: SizeHints) -> Iterator[Piece]:
         count = max(1, min(len(files), wanted or max(PIECES_PER_CPU * sizes.cpus, len(files) // FILES_PER_PIECE_MAX)))
         for number in range(count):
-            some = [file.task for file in files[len(files) * number // count : len(files) * (number + 1) // count]]
-            yield Piece(partial(_load, scan, some, schema), is_single_task=not is_ordered)
+            tasks = [file.task for file in files[len(files) * number // count : len(files) * (number + 1) // count]]
+            yield Piece(partial(_load, scan, tasks, schema), is_single_task=not is_ordered)
 
     def narrow(names: Sequence[str]) -> Read:
         blocks.check_names(schema.names, names)
