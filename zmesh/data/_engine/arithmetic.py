@@ -29,6 +29,14 @@ QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wi
 SLICE_ROWS = 1 << 15  # 256-bit arithmetic processes this many rows at a time
 ADVICE = 'cast to a wider type first, such as "int64" or pyarrow.decimal128(38, 0)'
 _CHECKED = {"+": "add_checked", "-": "subtract_checked", "*": "multiply_checked", "/": "divide_checked"}
+COMPARISONS = {  # {name of an Arrow function: its operator}
+    "less": operator.lt,
+    "less_equal": operator.le,
+    "greater": operator.gt,
+    "greater_equal": operator.ge,
+    "equal": operator.eq,
+    "not_equal": operator.ne,
+}
 _EXACT: dict[str, Callable[[Any, Any], Any]] = {
     "+": operator.add,
     "-": operator.sub,
@@ -36,12 +44,7 @@ _EXACT: dict[str, Callable[[Any, Any], Any]] = {
     "/": Fraction,
     "//": operator.floordiv,
     "%": operator.mod,
-    "less": operator.lt,
-    "less_equal": operator.le,
-    "greater": operator.gt,
-    "greater_equal": operator.ge,
-    "equal": operator.eq,
-    "not_equal": operator.ne,
+    **COMPARISONS,
 }
 _OVERFLOW = re.compile(r"overflow|not in range|out of range|does not fit", re.IGNORECASE)
 

@@ -26,14 +26,6 @@ from zmesh.data.expressions import Expr, _add, _choose, _column, _fold, _identit
 from zmesh.exceptions import SchemaError
 
 TERMS_MAX = 200  # the maximum size of a translated expression, because polars processes it recursively
-_COMPARISONS = {
-    "less": operator.lt,
-    "less_equal": operator.le,
-    "greater": operator.gt,
-    "greater_equal": operator.ge,
-    "equal": operator.eq,
-    "not_equal": operator.ne,
-}
 _ARITHMETIC = {"+": operator.add, "-": operator.sub, "*": operator.mul}
 _EPOCH = datetime.datetime(1970, 1, 1)
 _TIME_PARTS = ("year", "quarter", "month", "day", "hour", "minute", "second")
@@ -149,8 +141,8 @@ def _translate(node: Expr, parts: list[Any], schema: pa.Schema) -> Any:
     if inner is arithmetic.cast and function.keywords["kind"] in (pa.float64(), "float64"):
         _require(pa.types.is_floating(kind) or (pa.types.is_integer(kind) and kind.bit_width < 64))
         return _Term(value.cast(pl.Float64), pa.float64())
-    _require(getattr(function, "__name__", "") in _COMPARISONS)
-    return _Term(_compare(_COMPARISONS[function.__name__], *parts), pa.bool_())
+    _require(getattr(function, "__name__", "") in arithmetic.COMPARISONS)
+    return _Term(_compare(arithmetic.COMPARISONS[function.__name__], *parts), pa.bool_())
 
 
 def _is_exact(kind: pa.DataType) -> bool:
