@@ -16,7 +16,7 @@ from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh._runs.types import RunCallback
 from zmesh.exceptions import ConfigError, WorkerGroupError
 from zmesh.train._execution.controller import TrainController, describe_error
-from zmesh.train._execution.gang import Gang, GangConfig, GangStatus
+from zmesh.train._execution.gang import WorkerGroup, WorkerGroupConfig, WorkerGroupStatus
 from zmesh.train._execution.inline import OnReport, run_inline
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import TRIAL_SCRATCH, Result, RunRecorder
@@ -123,12 +123,12 @@ class DataParallelTrainer:
         run = RunRecorder(self._run, name, self._first)
         try:
             run.record_config(self._arguments[0] if self._arguments else {})
-            gang = Gang(self._gang_config(), run.trial)
+            group = WorkerGroup(self._worker_group_config(), run.trial)
             if self._scaling.least == 0:
-                gang.on_started(1, 1, time.monotonic())
-                value = self._fit_inline(run.name, run.trial.checkpoint, partial(_report_inline, gang, run))
+                group.on_started(1, 1, time.monotonic())
+                value = self._fit_inline(run.name, run.trial.checkpoint, partial(_report_inline, group, run))
             else:
-                value = self._fit_distributed(gang, run)
+                value = self._fit_distributed(group, run)
         except BaseException as caught:
             run.close(caught)
             if isinstance(caught, KeyboardInterrupt):
@@ -179,9 +179,9 @@ class DataParallelTrainer:
         )
         return trainer
 
-    def _gang_config(self) -> GangConfig:
+    def _worker_group_config(self) -> WorkerGroupConfig:
         run, scaling = self._run, self._scaling
-        return GangConfig(
+        return WorkerGroupConfig(
             scaling.least,
             scaling.most,
             run.failure_config.max_failures,
@@ -198,7 +198,7 @@ class DataParallelTrainer:
         shards = self._datasets.shards(rank_info.world_size, per_process=True)[rank_info.rank]
         return run_inline(self._function, self._arguments, name, checkpoint, shards, on_report)
 
-    def _fit_distributed(self, gang: Gang, run: RunRecorder) -> Any:
+    def _fit_distributed(self, group: WorkerGroup, run: RunRecorder) -> Any:
         """Run the function in rank actors, and return the value from rank 0."""
         setup = self._setup()
 
@@ -211,11 +211,11 @@ class DataParallelTrainer:
 
         Rank.__name__ = Rank.__qualname__ = TrainableSpec(self._function).__name__  # prefixes the ranks' output
         is_trial = get_context().get_trial_id() is not None  # Tune shows the progress of its trials
-        progress = Progress(gang, is_enabled=bool(self._run.verbose) and not is_trial)
-        TrainController(gang, Rank, self._arguments, self._scaling, run, self._datasets, progress).run()
-        if gang.status == GangStatus.FAILED:
-            raise _worker_group_error(gang, run)
-        return gang.returned[0]
+        progress = Progress(group, is_enabled=bool(self._run.verbose) and not is_trial)
+        TrainController(group, Rank, self._arguments, self._scaling, run, self._datasets, progress).run()
+        if group.status == WorkerGroupStatus.FAILED:
+            raise _worker_group_error(group, run)
+        return group.returned[0]
 
 
 class _TuneReporter:
@@ -274,20 +274,20 @@ def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
 
 
 def _report_inline(
-    gang: Gang, run: RunRecorder, metrics: dict[str, Any], checkpoint: Checkpoint | None, *names: str
+    group: WorkerGroup, run: RunRecorder, metrics: dict[str, Any], checkpoint: Checkpoint | None, *names: str
 ) -> None:
-    gang.report(metrics, [checkpoint], time.monotonic(), time.time())
+    group.report(metrics, [checkpoint], time.monotonic(), time.time())
     run.on_report([metrics], names)
 
 
-def _worker_group_error(gang: Gang, run: RunRecorder) -> WorkerGroupError:
+def _worker_group_error(group: WorkerGroup, run: RunRecorder) -> WorkerGroupError:
     """Return the exception for a failed run, with the first rank failure as its cause."""
-    rank, cause = next(iter(gang.errors.items()))
-    repetitions = f" {gang.trial.failures} times, most recently" if gang.trial.failures > 1 else ""
-    is_resumable = gang.trial.kept and get_context().get_trial_id() is None  # Tune resumes trials itself
+    rank, cause = next(iter(group.errors.items()))
+    repetitions = f" {group.trial.failures} times, most recently" if group.trial.failures > 1 else ""
+    is_resumable = group.trial.kept and get_context().get_trial_id() is None  # Tune resumes trials itself
     advice = f"To resume from the latest checkpoint, run it again with the name {run.name!r}" if is_resumable else ""
-    text = f"training failed{repetitions} on rank {rank} of {gang.size}: {describe_error(cause)}. {advice}"
+    text = f"training failed{repetitions} on rank {rank} of {group.size}: {describe_error(cause)}. {advice}"
     error = WorkerGroupError(text.rstrip())
-    error.worker_failures = dict(gang.errors)
+    error.worker_failures = dict(group.errors)
     error.__cause__ = cause
     return error

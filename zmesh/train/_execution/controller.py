@@ -1,7 +1,7 @@
 """The control loop of a training run. It runs in the process that calls `fit`.
 
-`Gang` decides what happens next. The controller reserves resources, starts the ranks, relays their collective calls,
-and restarts them after a failure or when an elastic run can grow.
+`WorkerGroup` decides what happens next. The controller reserves resources, starts the ranks, relays their collective
+calls, and restarts them after a failure or when an elastic run can grow.
 """
 
 import logging
@@ -24,7 +24,15 @@ from zmesh.exceptions import (
 )
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
-from zmesh.train._execution.gang import BROADCAST, LIST_CHECKPOINTS, PREEMPTION, REPORT, FailureKind, Gang, GangStatus
+from zmesh.train._execution.gang import (
+    BROADCAST,
+    LIST_CHECKPOINTS,
+    PREEMPTION,
+    REPORT,
+    FailureKind,
+    WorkerGroup,
+    WorkerGroupStatus,
+)
 from zmesh.train._execution.network import LOOPBACK
 from zmesh.train._execution.order import OrderCheck
 from zmesh.train._execution.placement import ProcessInfo, count_fitting_ranks, gpu_variables, rank_infos, rank_order
@@ -37,7 +45,7 @@ from zmesh.tune._execution.session import checkpoint_of, metrics_of
 from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-TICK_S = 0.25  # the longest wait before the gang's timers are checked
+TICK_S = 0.25  # the longest wait before the worker group's timers are checked
 # How often an elastic run checks whether more ranks fit. Resource figures can be 1 s old, so two checks must agree.
 CAPACITY_CHECK_INTERVAL_S = 5.0
 RESOURCE_WAIT_S = 5.0  # how long an elastic run waits for busy resources before starting fewer ranks
@@ -48,10 +56,10 @@ _log = logging.getLogger("zmesh.train")
 
 
 class TrainController:
-    """Runs a gang to completion on a placement group of actors.
+    """Runs a worker group to completion on a placement group of actors.
 
     Args:
-        gang: The state of the run.
+        group: The state of the run.
         worker: The actor class of the ranks.
         arguments: The arguments of the training function.
         scaling: The number of ranks and their resources.
@@ -62,7 +70,7 @@ class TrainController:
 
     def __init__(
         self,
-        gang: Gang,
+        group: WorkerGroup,
         worker: type[RankWorker],
         arguments: tuple[Any, ...],
         scaling: ScalingConfig,
@@ -70,7 +78,7 @@ class TrainController:
         datasets: Datasets,
         progress: Progress,
     ) -> None:
-        self._gang, self._arguments, self._scaling, self._run = gang, arguments, scaling, run
+        self._group, self._arguments, self._scaling, self._run = group, arguments, scaling, run
         self._datasets, self._progress = datasets, progress
         bundle = dict(scaling.bundle)
         options: dict[str, Any] = {"num_cpus": bundle.pop("CPU", 0), "num_gpus": bundle.pop("GPU", 0)}
@@ -79,7 +87,7 @@ class TrainController:
         self._actor_class = remote(worker).options(**options, resources=bundle)
         self._connects_ranks = worker.connects_ranks
         self._can_close = False  # whether rank 0 has the method `close`
-        self._group: PlacementGroup | None = None
+        self._placement_group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
         self._order_check = OrderCheck()
         self._calls: dict[ObjectRef[Any], int] = {}  # {pending call: rank}
@@ -89,7 +97,7 @@ class TrainController:
         self._initial_total_capacity = 0  # how many ranks the whole cluster could fit when the ranks started
 
     def run(self) -> None:
-        """Run until the gang has finished or failed.
+        """Run until the worker group has finished or failed.
 
         Raises:
             PlacementGroupUnschedulableError: The cluster cannot fit the ranks.
@@ -97,8 +105,8 @@ class TrainController:
             TrainingFailedError: The hosts of the ranks cannot connect to each other.
         """
         try:
-            while self._gang.status not in (GangStatus.FINISHED, GangStatus.FAILED):
-                if self._gang.status == GangStatus.PENDING:
+            while self._group.status not in (WorkerGroupStatus.FINISHED, WorkerGroupStatus.FAILED):
+                if self._group.status == WorkerGroupStatus.PENDING:
                     self._progress.hide()
                     self._stop()
                     self._start()
@@ -107,7 +115,7 @@ class TrainController:
                     self._check_capacity()
                     self._run.maintain()
                     self._progress.update()
-            if self._gang.status == GangStatus.FINISHED and self._can_close:
+            if self._group.status == WorkerGroupStatus.FINISHED and self._can_close:
                 api.wait([self._ranks[0].close.remote()], timeout=STOP_TIMEOUT_S)
         except BaseException:
             self._progress.hide()
@@ -128,19 +136,19 @@ class TrainController:
 
     def _stop(self) -> None:
         """Kill all ranks and release their resources."""
-        if self._group is not None:
-            remove_placement_group(self._group)
-        self._group, self._ranks, self._calls, self._source_lines = None, [], {}, {}
+        if self._placement_group is not None:
+            remove_placement_group(self._placement_group)
+        self._placement_group, self._ranks, self._calls, self._source_lines = None, [], {}, {}
 
     def _start(self) -> None:
         """Reserve resources for all ranks, and start them."""
-        gang = self._gang
-        self._group = self._reserve()
-        size = self._group.bundle_count
+        group = self._group
+        self._placement_group = self._reserve()
+        size = self._placement_group.bundle_count
         actors = [
-            self._actor_class.options(scheduling_strategy=PlacementGroupSchedulingStrategy(self._group, index)).remote(
-                self._arguments
-            )
+            self._actor_class.options(
+                scheduling_strategy=PlacementGroupSchedulingStrategy(self._placement_group, index)
+            ).remote(self._arguments)
             for index in range(size)
         ]
         try:
@@ -157,13 +165,13 @@ class TrainController:
         except ActorError as error:
             if isinstance(error, ActorDiedError) and error.actor_init_failed:
                 raise
-            gang.on_started(size, 1, time.monotonic())
-            gang.on_rank_failed(0, error, _failure_kind(error), time.monotonic())
+            group.on_started(size, 1, time.monotonic())
+            group.on_rank_failed(0, error, _failure_kind(error), time.monotonic())
             return
-        gang.on_started(size, len({process["node"] for process in processes}), time.monotonic())
+        group.on_started(size, len({process["node"] for process in processes}), time.monotonic())
         self._capacity_checked_at, self._capacity = time.monotonic(), size
         self._initial_total_capacity = (
-            count_fitting_ranks(self._scaling.bundle, "total") if size < gang.config.max_ranks else size
+            count_fitting_ranks(self._scaling.bundle, "total") if size < group.config.max_ranks else size
         )
         self._calls = {actor.advance.remote(): rank for rank, actor in enumerate(self._ranks)}
 
@@ -204,24 +212,24 @@ class TrainController:
 
     def _reserve(self) -> PlacementGroup:
         """Reserve and return a placement group with one bundle per rank."""
-        gang, bundle = self._gang, self._scaling.bundle
+        group, bundle = self._group, self._scaling.bundle
         has_warned = False
-        deadline = time.monotonic() + (HOST_WAIT_S if gang.trial.losses else 0.0)
+        deadline = time.monotonic() + (HOST_WAIT_S if group.trial.losses else 0.0)
         capacity = count_fitting_ranks(bundle, "total")
         while True:
-            size = gang.size_for(capacity)
+            size = group.size_for(capacity)
             # An owned group is released if this process dies, as when Tune kills a trial.
-            group = create_owned_group([bundle] * size, self._scaling.placement_strategy)
-            is_elastic = size > gang.config.min_ranks
+            reservation = create_owned_group([bundle] * size, self._scaling.placement_strategy)
+            is_elastic = size > group.config.min_ranks
             try:
-                ready = group.ready()
+                ready = reservation.ready()
                 is_ready = bool(api.wait([ready], timeout=RESOURCE_WAIT_S)[0])
                 if not is_ready and not is_elastic:
                     _log.warning("waiting for resources that are in use: %d ranks need %s each", size, bundle)
                     is_ready = bool(api.wait([ready])[0])
                 if is_ready:
                     api.get(ready)
-                    return group
+                    return reservation
                 capacity = count_fitting_ranks(bundle, "available")  # other work holds the rest
             except PlacementGroupUnschedulableError as error:
                 capacity = count_fitting_ranks(bundle, "total")
@@ -246,9 +254,9 @@ class TrainController:
                     )
                 time.sleep(TICK_S)
             except BaseException:
-                remove_placement_group(group)
+                remove_placement_group(reservation)
                 raise
-            remove_placement_group(group)
+            remove_placement_group(reservation)
 
     def _latest_checkpoint(self, *, is_local: bool) -> Checkpoint | None:
         """Return the latest readable checkpoint, in a form that this process owns.
@@ -256,21 +264,21 @@ class TrainController:
         Args:
             is_local: Whether all ranks are on this host and can read the files directly.
         """
-        gang = self._gang
-        while gang.trial.checkpoint is not None:
+        group = self._group
+        while group.trial.checkpoint is not None:
             try:
-                checkpoint = Checkpoint(gang.trial.checkpoint.path)
+                checkpoint = Checkpoint(group.trial.checkpoint.path)
                 return checkpoint if is_local and os.path.isdir(checkpoint.path) else checkpoint.shared()
             except (ObjectLostError, FileNotFoundError) as error:
-                if not gang.trial.kept:
+                if not group.trial.kept:
                     raise
                 _log.warning("the latest checkpoint was lost; using the previous one: %s", error)
-                gang.lose_checkpoint()
+                group.lose_checkpoint()
         return None
 
     def _poll(self) -> None:
-        """Wait for events from the ranks, and pass them to the gang."""
-        gang = self._gang
+        """Wait for events from the ranks, and pass them to the worker group."""
+        group = self._group
         unpolled = [rank for rank in range(len(self._ranks)) if rank not in self._calls.values()]
         ready: list[ObjectRef[Any]] = []
         if self._calls:
@@ -278,25 +286,25 @@ class TrainController:
         else:
             time.sleep(TICK_S)
         if not ready:  # check that the ranks waiting in a collective call are alive
-            self._calls |= {self._ranks[rank].ping.remote(): rank for rank in unpolled if rank not in gang.returned}
+            self._calls |= {self._ranks[rank].ping.remote(): rank for rank in unpolled if rank not in group.returned}
         for ref in ready:
             rank = self._calls.pop(ref)
             now = time.monotonic()
             try:
                 event, payload = api.get(ref)
             except ActorError as error:
-                gang.on_rank_failed(rank, error, _failure_kind(error), now)
+                group.on_rank_failed(rank, error, _failure_kind(error), now)
                 continue
             except Exception as error:  # a reported or returned value could not be pickled or unpickled
-                gang.on_rank_failed(rank, error, FailureKind.EXCEPTION, now)
+                group.on_rank_failed(rank, error, FailureKind.EXCEPTION, now)
                 continue
             if event == COLLECTIVE and payload[0] == LIST_CHECKPOINTS:
                 self._list_checkpoints(rank, is_local=payload[1])
             elif event == COLLECTIVE:
                 self._handle_collective(rank, *payload)
             elif event == RETURNED:
-                gang.on_rank_returned(rank, payload, now)
-                if gang.status == GangStatus.FINISHED:
+                group.on_rank_returned(rank, payload, now)
+                if group.status == WorkerGroupStatus.FINISHED:
                     self._order_check.check(is_final=True)
             elif event == ORDER:
                 self._order_check.add(rank, *payload)
@@ -306,34 +314,34 @@ class TrainController:
                 self._calls[self._ranks[rank].advance.remote()] = rank
             elif event == RAISED:
                 self._fetch_exception(rank, now)
-        stall = gang.tick(time.monotonic())
+        stall = group.tick(time.monotonic())
         if stall is not None:
             self._progress.hide()
-            locations = "; ".join(f"rank {rank} is at {self._source_lines.get(rank, '?')}" for rank in gang.missing())
+            locations = "; ".join(f"rank {rank} is at {self._source_lines.get(rank, '?')}" for rank in group.missing())
             _log.warning("training is stalled: %s; %s", stall, locations)
-        if gang.status in (GangStatus.PENDING, GangStatus.FAILED) and gang.errors:
+        if group.status in (WorkerGroupStatus.PENDING, WorkerGroupStatus.FAILED) and group.errors:
             self._progress.hide()
-            self._run.on_failure(gang.errors)
-        if gang.status == GangStatus.PENDING and gang.errors:
-            rank, cause = next(iter(gang.errors.items()))
+            self._run.on_failure(group.errors)
+        if group.status == WorkerGroupStatus.PENDING and group.errors:
+            rank, cause = next(iter(group.errors.items()))
             origin = (
-                f"from the checkpoint of report {len(gang.trial.rows)}" if gang.trial.rows else "from the beginning"
+                f"from the checkpoint of report {len(group.trial.rows)}" if group.trial.rows else "from the beginning"
             )
             description = describe_error(cause)
             _log.warning(
-                "restarting all ranks %s because rank %d of %d failed: %s", origin, rank, gang.size, description
+                "restarting all ranks %s because rank %d of %d failed: %s", origin, rank, group.size, description
             )
 
     def _fetch_exception(self, rank: int, now: float) -> None:
-        """Fetch a rank's exception with its traceback, and pass it to the gang."""
+        """Fetch a rank's exception with its traceback, and pass it to the worker group."""
         try:
             api.get(self._ranks[rank].error.remote())
         except Exception as error:  # zmesh errors arrive unwrapped, not as TaskError
-            self._gang.on_rank_failed(rank, error, FailureKind.EXCEPTION, now)
+            self._group.on_rank_failed(rank, error, FailureKind.EXCEPTION, now)
 
     def _list_checkpoints(self, rank: int, *, is_local: bool) -> None:
         """Send a rank the retained checkpoints and their metrics. `is_local` says that it can read the files."""
-        trial = self._gang.trial
+        trial = self._group.trial
         retained = [
             (Checkpoint(checkpoint.path), metrics_of(trial.rows[index])) for checkpoint, index in trial.checkpoints()
         ]
@@ -342,8 +350,8 @@ class TrainController:
 
     def _handle_collective(self, rank: int, call: str, argument: Any) -> None:
         """Record a rank's collective call, and reply to all ranks once the last one has made it."""
-        gang = self._gang
-        arguments = gang.collective_call(rank, call, argument, time.monotonic())
+        group = self._group
+        arguments = group.collective_call(rank, call, argument, time.monotonic())
         if arguments is None:
             return
         metrics: Sequence[dict[str, Any]] = ()
@@ -357,11 +365,11 @@ class TrainController:
                 if part is not None:
                     part.own()
             metrics = [rank_metrics for rank_metrics, _ in arguments]
-            if gang.report(metrics[0], [part for _, part in arguments], time.monotonic(), time.time()):
+            if group.report(metrics[0], [part for _, part in arguments], time.monotonic(), time.time()):
                 self._progress.hide()
                 _log.warning("more ranks now fit; restarting all ranks from the latest checkpoint")
-            reply = checkpoint_of(gang.trial.rows[-1])
-        if gang.status == GangStatus.RUNNING:
+            reply = checkpoint_of(group.trial.rows[-1])
+        if group.status == WorkerGroupStatus.RUNNING:
             self._calls |= {actor.advance.remote((reply,)): index for index, actor in enumerate(self._ranks)}
         if call == REPORT:
             if self._run.has_callbacks:
@@ -370,10 +378,10 @@ class TrainController:
 
     def _check_capacity(self) -> None:
         """Periodically check whether more ranks would fit."""
-        gang, now = self._gang, time.monotonic()
+        group, now = self._group, time.monotonic()
         if (
-            gang.status == GangStatus.RUNNING
-            and gang.size < gang.config.max_ranks
+            group.status == WorkerGroupStatus.RUNNING
+            and group.size < group.config.max_ranks
             and now - self._capacity_checked_at > CAPACITY_CHECK_INTERVAL_S
         ):
             previous_capacity = self._capacity
@@ -382,9 +390,9 @@ class TrainController:
             added_capacity = count_fitting_ranks(bundle, "total") - self._initial_total_capacity
             self._capacity_checked_at, self._capacity = (
                 now,
-                gang.size + max(added_capacity, count_fitting_ranks(bundle, "available")),
+                group.size + max(added_capacity, count_fitting_ranks(bundle, "available")),
             )
-            gang.set_capacity(min(previous_capacity, self._capacity))
+            group.set_capacity(min(previous_capacity, self._capacity))
 
 
 def describe_error(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""The state machine of a gang: ranks that run one function together and all restart when one fails.
+"""The state machine of a worker group: ranks that run one function together and all restart when one fails.
 
 It uses no I/O, clock or threads. The controller reports events to it and reads `status` to decide what to do next.
 Tests drive it directly.
@@ -22,14 +22,14 @@ PREEMPTION = "train.get_preemption_info()"
 # Sent like a collective call, but answered at once for one rank.
 LIST_CHECKPOINTS = "train.get_all_reported_checkpoints()"
 
-# When a rank dies, the others may report a broken connection first, so the gang waits for the root cause. A node
-# reports a dead process immediately, but other hosts detect a killed node only after 1.3 s.
+# When a rank dies, the others may report a broken connection first, so the worker group waits for the root cause. A
+# node reports a dead process immediately, but other hosts detect a killed node only after 1.3 s.
 ROOT_CAUSE_WAIT_S = 0.5
 ROOT_CAUSE_WAIT_MULTI_HOST_S = 3.0
 STALL_WARNING_S = 10.0  # warn about a rank that keeps the others waiting for this long
 
 
-class GangStatus(Enum):
+class WorkerGroupStatus(Enum):
     """The phase of a training run."""
 
     PENDING = auto()  # the ranks must be started or restarted
@@ -55,8 +55,8 @@ class PendingCall(NamedTuple):
 
 
 @dataclass(frozen=True)
-class GangConfig:
-    """The configuration of a gang.
+class WorkerGroupConfig:
+    """The configuration of a worker group.
 
     Attributes:
         min_ranks, max_ranks: The allowed range for the number of ranks.
@@ -72,11 +72,11 @@ class GangConfig:
     max_losses: int | None = None
 
 
-class Gang:
+class WorkerGroup:
     """The state of a training run.
 
     Args:
-        config: The gang's configuration.
+        config: The worker group's configuration.
         trial: Holds the reports and checkpoints so far.
 
     Attributes:
@@ -87,9 +87,9 @@ class Gang:
         trial: The run's reports, checkpoints and failure counts.
     """
 
-    def __init__(self, config: GangConfig, trial: Trial) -> None:
+    def __init__(self, config: WorkerGroupConfig, trial: Trial) -> None:
         self.config, self.trial = config, trial
-        self.status = GangStatus.PENDING
+        self.status = WorkerGroupStatus.PENDING
         self.size = 0
         self.errors: dict[int, BaseException] = {}
         self.returned: dict[int, Any] = {}
@@ -109,15 +109,15 @@ class Gang:
 
     def on_started(self, size: int, hosts: int, now: float) -> None:
         """Record that `size` ranks are running on `hosts` hosts."""
-        assert self.status == GangStatus.PENDING
-        self.status, self.size, self._hosts, self._capacity = GangStatus.RUNNING, size, hosts, size
+        assert self.status == WorkerGroupStatus.PENDING
+        self.status, self.size, self._hosts, self._capacity = WorkerGroupStatus.RUNNING, size, hosts, size
         self.errors, self.returned, self._waiting, self._has_warned = {}, {}, {}, False
         self._report_counts = dict.fromkeys(range(size), 0)
         self._started_at = now - (elapsed_of(self.trial.rows[-1]) if self.trial.rows else 0.0)
 
     def collective_call(self, rank: int, call: str, argument: Any, now: float) -> list[Any] | None:
         """Record that a rank entered a collective call. Return all ranks' arguments once all have entered it."""
-        if self.status != GangStatus.RUNNING:
+        if self.status != WorkerGroupStatus.RUNNING:
             return None  # the controller is about to kill all ranks
         self._report_counts[rank] += call == REPORT
         if not self._waiting:
@@ -146,8 +146,8 @@ class Gang:
         self.trial.add((iteration, timestamp, now - self._started_at, metrics, checkpoint))
         self.trial.keep_best(self.config.checkpoints)
         if checkpoint is not None and self.size_for(self._capacity) > self.size:
-            self.status = GangStatus.PENDING
-        return self.status == GangStatus.PENDING
+            self.status = WorkerGroupStatus.PENDING
+        return self.status == WorkerGroupStatus.PENDING
 
     def set_capacity(self, capacity: int) -> None:
         """Record the number of ranks that fit, including the running ones."""
@@ -155,19 +155,19 @@ class Gang:
 
     def on_rank_returned(self, rank: int, value: Any, now: float) -> None:
         """Record that a rank's function returned."""
-        if self.status != GangStatus.RUNNING:
+        if self.status != WorkerGroupStatus.RUNNING:
             return
         if not self.returned:
             self._waiting_since, self._has_warned = now, False
         self.returned[rank] = value
         if not self._detect_deadlock() and len(self.returned) == self.size:
-            self.status = GangStatus.FINISHED
+            self.status = WorkerGroupStatus.FINISHED
 
     def on_rank_failed(self, rank: int, error: BaseException, kind: FailureKind, now: float) -> None:
         """Record that a rank failed."""
-        if self.status == GangStatus.RUNNING:
-            self.status, self._waiting_since = GangStatus.FAILING, now
-        elif self.status != GangStatus.FAILING:
+        if self.status == WorkerGroupStatus.RUNNING:
+            self.status, self._waiting_since = WorkerGroupStatus.FAILING, now
+        elif self.status != WorkerGroupStatus.FAILING:
             return
         if kind != FailureKind.EXCEPTION:  # a death is the root cause of any exceptions in the other ranks
             self.errors = {rank: error, **self.errors}
@@ -179,12 +179,12 @@ class Gang:
 
     def tick(self, now: float) -> str | None:
         """Advance the timers. Return a description if ranks have been waiting for another rank for too long."""
-        if self.status == GangStatus.FAILING and now - self._waiting_since >= (
+        if self.status == WorkerGroupStatus.FAILING and now - self._waiting_since >= (
             ROOT_CAUSE_WAIT_MULTI_HOST_S if self._hosts > 1 else ROOT_CAUSE_WAIT_S
         ):
             self._restart_or_fail()
         if (
-            self.status != GangStatus.RUNNING
+            self.status != WorkerGroupStatus.RUNNING
             or not self.missing()
             or self._has_warned
             or now - self._waiting_since < STALL_WARNING_S
@@ -207,7 +207,7 @@ class Gang:
         return f"its {_ordinal(self._report_counts[rank])} {call}" if call == REPORT else call
 
     def _detect_deadlock(self) -> bool:
-        """Fail the gang if its ranks are in collective calls that can never match. Return whether it failed."""
+        """Fail the worker group if its ranks are in collective calls that can never match. Return whether it failed."""
         waiting = list(self._waiting)
         if waiting and self.returned:
             mismatched, blocked = next(iter(self.returned)), waiting[0]
@@ -223,7 +223,7 @@ class Gang:
             f"{text}{self._describe_call(blocked)}: all ranks must make the same calls in the same order"
         )
         self.errors = {mismatched: error, blocked: error}
-        self.status = GangStatus.FAILED  # a retry would fail in the same way
+        self.status = WorkerGroupStatus.FAILED  # a retry would fail in the same way
         return True
 
     def _restart_or_fail(self, *, is_host_lost: bool = False) -> None:
@@ -232,16 +232,16 @@ class Gang:
         if is_host_lost and self.config.max_losses is not None:
             trial.losses += 1
             if 0 <= self.config.max_losses < trial.losses:
-                self.status = GangStatus.FAILED
+                self.status = WorkerGroupStatus.FAILED
                 return
         elif is_host_lost and trial.losses < MAX_HOST_LOSSES:
             trial.losses += 1  # the loss of a host does not count against max_failures
         else:
             trial.failures += 1
             if 0 <= max_failures < trial.failures:
-                self.status = GangStatus.FAILED
+                self.status = WorkerGroupStatus.FAILED
                 return
-        self.status = GangStatus.PENDING
+        self.status = WorkerGroupStatus.PENDING
         self.rewind()
 
     def rewind(self) -> None:
@@ -261,9 +261,9 @@ class Gang:
     def check(self) -> None:
         """Assert the invariants. Used by tests."""
         assert self.config.min_ranks <= self.config.max_ranks
-        assert not self._waiting or len(self._waiting) < self.size or self.status != GangStatus.RUNNING
-        assert (self.status == GangStatus.FAILED) <= bool(self.errors)
-        assert (self.status == GangStatus.FINISHED) <= (len(self.returned) == self.size)
+        assert not self._waiting or len(self._waiting) < self.size or self.status != WorkerGroupStatus.RUNNING
+        assert (self.status == WorkerGroupStatus.FAILED) <= bool(self.errors)
+        assert (self.status == WorkerGroupStatus.FINISHED) <= (len(self.returned) == self.size)
         assert [row[0] for row in self.trial.rows] == list(range(1, len(self.trial.rows) + 1))
 
 

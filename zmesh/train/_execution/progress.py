@@ -7,7 +7,7 @@ from numbers import Real
 from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
 from zmesh._runs.metrics import flat
-from zmesh.train._execution.gang import Gang
+from zmesh.train._execution.gang import WorkerGroup
 from zmesh.tune import progress
 from zmesh.tune._execution.session import metrics_of
 
@@ -18,12 +18,12 @@ class Progress:
     """Shows the number of ranks and reports, and the latest metrics, on stderr as often as Tune would.
 
     Args:
-        gang: The state of the run.
+        group: The state of the run.
         is_enabled: If false, nothing is shown.
     """
 
-    def __init__(self, gang: Gang, *, is_enabled: bool) -> None:
-        self._gang = gang
+    def __init__(self, group: WorkerGroup, *, is_enabled: bool) -> None:
+        self._group = group
         self._status = StatusLine()
         interval_s = progress.LIVE_S if self._status.is_live else progress.LOG_INTERVAL_S
         self._interval_s = interval_s if is_enabled else inf
@@ -49,9 +49,9 @@ class Progress:
             self._status.finish(self._line())
 
     def _line(self) -> str:
-        reports = self._gang.trial.rows
+        reports = self._group.trial.rows
         seconds = time.monotonic() - self._started_at
-        line = f"{plural(self._gang.size, 'rank')}, {plural(len(reports), 'report')}, {seconds:.0f} s"
+        line = f"{plural(self._group.size, 'rank')}, {plural(len(reports), 'report')}, {seconds:.0f} s"
         metrics = [
             f"{name} {value:.4g}" if isinstance(value, float) else f"{name} {value}"
             for name, value in flat(metrics_of(reports[-1]) if reports else {}).items()
