@@ -23,8 +23,10 @@ import numpy as np  # noqa: E402
 import zmesh  # noqa: E402
 from tests.releases.history import extract_release  # noqa: E402
 from zmesh import data  # noqa: E402
+from zmesh._api import internal  # noqa: E402
 from zmesh._base.pickling import cloud_dumps  # noqa: E402
 from zmesh.data._engine import release_changes  # noqa: E402
+from zmesh.data._engine.formats import sent_files  # noqa: E402
 from zmesh.data.expressions import lit  # noqa: E402
 
 
@@ -311,6 +313,21 @@ def test_rows_unpickle_as_plain_dicts_in_other_releases_and_without_zmesh(commit
     folder = extract_release(commit, tmp_path) if commit else tmp_path
     output = subprocess.check_output([sys.executable, "-c", program], input=cloud_dumps(rows), cwd=folder)
     assert output.decode() == f"{rows} {dict}\n"
+
+
+@pytest.mark.parametrize("commit", ["7d573ba2", "c5f72b68"])
+def test_a_dataset_that_takes_its_local_files_along_unpickles_in_other_releases(commit, tmp_path, monkeypatch):
+    monkeypatch.setattr(sent_files, "has_other_hosts", lambda: True)
+    monkeypatch.setattr(sent_files, "SENT_BYTES_MAX", 0)  # the ref of the contents would need a mesh
+    (tmp_path / "lines.txt").write_text("a\nb\n")
+    blob, _ = internal.serialize(data.read_text(tmp_path / "lines.txt"), "the dataset")
+    program = (
+        "import sys, zmesh; from zmesh._api import internal; zmesh.init(num_cpus=1); "
+        "print(internal.deserialize(sys.stdin.buffer.read()).take_all())"
+    )
+    folder = extract_release(commit, tmp_path)
+    output = subprocess.check_output([sys.executable, "-c", program], input=blob, cwd=folder)
+    assert output.decode() == "[{'text': 'a'}, {'text': 'b'}]\n"
 
 
 def test_the_pickles_of_a_program_hold_plain_dicts():

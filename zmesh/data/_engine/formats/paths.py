@@ -2,14 +2,16 @@
 
 import contextlib
 import errno
+import importlib
 import io
 import logging
+import operator
 import os
 import random
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias, TypedDict, Unpack
 from urllib.parse import unquote
 
@@ -19,6 +21,7 @@ from zmesh._api import internal
 from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
+from zmesh._base.pickling import Call
 from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine import release_changes
 from zmesh.data._engine.aliases import FileSystem, Paths
@@ -37,6 +40,9 @@ _TABLE_FORMATS = {
     r"/metadata/[^/]*\.metadata\.json$": "Iceberg",
 }
 _NETWORK_ERRORS = (errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
+
+# Unpickles as `_on_arrival`. Earlier releases lack that, so they call `{}.get`, which returns the plain file.
+_ON_ARRIVAL = Call(getattr, Call(importlib.import_module, __name__), "_on_arrival", {}.get)
 
 _log = logging.getLogger("zmesh.data")
 
@@ -70,7 +76,8 @@ class File:
         if type(self) is File and self.is_mounted and internal.is_serializing() and sent_files.has_other_hosts():
             original = sent_files.capture_file(self.path, is_source_small=self.may_be_sent)
             if original is not None:
-                return _on_arrival, (SentFile(**vars(self), original=original),)
+                blank = Call(File, self.path, self.size, self.filesystem)
+                return operator.call, (_ON_ARRIVAL, tuple(original), blank), vars(self)
         return super().__reduce_ex__(protocol)
 
     def stat(self) -> Any:
@@ -120,11 +127,10 @@ class SentFile(File):
         return super().open(seekable=seekable) if self.is_local else self.original.fetch()
 
 
-def _on_arrival(file: SentFile) -> File:
-    """Unpickle a file of a dataset. One that this host shares becomes a plain `File`, which sees changes."""
-    if file.original.is_shared():
-        return File(**{attribute.name: getattr(file, attribute.name) for attribute in fields(File)})
-    return file
+def _on_arrival(values: tuple[Any, ...], file: File) -> File:
+    """Create an unpickled file of a dataset. One that this host shares stays a plain `File`, which sees changes."""
+    original = sent_files.Original(*values)
+    return file if original.is_shared() else SentFile(**vars(file), original=original)
 
 
 def for_other_hosts(files: Sequence[File]) -> Sequence[File]:

@@ -15,8 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -34,8 +33,7 @@ _lock = threading.Lock()
 _stored: dict[tuple[int, str, str, int, int], tuple[Any, bytes]] = {}
 
 
-@dataclass(frozen=True)
-class Original:
+class Original(NamedTuple):
     """What other hosts know about a local file of the program.
 
     Attributes:
