@@ -28,7 +28,7 @@ from zmesh._memo.calls import _ref_digest  # noqa: E402
 from zmesh._memo.digests import digest  # noqa: E402
 from zmesh._memo.folder import Folder  # noqa: E402
 from zmesh._memo.keys import Scheme, keys_of, split_digests  # noqa: E402
-from zmesh.data._identity import descriptions, released_code, released_plans  # noqa: E402
+from zmesh.data._identity import descriptions, expression_keys, released_code, released_plans  # noqa: E402
 from zmesh.data.aggregate import Quantile  # noqa: E402
 from zmesh.data.expressions import col, lit, when  # noqa: E402
 
@@ -236,10 +236,10 @@ def test_earlier_keys_are_computed_only_after_a_miss(cached, monkeypatch):
     assert replays
 
 
-@pytest.mark.parametrize("name", ["rebuild_dataset", "rebuild_expression"])
-def test_an_error_in_a_replay_is_a_miss(cached, monkeypatch, name):
+@pytest.mark.parametrize(("module", "name"), [(released_plans, "rebuild_dataset"), (expression_keys, "_rebuild")])
+def test_an_error_in_a_replay_is_a_miss(cached, monkeypatch, module, name):
     call, _ = cached
-    monkeypatch.setattr(released_plans, name, lambda *args: 1 / 0)
+    monkeypatch.setattr(module, name, lambda *args: 1 / 0)
     assert call([data.range(1), col("a")]) == call([data.range(1), col("a")])
 
 
