@@ -292,6 +292,17 @@ def open_descriptors() -> dict[int, str]:
     return found
 
 
+def files_open_in_group() -> set[str]:
+    """Return the real paths of the files that are open in this process group, such as a shell's pipeline."""
+    paths, group = set(), os.getpgrp()
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):  # the process has exited, or is another user's
+            for number in os.listdir(f"/proc/{pid}/fd") if os.getpgid(int(pid)) == group else ():
+                with contextlib.suppress(OSError):
+                    paths.add(os.readlink(f"/proc/{pid}/fd/{number}"))
+    return paths
+
+
 def descriptor_path(pid: int, fd: int) -> str:
     """Return the path by which other processes can open a descriptor of a process; "" if there is none."""
     return f"/proc/{pid}/fd/{fd}"

@@ -247,6 +247,18 @@ def open_descriptors() -> dict[int, str]:
     return dict.fromkeys(map(int, os.listdir("/dev/fd")), "")
 
 
+def files_open_in_group() -> set[str]:
+    """Only regular files are included."""
+    import psutil
+
+    paths: set[str] = set()
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError):
+            if os.getpgid(pid) == os.getpgrp():
+                paths.update(file.path for file in _ask(pid, "open_files", ()))
+    return paths
+
+
 def descriptor_path(pid: int, fd: int) -> str:
     """There is none."""
     return ""

@@ -1,6 +1,8 @@
 """A file that is edited between two calls of a function is noticed."""
 
+import contextlib
 import os
+import subprocess
 import time
 
 import pytest
@@ -28,7 +30,7 @@ def test_edited_and_deleted_files_are_found_before_a_call(tmp_path, watched):
     for name, text in (("edited", "b"), ("equal", "a"), ("run.log", "b")):
         (tmp_path / name).write_text(text)
     (tmp_path / "later").unlink()
-    assert watched.before_call("digest") == ["edited", "later"]
+    assert watched.before_call("digest") == ["edited", "later", "run.log"]
     assert watched.at_exit() == []
 
 
@@ -42,17 +44,38 @@ def test_a_call_without_time_for_a_check_is_checked_at_exit(tmp_path, monkeypatc
     assert watched.at_exit() == ["edited"]
 
 
-@pytest.mark.parametrize(
-    ("name", "text", "is_outdated"),
-    [("a.log", "b", False), ("a.out", "ab", False), ("a.out", "b", True), ("a.txt", "ab", True), ("new", "", True)],
-)
-def test_only_logs_change_without_making_a_package_outdated(tmp_path, name, text, is_outdated):
-    for path in (*(tmp_path / one for one in ("a.log", "a.out", "a.txt")), tmp_path):
-        path.is_dir() or path.write_text("a")
-        os.utime(path, (1, 1))
+@contextlib.contextmanager
+def held_open(path, by):
+    """Keep a file open in this process, in another of its group, in an unrelated one, or not at all."""
+    with contextlib.ExitStack() as stack:
+        if by == "program":
+            stack.enter_context(path.open("a"))
+        elif by != "nobody":
+            with path.open("a") as file:
+                options = {"stdin": subprocess.PIPE, "stdout": file, "start_new_session": by == "server"}
+                stack.enter_context(subprocess.Popen(["cat"], **options))
+        yield
+
+
+@pytest.mark.parametrize("is_opened_later", [False, True])
+@pytest.mark.parametrize("by", ["program", "pipeline", "server", "nobody"])
+@pytest.mark.parametrize("name", ["a.log", "a.out", "a.txt"])
+def test_only_the_programs_own_logs_change_without_making_a_package_outdated(tmp_path, name, by, is_opened_later):
+    (tmp_path / name).write_text("a")
     files, originals = archives.files_beside(str(tmp_path), []), Originals()
     originals.add(files)
     watched = edits.Edits(originals)
-    watched.add("digest", files, [str(tmp_path)])
-    (tmp_path / name).write_text(text)
-    assert watched.is_outdated("digest") == is_outdated
+    with held_open(tmp_path / name, "nobody" if is_opened_later else by):
+        watched.add("digest", files, [str(tmp_path)])
+    (tmp_path / name).write_text("ab")
+    with held_open(tmp_path / name, by if is_opened_later else "nobody"):
+        assert watched.is_outdated("digest") == (name == "a.txt" or by in ("server", "nobody"))
+
+
+def test_a_new_file_makes_a_package_outdated(tmp_path):
+    os.utime(tmp_path, (1, 1))
+    watched = edits.Edits(Originals())
+    watched.add("digest", [], [str(tmp_path)])
+    assert not watched.is_outdated("digest")
+    (tmp_path / "new").touch()
+    assert watched.is_outdated("digest")

@@ -3,6 +3,9 @@
 Such files are sent again only for a new actor, because a growing file would be packed and stored for every call.
 They are checked before a call, as long as checks have taken a small share of the time. At exit, the last unchecked call
 is made up for.
+
+The program's own logs change all the time, and are not inputs. Those are its standard streams, and the files with a
+log's suffix that it, or a command of its pipeline such as `tee`, keeps open.
 """
 
 import contextlib
@@ -10,12 +13,12 @@ import os
 from collections.abc import Iterator, Sequence
 from time import monotonic, time_ns
 
+from zmesh import _system
 from zmesh._options.archives import File
 from zmesh._runtime.files.originals import Originals
 
 TIME_FREE_S, TIME_SHARE_MAX = 0.01, 0.01  # checks may take the first, plus this share of the time that has passed
-_LOG = ".log"  # such files change all the time, and are not inputs
-_LOG_IF_APPENDED = ".out"  # such as nohup.out
+_LOG_SUFFIXES = (".log", ".out")
 
 
 class Edits:
@@ -27,10 +30,12 @@ class Edits:
         self._folders: dict[str, dict[str, int]] = {}  # by digest, the modification times of its directories
         self._unchecked_ns: dict[str, int] = {}  # the time of each package's last call, unless it was checked
         self._next_check_s = 0.0
+        self._logs: set[str] = set()  # the paths of the program's own logs
 
     def add(self, digest: str, files: Sequence[File], folders: Sequence[str] = ()) -> None:
         """Record that these files are being sent, and that others may appear in `folders`."""
-        self._files[digest] = [file for file in files if not file.name.endswith(_LOG)]
+        self._files[digest] = list(files)
+        self._find_logs(files)  # now, because they may be closed or rotated by the time of a check
         self._folders[digest] = {path: _modified_ns(path) for path in folders}
 
     def is_outdated(self, digest: str) -> bool:
@@ -56,6 +61,8 @@ class Edits:
 
     def _edited(self, digest: str, before_ns: int | None) -> Iterator[str]:
         for file in self._files.get(digest, ()):
+            if file.path in self._logs:
+                continue
             try:
                 status = os.stat(file.path)
             except OSError:
@@ -65,9 +72,14 @@ class Edits:
             is_touched = (status.st_size, status.st_mtime_ns) != (file.nbytes, file.changed_ns)
             is_in_time = before_ns is None or status.st_mtime_ns <= before_ns
             if is_touched and is_in_time and not _is_output(status):
-                may_grow = file.name.endswith(_LOG_IF_APPENDED)
-                if not self._originals.has_same_contents(file, may_grow=may_grow):
+                self._find_logs([file])
+                if file.path not in self._logs and not self._originals.has_same_contents(file):
                     yield file.name
+
+    def _find_logs(self, files: Sequence[File]) -> None:
+        if paths := {file.path for file in files if file.name.endswith(_LOG_SUFFIXES)} - self._logs:
+            open_paths = _system.files_open_in_group()
+            self._logs.update(path for path in paths if os.path.realpath(path) in open_paths)
 
 
 def _modified_ns(path: str) -> int:

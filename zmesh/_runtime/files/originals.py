@@ -27,12 +27,11 @@ class Originals:
                 digest = self._digests[file] = digest_of(path, file.nbytes)
                 self._written_ns.setdefault((path, digest), file.changed_ns)
 
-    def has_same_contents(self, file: File, *, may_grow: bool = False) -> bool:
-        """Return whether a file still has the contents with which it was sent, or with `may_grow` begins with them."""
+    def has_same_contents(self, file: File) -> bool:
+        """Return whether a file still has the contents with which it was sent."""
         path = os.path.realpath(file.path)
         with contextlib.suppress(OSError):
-            is_possible = may_grow or os.path.getsize(path) == file.nbytes
-            return is_possible and digest_of(path, file.nbytes) == self._digests[file]
+            return os.path.getsize(path) == file.nbytes and digest_of(path, file.nbytes) == self._digests[file]
         return False
 
     def is_rewritten(self, path: str, digest: str) -> bool:
