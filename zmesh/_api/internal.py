@@ -75,6 +75,11 @@ def node_of_actor(actor: Any) -> str:
     return "" if record is None else str(record.peer[:NODE_ID_BYTES].hex())
 
 
+def withdraw_call(ref: ObjectRef[Any]) -> None:
+    """Cancel an actor call unless it has started. Unlike after `cancel`, one that has started keeps its outcome."""
+    ref._session.withdraw(ref._entry)
+
+
 def may_use_other_hosts() -> bool:
     """Return whether tasks may run, now or later, where this host's files are missing. Sends no message."""
     return not node_info().is_in_process and auto_init().environments.may_use_other_hosts

@@ -370,7 +370,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             if len(refs) > 1:
                 refs, late = api.wait(refs, num_returns=len(refs), timeout=max(0.0, started_s + STALL_S - monotonic()))
                 for ref in reversed(late[1:]):  # the first is running, and others may start in the meantime
-                    ref._session.withdraw(ref._entry)
+                    internal.withdraw_call(ref)
             withdrawn = {id(ref) for ref in late[1:]}
             for ref in chain(refs, api.as_completed(late)):
                 is_alive = self._resolve(worker, sent.pop(id(ref)), ref, withdrawn) and is_alive

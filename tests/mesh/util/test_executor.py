@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent import futures
 from concurrent.futures.process import BrokenProcessPool, _RemoteTraceback
@@ -21,7 +22,10 @@ import pytest
 import zmesh
 from tests.processes import gone
 from tests.until import until
+from zmesh._api import internal
+from zmesh._parallel.worker_proxy import BATCH_MAX, WorkerProxy
 from zmesh.exceptions import SerializationError, TaskCancelledError
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -111,6 +115,14 @@ def test_calls_batched_behind_a_crashing_call_run_on_another_worker(tmp_path: pa
         assert isinstance(killer.exception(), BrokenProcessPool)
 
 
+@pytest.fixture
+def batched(monkeypatch):
+    """Send all queued calls at once, however long the previous ones took."""
+    record_batch = WorkerProxy.record_batch
+    monkeypatch.setattr(WorkerProxy, "record_batch", lambda worker, *_: record_batch(worker, BATCH_MAX, 0.0))
+
+
+@pytest.mark.usefixtures("batched")
 @pytest.mark.parametrize("raises", [False, True])
 def test_a_call_that_starts_while_it_is_withdrawn_keeps_its_outcome(tmp_path, monkeypatch, raises):
     started, go, wait = tmp_path / "started", tmp_path / "go", zmesh.wait
@@ -130,7 +142,6 @@ def test_a_call_that_starts_while_it_is_withdrawn_keeps_its_outcome(tmp_path, mo
         return 1 // 0 if raises else zmesh.get(subtask)
 
     with zmesh.Executor(max_workers=1) as executor:
-        assert len(list(executor.map(double, range(2000)))) == 2000  # later calls are sent in batches
         busy = executor.submit(wait_for, tmp_path / "queued")
         until(busy.running)
         monkeypatch.setattr("zmesh._api.functions.wait", wait_until_it_has_started)
@@ -138,6 +149,41 @@ def test_a_call_that_starts_while_it_is_withdrawn_keeps_its_outcome(tmp_path, mo
         late = executor.submit(overtake_the_withdrawal)
         (tmp_path / "queued").touch()
         assert isinstance(late.exception(60), ZeroDivisionError) if raises else late.result(60) == 0
+
+
+@pytest.mark.usefixtures("batched")
+@pytest.mark.parametrize("dies_first", [False, True])
+def test_calls_run_once_if_their_worker_dies_while_they_are_withdrawn(tmp_path, monkeypatch, dies_first):
+    withdraw, kill = internal.withdraw_call, zmesh.remote(num_cpus=0)(lambda pid: os.kill(pid, signal.SIGKILL))
+    victims = []
+
+    def withdraw_and_kill(ref):
+        if not dies_first:
+            withdraw(ref)
+        if victims:
+            until((tmp_path / "started").exists)
+            node, pid = victims.pop()
+            zmesh.get(kill.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(pid))
+        if dies_first:
+            withdraw(ref)
+
+    def record(number):
+        with (tmp_path / "runs").open("a") as file:
+            print(number, file=file)
+        return number
+
+    with zmesh.Executor(max_workers=1) as executor:
+        worker = executor.submit(lambda: (zmesh.get_runtime_context().get_node_id(), os.getpid())).result()
+        busy = executor.submit(wait_for, tmp_path / "queued")
+        until(busy.running)
+        victims.append(worker)
+        monkeypatch.setattr(internal, "withdraw_call", withdraw_and_kill)
+        stalled = executor.submit(lambda: (tmp_path / "started").touch() or time.sleep(600))
+        others = [executor.submit(record, number) for number in range(5)]
+        (tmp_path / "queued").touch()
+        assert [future.result(60) for future in others] == list(range(5))
+        assert isinstance(stalled.exception(60), BrokenProcessPool)
+    assert sorted((tmp_path / "runs").read_text().split()) == list("01234")
 
 
 def test_map_yields_results_and_errors_in_input_order(pool: zmesh.Executor) -> None:
