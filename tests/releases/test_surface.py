@@ -27,9 +27,16 @@ SNAPSHOTS = Path(__file__).with_name("surface")
 OBSERVATIONS_MAX = 5  # on a busy machine, some counters and reports appear late
 
 
-@pytest.fixture(params=sorted(SNAPSHOTS.glob("*.json.gz")), ids=lambda file: file.name.partition(".")[0])
-def snapshot(request):
-    return json.loads(gzip.decompress(request.param.read_bytes()))
+@pytest.fixture(scope="module")
+def snapshots():
+    """The surface of each release, by its commit."""
+    files = sorted(SNAPSHOTS.glob("*.json.gz"))
+    assert files
+    return {file.name.partition(".")[0]: json.loads(gzip.decompress(file.read_bytes())) for file in files}
+
+
+def entries_of(snapshots, part):
+    return {(commit, entry): old for commit, snapshot in snapshots.items() for entry, old in snapshot[part].items()}
 
 
 @pytest.fixture
@@ -39,7 +46,7 @@ def libraries():
 
 
 def changes(entries, compare):
-    return {entry: change for entry, old in entries.items() if (change := compare(entry, old))}
+    return {key: change for key, old in entries.items() if (change := compare(key[1], old))}
 
 
 def missing_from_modules():
@@ -75,25 +82,26 @@ assert client_answers.__name__ == "zmesh._core.monitoring.client_reports"
 
 
 @pytest.mark.usefixtures("libraries")
-def test_names_and_signatures(snapshot):
+def test_names_and_signatures(snapshots):
     # In another process: this imports torch, Lightning and Transformers, which would slow down later tests.
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         assert pool.submit(missing_from_modules).result() == []
-        assert pool.submit(changes, snapshot["names"], names.name_change).result() == {}
+        assert pool.submit(changes, entries_of(snapshots, "names"), names.name_change).result() == {}
 
 
-def test_options(snapshot):
-    assert changes(snapshot["options"], names.option_change) == {}
+def test_options(snapshots):
+    assert changes(entries_of(snapshots, "options"), names.option_change) == {}
 
 
-def test_commands_and_flags(snapshot):
+def test_commands_and_flags(snapshots):
     commands = names.record_commands()
-    assert changes(snapshot["commands"], lambda entry, old: names.command_change(old, commands.get(entry))) == {}
+    released = entries_of(snapshots, "commands")
+    assert changes(released, lambda entry, old: names.command_change(old, commands.get(entry))) == {}
 
 
 @pytest.mark.usefixtures("libraries")
-def test_exit_codes_json_keys_routes_and_metrics(snapshot):
-    missing = snapshot["live"]
+def test_exit_codes_json_keys_routes_and_metrics(snapshots):
+    missing = entries_of(snapshots, "live")
     with tempfile.TemporaryDirectory(prefix="zt-") as folder, observed_mesh(Path(folder)) as observe:
         for _ in range(OBSERVATIONS_MAX):
             seen = observe()
