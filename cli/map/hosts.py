@@ -33,10 +33,12 @@ class Host(NamedTuple):
     own_variables: frozenset[bytes] = frozenset()  # the portable variables that have other values there
     files: Mapping[str, tuple[int, int]] = {}  # the size and modification time of those surveyed paths that it has
 
-    def problem_with(self, path: str, ours: os.stat_result) -> str:
+    def problem_with(self, path: str, ours: os.stat_result, *, must_be_equal: bool = False) -> str:
         """Return why the host's file or directory cannot stand in for this host's, or ""."""
         if path not in self.files:
             return f"{path} is missing"
+        if must_be_equal and self.files[path] != (ours.st_size, ours.st_mtime_ns):
+            return f"{path} has another size or modification time than here"
         _, theirs_ns = self.files[path]
         rounding_ns = 0 if theirs_ns % 10**9 else 10**9  # some tools copy only whole seconds
         is_older = stat.S_ISREG(ours.st_mode) and theirs_ns + rounding_ns < ours.st_mtime_ns
@@ -92,11 +94,13 @@ def pinned(function: Any, node: str) -> Any:
     return function.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node))
 
 
-def require_files(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str]) -> dict[str, Host]:
-    """Survey nodes, which have a problem unless their copies of these paths are current."""
+def require_files(
+    nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str], *, must_be_equal: bool = False
+) -> dict[str, Host]:
+    """Survey nodes, which have a problem unless their copies of these paths are current, or else equal to ours."""
     ours, found = _statuses(directory, paths), survey(nodes, directory, paths)
     for node, host in found.items():
-        problems = (host.problem_with(path, status) for path, status in ours.items())
+        problems = (host.problem_with(path, status, must_be_equal=must_be_equal) for path, status in ours.items())
         found[node] = host._replace(problem=host.problem or next(filter(None, problems), ""))
     return found
 

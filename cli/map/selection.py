@@ -23,16 +23,24 @@ class Selection:
     Args:
         origin: The ID of the node on which `zmesh map` runs.
         members: Returns the live nodes that --on selects.
+        split_files: The files of --pipepart, from which jobs read their blocks.
 
     Attributes:
         nodes: The nodes that run jobs.
     """
 
-    def __init__(self, settings: Settings, origin: str, directory: str, members: Callable[[], list[Node]]) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        origin: str,
+        directory: str,
+        members: Callable[[], list[Node]],
+        split_files: Sequence[str] = (),
+    ) -> None:
         self._settings, self._origin, self._directory, self._list_members = settings, origin, directory, members
         self._members: list[Node] = []
         self._hosts: dict[str, Host] = {}
-        self._paths: list[str] = []  # the files that each host must have
+        self._paths = list(split_files)  # the files that each host must have
         # None until a job uses the directory. Then, the current paths of each node whose own copy is still of use.
         self._copies: dict[str, frozenset[str]] | None = None
         self._reported: set[tuple[str, bool]] = set()  # (node, whether it runs jobs)
@@ -77,14 +85,18 @@ class Selection:
         """Survey the members that are new, and select among those that are alive."""
         self._members = [node for node in self._list_members() if self._settings.on or node["Resources"].get("CPU")]
         if new := [node for node in self._members if node["NodeID"] not in (self._origin, *self._hosts)]:
-            from . import hosts
-
-            self._hosts |= hosts.require_files(new, self._directory, self._paths)
+            self._hosts |= self._require_files(new)
         self._select()
+
+    def _require_files(self, nodes: list[Node]) -> dict[str, "Host"]:
+        from . import hosts
+
+        return hosts.require_files(nodes, self._directory, self._paths, must_be_equal=self._settings.pipe_part)
 
     def _select(self) -> None:
         if self._copies is not None:
             fitting = [node for node in self._members if self._shares(node) or node["NodeID"] in self._copies]
+            fitting = list(filter(self._is_usable, fitting)) if self._settings.pipe_part else fitting
             self.nodes = fitting or self.nodes  # if those have died, jobs must fail rather than run elsewhere
         elif self._settings.on:
             self.nodes = self._members
@@ -119,9 +131,9 @@ class Selection:
         from . import hosts
         from .file_names import input_files
 
-        self._paths = input_files(command, arguments, self._directory)
+        self._paths += input_files(command, arguments, self._directory)
         if self._paths:
-            found = hosts.require_files(self.nodes, self._directory, self._paths)
+            found = self._require_files(self.nodes)
             self._hosts |= found
             if all(host.problem for host in found.values()):
                 hosts.report_left_out(found.values(), self._directory)

@@ -74,7 +74,9 @@ class Submitter:
         if not settings.on:
             growth.wait_for_cpus()
         self._node_cpus = growth.node_cpus()
-        self._selection = Selection(settings, self._job_env.node, self._job_env.directory, self._members)
+        files = [*settings.arg_file, *(source.file for source in sources if source.file is not None)]
+        split_files = [os.path.abspath(name) for name in files] if settings.pipe_part else []
+        self._selection = Selection(settings, self._job_env.node, self._job_env.directory, self._members, split_files)
         self._submit: Submit | None = None
         self._admitted = frozenset([self._job_env.node])  # the nodes on which `_function` runs jobs
         self._function = self._job_function()

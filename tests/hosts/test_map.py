@@ -25,6 +25,7 @@ for n in 1 2 3 4 5 6; do seq $n > "in $n.txt"; seq $n | gzip -n > $n.gz; done
 PAUSE = "sleep 0.2"  # so that one host does not run all jobs
 LINES = {
     "inputs": f"ls *.gz | zmesh map -k '{PAUSE}; zcat {{}} | wc -l'",
+    "blocks of a file": f"seq 99 > n; zmesh map -k --pipepart -a n --block 50 '{PAUSE}; wc -l'",
     "outputs": f"seq 6 | zmesh map '{PAUSE}; echo {{}} > out{{}}.txt'",
     "unnamed outputs": f"seq 6 | zmesh map '{PAUSE}; mkdir -p d{{}}/e; touch d{{}}/f; ln -s f d{{}}/link'",
     "appends": f"seq 6 | zmesh map '{PAUSE}; echo line >> all; : {{}}'",
@@ -33,6 +34,7 @@ LINES = {
     "variables": f"export OUT=results; f() {{ {PAUSE}; echo $1 > ./$OUT/$1; }}; export -f f; seq 6 | zmesh map f",
     "resources": f"seq 6 | zmesh map -k '{PAUSE}; echo ${{CUDA_VISIBLE_DEVICES-all}} $(nproc)'",
 }
+FROM_A_CLIENT = ("inputs", "blocks of a file", "edits", "moves", "resources")
 _serial = itertools.count()
 
 
@@ -100,7 +102,7 @@ def results(project, line):
 @pytest.mark.parametrize("name", LINES)
 def test_output_and_files_equal_those_on_one_host(lab, name):
     expected = results(Project(lab, MEMBER, "local"), LINES[name])
-    for host in (MEMBER, CLIENT) if name in ("inputs", "edits", "moves", "resources") else (MEMBER,):
+    for host in (MEMBER, CLIENT) if name in FROM_A_CLIENT else (MEMBER,):
         assert results(Project(lab, host), LINES[name]) == expected, host
 
 
@@ -117,6 +119,14 @@ def test_hosts_that_are_left_out_are_named_once(lab):
     project = Project(lab, MEMBER)
     (message,) = project.run(LINES["inputs"]).stderr.splitlines()
     assert f"leaving out host-1, host-2, where the directory {project.path} is not shared" in message
+
+
+def test_a_host_with_another_file_of_that_name_reads_no_blocks(lab):
+    project = Project(lab, MEMBER)
+    project.on(1, f"mkdir -p {project.path}; cd {project.path}; seq 99 | tr 1 2 > n; touch -d tomorrow n")
+    done = project.run(f"seq 99 > n; zmesh map -k --pipepart --block 50 '{PAUSE}; cat' :::: n")
+    assert done.stdout.split() == [str(number) for number in range(1, 100)]
+    assert f"leaving out host-1, where {project.path}/n has another size or modification time" in done.stderr
 
 
 def meeting(lab, count):

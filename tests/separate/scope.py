@@ -69,6 +69,10 @@ ONE_HOST = {
         "tests/tune/test_processes.py::test_num_to_keep_is_enforced_after_the_driver_is_killed[False-600]",
         "tests/tune/test_processes.py::test_trials_pruned_while_paused",
     ),
+    "they check the imports and workers of a run on one host": (
+        "tests/cli/test_map.py::test_a_shell_job_imports_nothing_heavy",
+        "tests/cli/test_map.py::test_a_worker_starts_before_the_first_job",
+    ),
     "they count the messages to a local worker": (
         "tests/mesh/tasks/test_tasks.py::test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread",
     ),
