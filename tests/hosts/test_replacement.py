@@ -55,6 +55,13 @@ while not os.path.exists(FOLDER + "/end"):
         file.write(".")
 print(json.dumps([counts, failed]))
 """
+USER = """
+counter = zmesh.get_actor("counter")
+zmesh.get(counter.__zmesh_call__.remote(lambda self: None))
+print("used", flush=True)
+while not os.path.exists(FOLDER + "/end"):
+    time.sleep(0.1)
+"""
 
 
 def create_counter(cluster, interval_s):
@@ -133,8 +140,12 @@ def test_one_instance_of_a_detached_actor_remains_after_a_partition():
         isolate(0, [1, 2])
         until(lambda: len(instances()) == 2)
         assert add(1) == 4
+        user = cluster.program(0, f"FOLDER = {cluster.hosts.config_home!r}{USER}")
+        assert user.stdout.readline() == "used\n"
         heal()
         until(lambda: len(remaining := instances()) == 1 and remaining != original)
         assert [add(host) for host in range(3)] == [5, 6, 7]
         (log,) = pathlib.Path(cluster.hosts.runtime(0)).glob("zmesh/*/detached.log")
         assert log.read_text().count(f"the detached actor 'counter' ({original[0]}) is stopped") == 1
+        pathlib.Path(cluster.hosts.config_home, "end").touch()
+        assert user.communicate(timeout=120)[1].count(f"has used ({original[0]}) was replaced") == 1

@@ -4,7 +4,7 @@ import pytest
 
 from tests.core.actors.harness import CPU, FAR, NODE, OTHER, Driver, N, W
 from zmesh._core.actors.directory import OWNER_EXITED, SUPERSEDED, UNKNOWN, ActorDirectory
-from zmesh._core.effects import Send
+from zmesh._core.effects import Send, Warn
 from zmesh._wire import messages as m
 from zmesh._wire.ids import DURABLE_MARK, actor_id, node_peer
 from zmesh._wire.messages import actors as a
@@ -24,6 +24,11 @@ class Borrower(Driver):
         self.handle = self.core.references.borrow(OLD)
         self.target = self.core.actors.find(self.handle, "A", ordered=True)
         self.core.effects.clear()
+
+    def reach(self, oid):
+        self.core.actors.set_current_id(oid)
+        self.receive(NODE, a.ActorState(oid, 1, W, ()))
+        self.receive(NODE, Followed(W))
 
     def lose_owner(self):
         self.receive(NODE, m.NodeGone(FAR, "it crashed"))
@@ -112,6 +117,18 @@ def test_actor_replaced_by_a_newer_instance_is_killed_and_its_calls_report_the_c
     driver.core.actors.kill(handle.actor, 0, no_restart=True, superseded=True)
     assert driver.take_sent(m.Kill, NODE) == [m.Kill(W, handle.actor.creation.seq, 0, "cancel")]
     assert driver.call(handle).value[1] == f"actor A ({handle.actor.oid.hex()}) is dead: {SUPERSEDED}"
+
+
+@pytest.mark.parametrize("reason", [UNKNOWN, SUPERSEDED])
+def test_a_caller_is_warned_once_if_its_instance_is_superseded(driver, reason):
+    driver.reach(OLD)
+    failure = m.ERROR, ("ActorDiedError", f"actor A is dead: {reason}", {})
+    driver.receive(NODE, a.ActorState(OLD, a.ACTOR_DEAD, b"", failure))
+    warnings = driver.did(Warn)
+    driver.core.effects.clear()
+    driver.reach(NEW)
+    warnings += driver.did(Warn)
+    assert [OLD.hex() in warning.text for warning in warnings] == [True] * (reason == SUPERSEDED)
 
 
 def test_actor_directory_reports_pending_alive_restarting_and_dead_states():

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from zmesh._core.actors.outgoing import SENT_MAX, OutgoingCalls
-from zmesh._core.effects import Connect, Effect, Send
+from zmesh._core.effects import Connect, Effect, Send, Warn
 from zmesh._core.host_names import node_text
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
@@ -389,8 +389,14 @@ class ActorCalls:
         self._leave(actor)
         actor.homeless = None
         if message.failure and is_durable(actor.oid):
-            from zmesh._core.actors.directory import may_continue
+            from zmesh._core.actors.directory import is_superseded, may_continue
 
+            if self.relocate is not None and is_superseded(message.failure):  # supervisors only watch their actors
+                text = (
+                    f"the instance of the detached actor {actor.name} that this process has used ({actor.oid.hex()}) "
+                    "was replaced by another, as happens after a partition. Recent changes to its state may be lost"
+                )
+                self._effects.append(Warn(text))
             if may_continue(message.failure):
                 self._lose_home(actor, message.failure, now)
                 return

@@ -127,11 +127,17 @@ class ActorDirectory:
 
 def may_continue(failure: Outcome) -> bool:
     """Return whether a detached actor that failed with this error may still fail over to another owner."""
+    return _reason(failure) in (UNKNOWN, OWNER_EXITED, SUPERSEDED)
+
+
+def is_superseded(failure: Outcome) -> bool:
+    """Return whether a detached actor that failed with this error was stopped in favor of another instance."""
+    return _reason(failure) == SUPERSEDED
+
+
+def _reason(failure: Outcome) -> str:
     status, value = failure
-    if status != ERROR:
-        return False
-    _, _, reason = error_text(value).partition(" is dead: ")
-    return reason in (UNKNOWN, OWNER_EXITED, SUPERSEDED)
+    return error_text(value).partition(" is dead: ")[2] if status == ERROR else ""
 
 
 def _failure(oid: ObjectID, why: str) -> Outcome:
