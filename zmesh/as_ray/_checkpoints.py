@@ -13,8 +13,8 @@ from zmesh._base.urls import redact
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh.exceptions import ConfigError
 from zmesh.train import context
-from zmesh.train._execution.gang import LIST_CHECKPOINTS
 from zmesh.train._execution.worker import _ActorSession
+from zmesh.train._execution.worker_group import LIST_CHECKPOINTS
 
 
 @dataclass(frozen=True)

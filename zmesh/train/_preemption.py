@@ -7,8 +7,8 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
-from zmesh.train._execution.gang import PREEMPTION
 from zmesh.train._execution.worker import _ActorSession
+from zmesh.train._execution.worker_group import PREEMPTION
 from zmesh.train.context import current
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 

@@ -2,7 +2,7 @@
 
 from typing import TypeVar
 
-from zmesh.train._execution.gang import BARRIER
+from zmesh.train._execution.worker_group import BARRIER
 from zmesh.train.context import current
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.metrics import plain
 from zmesh.exceptions import ArgumentError, ConfigError
 from zmesh.train._execution.checkpoint_names import check_name
-from zmesh.train._execution.gang import REPORT
+from zmesh.train._execution.worker_group import REPORT
 from zmesh.tune import reporting
 
 

@@ -16,11 +16,11 @@ from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh._runs.types import RunCallback
 from zmesh.exceptions import ConfigError, WorkerGroupError
 from zmesh.train._execution.controller import TrainController, describe_error
-from zmesh.train._execution.gang import WorkerGroup, WorkerGroupConfig, WorkerGroupStatus
 from zmesh.train._execution.inline import OnReport, run_inline
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import TRIAL_SCRATCH, Result, RunRecorder
 from zmesh.train._execution.worker import RankWorker
+from zmesh.train._execution.worker_group import WorkerGroup, WorkerGroupConfig, WorkerGroupStatus
 from zmesh.train._types import TrainingFunction
 from zmesh.train.context import RankInfo
 from zmesh.train.datasets import DataConfig, Datasets

@@ -1,1 +1,1 @@
-"""Execution of a training run. `gang.py` makes the decisions, and the other modules perform the I/O."""
+"""Execution of a training run. `worker_group.py` makes the decisions, and the other modules perform the I/O."""

@@ -24,7 +24,13 @@ from zmesh.exceptions import (
 )
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
-from zmesh.train._execution.gang import (
+from zmesh.train._execution.network import LOOPBACK
+from zmesh.train._execution.order import OrderCheck
+from zmesh.train._execution.placement import ProcessInfo, count_fitting_ranks, gpu_variables, rank_infos, rank_order
+from zmesh.train._execution.progress import Progress
+from zmesh.train._execution.run import RunRecorder
+from zmesh.train._execution.worker import BUSY, COLLECTIVE, ORDER, RAISED, RETURNED, RankWorker
+from zmesh.train._execution.worker_group import (
     BROADCAST,
     LIST_CHECKPOINTS,
     PREEMPTION,
@@ -33,12 +39,6 @@ from zmesh.train._execution.gang import (
     WorkerGroup,
     WorkerGroupStatus,
 )
-from zmesh.train._execution.network import LOOPBACK
-from zmesh.train._execution.order import OrderCheck
-from zmesh.train._execution.placement import ProcessInfo, count_fitting_ranks, gpu_variables, rank_infos, rank_order
-from zmesh.train._execution.progress import Progress
-from zmesh.train._execution.run import RunRecorder
-from zmesh.train._execution.worker import BUSY, COLLECTIVE, ORDER, RAISED, RETURNED, RankWorker
 from zmesh.train.datasets import Datasets
 from zmesh.train.scaling import ScalingConfig
 from zmesh.tune._execution.session import checkpoint_of, metrics_of

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._runs.checkpoints import Checkpoint
-from zmesh.train._execution.gang import REPORT
+from zmesh.train._execution.worker_group import REPORT
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 
 OnReport = Callable[..., None]  # takes the metrics, the checkpoint or None, and optionally its name

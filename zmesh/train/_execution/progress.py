@@ -7,7 +7,7 @@ from numbers import Real
 from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
 from zmesh._runs.metrics import flat
-from zmesh.train._execution.gang import WorkerGroup
+from zmesh.train._execution.worker_group import WorkerGroup
 from zmesh.tune import progress
 from zmesh.tune._execution.session import metrics_of
 

@@ -18,9 +18,9 @@ from zmesh._runs.interrupt import interrupt, is_clean_exit
 from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
 from zmesh.train._execution import network
-from zmesh.train._execution.gang import BROADCAST
 from zmesh.train._execution.order import Fingerprint
 from zmesh.train._execution.placement import ProcessInfo
+from zmesh.train._execution.worker_group import BROADCAST
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
 

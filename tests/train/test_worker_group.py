@@ -7,7 +7,7 @@ import pytest
 
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh.exceptions import ActorDiedError
-from zmesh.train._execution.gang import (
+from zmesh.train._execution.worker_group import (
     BARRIER,
     REPORT,
     ROOT_CAUSE_WAIT_MULTI_HOST_S,
