@@ -23,6 +23,7 @@ import numpy as np  # noqa: E402
 from pyarrow import csv  # noqa: E402
 
 import zmesh  # noqa: E402
+from tests import s3  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh._memo.calls import _ref_digest  # noqa: E402
 from zmesh._memo.digests import digest  # noqa: E402
@@ -30,6 +31,7 @@ from zmesh._memo.folder import Folder  # noqa: E402
 from zmesh._memo.keys import Scheme, keys_of, split_digests  # noqa: E402
 from zmesh.data._identity import descriptions, expression_keys, released_code, released_plans  # noqa: E402
 from zmesh.data.aggregate import Quantile  # noqa: E402
+from zmesh.data.datasource import FileBasedDatasource  # noqa: E402
 from zmesh.data.expressions import col, lit, when  # noqa: E402
 
 
@@ -327,6 +329,67 @@ def test_a_key_changes_with_a_local_file(tmp_path, monkeypatch, is_large):
     assert key_of("abce", 2) != first
     assert (key_of("abcd", 3) == first) != is_large
     assert key_of("abcd", 1) == first
+
+
+@pytest.fixture(scope="module")
+def server():
+    with s3.serving() as running:
+        yield running
+
+
+class Lines(FileBasedDatasource):
+    pass
+
+
+def client():
+    return pytest.importorskip("s3fs").S3FileSystem()
+
+
+@pytest.mark.parametrize("suffix", ["", "/a.txt"])
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda server, path: data.read_text(server.url(path)),
+        lambda server, path: data.read_datasource(Lines(server.url(path))),
+        lambda server, path: data.read_text(f"{s3.BUCKET}/{path}", filesystem=client()),
+    ],
+    ids=["arrow", "datasource", "fsspec"],
+)
+def test_a_key_changes_with_an_object_that_keeps_its_size(server, read, suffix):
+    folder, keys = uuid.uuid4().hex, []
+    for content in b"one", b"two":
+        client().pipe_file(f"{s3.BUCKET}/{folder}/a.txt", content)
+        keys += [key(read(server, folder + suffix)) for _ in range(2)]
+    assert keys[0] == keys[1] != keys[2] == keys[3]
+
+
+def test_a_key_changes_with_a_local_file_of_a_datasource(tmp_path):
+    keys = []
+    for content in "one", "two", "one":
+        (tmp_path / "new").write_text(content)
+        (tmp_path / "new").rename(tmp_path / "a.txt")
+        keys.append(key(data.read_datasource(Lines(tmp_path))))
+    assert keys[0] == keys[2] != keys[1]
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_an_earlier_result_is_ignored_if_an_object_is_newer(cached, server, is_stale):
+    call, store = cached
+    name = f"{uuid.uuid4().hex}.txt"
+    assert server.put(name, b"text")
+    value = data.read_text(server.url(name))
+    store(value, "old", time.time() + (-60 if is_stale else 60))
+    assert [call(value) == "old" for _ in range(2)] == [not is_stale] * 2
+
+
+def test_files_without_modification_times_cause_a_warning(tmp_path, monkeypatch, caplog):
+    files = pytest.importorskip("fsspec").filesystem("dir", path=str(tmp_path), target_protocol="file")
+    (tmp_path / "a.txt").write_text("text")
+    key(data.read_text("a.txt", filesystem=files))
+    assert not caplog.text
+    monkeypatch.setattr(type(files), "info", lambda self, path: {"type": "file", "size": 4})
+    key(data.read_text("a.txt", filesystem=files))
+    assert "reports no modification times" in caplog.text
 
 
 def test_a_long_chain_of_unions_has_a_key_and_a_pickle():

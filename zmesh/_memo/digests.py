@@ -56,7 +56,7 @@ class _Pass:
 
     @property
     def modified_s(self) -> float:
-        """When a local file that the value depends on was last modified, or 0."""
+        """When a file that the value depends on was last modified, or 0."""
         return float(self.cache.get("modified_s", 0))
 
     def note_modified(self, modified_s: float) -> None:

@@ -9,7 +9,7 @@ Attributes that do not affect results, such as the host that created an instance
 
 A class whose pickle may change between releases, such as `Dataset`, defines `__zmesh_key__(release, cache)` instead. It
 returns what to hash in place of an instance: a stable description if `release` is None, and otherwise what that release
-has hashed. `cache` is a dict that lasts for one pass over a value. If the instance depends on local files, which the
+has hashed. `cache` is a dict that lasts for one pass over a value. If the instance depends on files, whose contents the
 keys of earlier releases did not cover, it raises `cache["modified_s"]` to the time of their last modification.
 """
 

@@ -171,7 +171,7 @@ class Storage:
     def files(self, name: str) -> list[tuple[str, int, float]]:
         """Return (name, size in bytes, modification time as a Unix timestamp) for each file under `name`."""
         return [
-            (os.path.join(name, path), entry.get("size") or 0, _modification_time(entry))
+            (os.path.join(name, path), entry.get("size") or 0, operations.modification_time(entry) or 0.0)
             for path, entry in self._list_tree(name).items()
         ]
 
@@ -225,12 +225,3 @@ class Storage:
         """Remove a file or directory if it exists."""
         with contextlib.suppress(FileNotFoundError), self._connected() as files:  # it may be removed concurrently
             operations.remove_tree(files, self._full_path(name))
-
-
-def _modification_time(info: dict[str, Any]) -> float:
-    """Return a file's modification time. Each storage backend uses a different key for it."""
-    for name in ("LastModified", "mtime", "last_modified", "updated", "created"):
-        modified = info.get(name)
-        if modified is not None:
-            return float(modified.timestamp()) if hasattr(modified, "timestamp") else float(modified)
-    return 0.0

@@ -76,4 +76,4 @@ def _file_info(path: str, entry: dict[str, Any] | None) -> Any:
     if entry["type"] == "directory":
         return fs.FileInfo(path, fs.FileType.Directory)
     kind = fs.FileType.File if entry["type"] == "file" else fs.FileType.Unknown
-    return fs.FileInfo(path, kind, size=entry["size"], mtime=entry.get("mtime"))
+    return fs.FileInfo(path, kind, size=entry["size"], mtime=operations.modification_time(entry))

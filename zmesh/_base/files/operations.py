@@ -5,6 +5,7 @@ as a missing file. Neither may be used on user data.
 """
 
 import contextlib
+import datetime
 import re
 from typing import Any
 
@@ -49,6 +50,17 @@ def details(filesystem: Any, path: str) -> dict[str, Any] | None:
         return dict(filesystem.info(path))
     except (FileNotFoundError, NotADirectoryError):
         return None
+
+
+def modification_time(entry: dict[str, Any]) -> float | None:
+    """Return the Unix timestamp in the details of a file, if they have one. Each backend uses a different key."""
+    for name in ("LastModified", "mtime", "last_modified", "updated", "created"):
+        modified: Any = entry.get(name)
+        with contextlib.suppress(TypeError, ValueError):  # it is missing, or has an unknown format
+            if isinstance(modified, str) and "T" in modified:
+                modified = datetime.datetime.fromisoformat(modified)
+            return float(modified.timestamp() if hasattr(modified, "timestamp") else modified)
+    return None
 
 
 def list_tree(filesystem: Any, path: str, *, recursive: bool = True) -> dict[str, dict[str, Any]]:

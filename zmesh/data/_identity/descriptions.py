@@ -5,7 +5,9 @@ Stored results are found only as long as these values stay the same, which `test
 
 import functools
 import hashlib
+import logging
 import os
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
@@ -15,18 +17,21 @@ import pyarrow as pa
 
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.lazy_modules import pc
-from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Recipe
+from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Call, Recipe
+from zmesh.data.datasource import FileBasedDatasource
 
 CONTENT_BYTES_MAX = 64 << 20  # local files that are larger in total are identified by their modification times
 _CACHED_FILES_MAX = 1 << 16
+_STORE_RESOLUTION_S = 1.0  # S3 rounds modification times down to seconds
 
 
 def describe_recipe(recipe: Recipe) -> list[Any]:
     """Return a description of each call."""
     described = []
-    for name, inputs, args, kwargs in recipe:
-        if name == FILES:
-            positional = _describe_files(args[1])
+    for call in recipe:
+        name, inputs, args, kwargs = call
+        if name in (FILES, "read_datasource"):
+            positional = _describe_files(_files_of(call))
         elif name == TABLES:
             positional = [*map(_describe_table, args)]
         elif name == BLOCKS:
@@ -40,12 +45,24 @@ def describe_recipe(recipe: Recipe) -> list[Any]:
 
 
 def last_modified(recipe: Recipe) -> float:
-    """Return when a local file of a recipe was last modified, as a Unix timestamp. 0 if this host has none of them."""
-    times = [0.0]
-    for path in {file.path for name, _, args, _ in recipe if name == FILES for file in args[1] if file.is_local}:
+    """Return when a file of a recipe was last modified, as a Unix timestamp. 0 if that is known for none of them."""
+    files = [file for call in recipe for file in _files_of(call)]
+    times = [0.0, *(modified_s + _STORE_RESOLUTION_S for modified_s in _times_in_stores(files))]
+    for path in {file.path for file in files if file.is_local}:
         with suppress(OSError):
             times.append(os.stat(path).st_mtime)
     return max(times)
+
+
+def _files_of(call: Call) -> Sequence[File]:
+    name, _, args, kwargs = call
+    if name == "read_datasource" and isinstance(source := kwargs["datasource"], FileBasedDatasource):
+        return getattr(source, "_FileBasedDatasource__files", ())  # a subclass need not call its constructor
+    return args[1] if name == FILES else ()
+
+
+def _times_in_stores(files: Sequence[File]) -> list[float]:
+    return [file.listed_mtime_ns / 1e9 for file in files if file.listed_mtime_ns and not file.is_mounted]
 
 
 def _ordered(value: Any) -> Any:
@@ -56,6 +73,10 @@ def _ordered(value: Any) -> Any:
 
 
 def _describe_files(files: Sequence[File]) -> list[Any]:
+    # An object that is rewritten within the same second keeps its time, so no result may be computed from it yet.
+    age_s = time.time() - max(_times_in_stores(files), default=0)
+    if abs(age_s) < _STORE_RESOLUTION_S:
+        time.sleep(_STORE_RESOLUTION_S - age_s)
     is_small = sum(file.size for file in files) <= CONTENT_BYTES_MAX
     return [
         [
@@ -69,8 +90,21 @@ def _describe_files(files: Sequence[File]) -> list[Any]:
 
 
 def _version_elsewhere(file: File) -> Any:
-    """Return the time of a file of another host, or else the filesystem, of which only the size is known."""
-    return file.stat().st_mtime_ns if file.is_mounted else file.filesystem
+    """Return the time of a file of another host, or else its filesystem and its time in the listing."""
+    if file.is_mounted:
+        return file.stat().st_mtime_ns
+    if not file.listed_mtime_ns:
+        _warn_of_missing_times(file.filesystem.type_name)
+    return [file.filesystem, file.listed_mtime_ns]
+
+
+@functools.cache
+def _warn_of_missing_times(filesystem: str) -> None:
+    logging.getLogger("zmesh.memo").warning(
+        "the filesystem %s reports no modification times, so memo= identifies a dataset's files by their paths and "
+        "sizes. Change memo_version when you rewrite one",
+        filesystem,
+    )
 
 
 def _version(path: str, is_small: bool) -> str | int | None:

@@ -58,6 +58,7 @@ class File:
         layout: The dialect or layout of the file, once its reader has detected it.
         mtime_ns: The modification time of a local file at the last `refresh_files`.
         may_be_sent: Whether its source is small enough to be sent to other hosts; see sent_files.py.
+        listed_mtime_ns: The modification time in the listing, if the filesystem reports one. Only cache keys use it.
     """
 
     path: str
@@ -68,8 +69,9 @@ class File:
     layout: Any = None
     mtime_ns: int | None = None
     may_be_sent: bool = field(default=False, compare=False, repr=False)
+    listed_mtime_ns: int | None = field(default=None, compare=False, repr=False)
 
-    __zmesh_unhashed__ = ("may_be_sent",)
+    __zmesh_unhashed__ = ("may_be_sent", "listed_mtime_ns")
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """A dataset that is passed to a task or actor keeps referring to the files of the host that has listed them."""
@@ -382,13 +384,14 @@ def list_files(
             if isinstance(location_fs, fs.LocalFileSystem):
                 folders = [path, *(entry.path for entry in entries if entry.type == fs.FileType.Directory)]
                 _check_links(folders, endings, is_text, may_skip=ignore_missing or skips)
-            sizes = {entry.path: entry.size for entry in entries if entry.is_file}
+            infos = {entry.path: entry for entry in entries if entry.is_file}
             listed = [
-                File(name, sizes[name], location_fs) for name in _select_files(sizes, path, endings, is_text, shown)
+                File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns)
+                for name in _select_files(infos, path, endings, is_text, shown)
             ]
             files += sift(listed) if sift else listed
         else:
-            files.append(File(path, info.size, location_fs))
+            files.append(File(path, info.size, location_fs, listed_mtime_ns=info.mtime_ns))
     if locations and missing == len(locations):
         _check_bucket(os.fspath(locations[0]), filesystem)
     if wanted is not None:
@@ -400,7 +403,11 @@ def list_files(
     extras = {folder: _partitions(path, partitioning) for folder, path in examples.items()}
     is_small = sent_files.may_be_sent([file.size for file in files])
     with_extra = [
-        File(file.path, file.size, file.filesystem, extras[file.path.rpartition("/")[0]], skips, may_be_sent=is_small)
+        File(
+            *(file.path, file.size, file.filesystem, extras[file.path.rpartition("/")[0]], skips),
+            may_be_sent=is_small,
+            listed_mtime_ns=file.listed_mtime_ns,
+        )
         for file in files
     ]
     if include_paths:
