@@ -392,6 +392,33 @@ def test_files_without_modification_times_cause_a_warning(tmp_path, monkeypatch,
     assert "reports no modification times" in caplog.text
 
 
+GLOBAL_ROWS = None
+
+
+def global_rows():
+    return GLOBAL_ROWS
+
+
+@pytest.mark.parametrize("route", ["closure", "global", "ref", "ref in a closure"])
+def test_a_process_notices_that_a_local_file_has_changed_between_calls(tmp_path, monkeypatch, two_cpus, route):
+    (tmp_path / "a.txt").write_text("one")
+    rows = data.read_text(tmp_path / "a.txt")
+    monkeypatch.setitem(globals(), "GLOBAL_ROWS", rows)
+    ref = zmesh.put(rows)
+    function, *args = {
+        "closure": [lambda: (rows, uuid.uuid4())[1]],
+        "global": [lambda: (global_rows, uuid.uuid4())[1]],
+        "ref": [lambda rows: uuid.uuid4(), ref],
+        "ref in a closure": [lambda: (ref, uuid.uuid4())[1]],
+    }[route]
+    remote, results = zmesh.remote(memo=tmp_path / "memo")(function), []
+    for text in "one", "two":
+        (tmp_path / "new").write_text(text)
+        (tmp_path / "new").rename(tmp_path / "a.txt")
+        results += [zmesh.get(remote.remote(*args)) for _ in range(2)]
+    assert results[0] == results[1] != results[2] == results[3]
+
+
 def test_a_long_chain_of_unions_has_a_key_and_a_pickle():
     united = one = data.range(1)
     for number in range(600):

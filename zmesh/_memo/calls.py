@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._base.extras import missing_package
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
-from zmesh._memo.keys import Deferred, Scheme, completed, join_digests, keys_of, latest_stamp
+from zmesh._memo.keys import Deferred, Scheme, completed, files_of, have_changed, join_digests, keys_of, latest_stamp
 from zmesh._runtime.session.class_updates import ANY_VERSION
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.values import serialization
@@ -134,7 +134,12 @@ class Memo:
 
     def function_digest(self) -> dict[str, str]:
         """Return the digest of the function and everything it refers to, which may change between calls."""
-        if self._excerpt is None or self._excerpt.outdated() or _class_digests(self._excerpt.refs) != self._classes:
+        if (
+            self._excerpt is None
+            or self._excerpt.outdated()
+            or _class_digests(self._excerpt.refs) != self._classes
+            or have_changed(files_of(self._code))
+        ):
             self._excerpt = CapturedGlobals()
             _, self._excerpt.refs = serialization.dumps_function(self._function, captured=self._excerpt)
             self._classes = _class_digests(self._excerpt.refs)
@@ -331,7 +336,7 @@ def _ref_digest(ref: ObjectRef[Any]) -> str:
     digests = _ref_digests.setdefault(ref._session, {})
     name = ref.binary() + _class_digests([ref])
     known = digests.get(name)
-    if known is None:
+    if known is None or have_changed(files_of(known)):
         while len(digests) >= _CACHED_DIGESTS_MAX:
             digests.pop(next(iter(digests)), None)
         known = digests[name] = _digest(api.get(ref), _ref_digest)

@@ -23,7 +23,21 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
 from zmesh._memo import released
-from zmesh._memo.keys import BASES, RELEASES, Deferred, Scheme, join_digests, latest_stamp, split_digests, stamped
+from zmesh._memo.keys import (
+    BASES,
+    RELEASES,
+    Deferred,
+    Digest,
+    FileStamps,
+    Scheme,
+    file_stamp,
+    files_of,
+    have_changed,
+    join_digests,
+    latest_stamp,
+    split_digests,
+    stamped,
+)
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.class_updates import recorded_by
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -40,8 +54,8 @@ _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms 
 _RECENT = (Scheme.CURRENT, Scheme.RELEASE_0_3)
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
 
-# {(id(), scheme): (function or class, what notices its changes, digest, `differing`, `modified_s`)}
-_roots: dict[tuple[int, Scheme], tuple[Any, CapturedGlobals, str, set[Scheme], float]] = {}
+# {(id(), scheme): (function or class, what notices its changes, digest, `differing`, `modified_s`, `files`)}
+_roots: dict[tuple[int, Scheme], tuple[Any, CapturedGlobals, str, set[Scheme], float, FileStamps]] = {}
 
 
 @dataclass(slots=True)
@@ -53,6 +67,7 @@ class _Pass:
     differing: set[Scheme] = field(default_factory=set)
     classes: list[type[Any]] = field(default_factory=list)
     cache: dict[Any, Any] = field(default_factory=dict)  # for `__zmesh_key__`
+    files: dict[str, tuple[int, ...]] = field(default_factory=dict)  # the stamps of the local files in the value
 
     @property
     def modified_s(self) -> float:
@@ -84,11 +99,16 @@ def digest(
     if classes is not None:
         classes += first.classes
     complete = functools.partial(_with_earlier_digests, value, of_ref, current, first.differing)
-    if not (lazy and Scheme.RELEASE_0_3 in first.differing):
+    result: Digest
+    if lazy and Scheme.RELEASE_0_3 in first.differing:
+        result = Deferred(current)
+        result.complete = functools.cache(complete)
+    elif first.files:
+        result = Digest(complete())
+    else:
         return complete()
-    deferred = Deferred(current)
-    deferred.complete = functools.cache(complete)
-    return deferred
+    result.files = first.files
+    return result
 
 
 @ray_mode.durable_pickle()
@@ -150,10 +170,12 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             cache, key = self._pass.cache, ("substitute", id(value))
             if key not in cache:
                 cache[key] = value, value.__zmesh_key__(RELEASES.get(scheme), cache)
+                self._pass.files.update((path, file_stamp(path)) for path in cache.pop("paths", ()))
             value = cache[key][1]
         if isinstance(value, ObjectRef):
             digests = split_digests(text := self._pass.of_ref(value))
             self._pass.note_modified(latest_stamp([text]))
+            self._pass.files.update(files_of(text))
             self._pass.differing.update(one for one, base in BASES.items() if digests[one] != digests[base])
             return "ref", digests[scheme]
         if scheme in (*_RECENT, Scheme.FORMAT_2) and is_global_generator(value):
@@ -203,8 +225,9 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         key = id(thing), self._pass.scheme
         known = _roots.get(key)
         if held and known is not None:
-            _, known_globals, known_digest, differing, modified_s = known
-            if not known_globals.outdated():
+            _, known_globals, known_digest, differing, modified_s, files = known
+            if not (known_globals.outdated() or have_changed(files)):
+                self._pass.files.update(files)
                 self._pass.differing |= differing
                 self._pass.note_modified(modified_s)
                 self._pass.classes += known_globals.classes
@@ -221,10 +244,11 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         found: str = inner.hash(inner._code_of(thing))
         self._pass.differing |= own.differing
         self._pass.note_modified(own.modified_s)
+        self._pass.files.update(own.files)
         if held:
             while len(_roots) >= _ROOTS_MAX:
                 _roots.pop(next(iter(_roots)), None)
-            _roots[key] = thing, captured, found, own.differing, own.modified_s
+            _roots[key] = thing, captured, found, own.differing, own.modified_s, own.files
         return found
 
     def _code_of(self, thing: Any) -> Any:

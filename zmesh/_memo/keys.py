@@ -10,11 +10,13 @@ Attributes that do not affect results, such as the host that created an instance
 A class whose pickle may change between releases, such as `Dataset`, defines `__zmesh_key__(release, cache)` instead. It
 returns what to hash in place of an instance: a stable description if `release` is None, and otherwise what that release
 has hashed. `cache` is a dict that lasts for one pass over a value. If the instance depends on files, whose contents the
-keys of earlier releases did not cover, it raises `cache["modified_s"]` to the time of their last modification.
+keys of earlier releases did not cover, it raises `cache["modified_s"]` to the time of their last modification. It
+stores the paths of local ones in `cache["paths"]`, so that the digest is reused only until one changes.
 """
 
 import enum
-from collections.abc import Callable, Iterable, Sequence
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from zmesh._base.digest import blake2b
@@ -43,7 +45,42 @@ BASES = {
 RELEASES = {Scheme.SEEDED: "0.1.0", Scheme.FORMAT_1: "0.1.0", Scheme.FORMAT_2: "0.2.0", Scheme.RELEASE_0_3: "0.3.0"}
 
 
-class Deferred(str):
+FileStamps = Mapping[str, tuple[int, ...]]  # {path: the result of `file_stamp`}
+
+
+class Digest(str):
+    """A digest that may depend on local files.
+
+    Attributes:
+        files: Their stamps at that time.
+    """
+
+    files: FileStamps
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (str(self),)
+
+
+def file_stamp(path: str) -> tuple[int, ...]:
+    """Return a value that changes with a local file."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return ()
+    return status.st_ino, status.st_size, status.st_ctime_ns
+
+
+def files_of(digest: str) -> FileStamps:
+    """Return the stamps of the local files that a digest depends on."""
+    return digest.files if isinstance(digest, Digest) else {}
+
+
+def have_changed(files: FileStamps) -> bool:
+    """Return whether any of these files has been modified, replaced or removed."""
+    return any(file_stamp(path) != stamp for path, stamp in files.items())
+
+
+class Deferred(Digest):
     """The current digest of a value whose other digests are costly, and needed only if the current key has no result.
 
     Attributes:
@@ -51,9 +88,6 @@ class Deferred(str):
     """
 
     complete: Callable[[], str]
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return str, (str(self),)
 
 
 def completed(digests: dict[str, str]) -> dict[str, str]:

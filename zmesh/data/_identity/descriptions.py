@@ -48,10 +48,15 @@ def last_modified(recipe: Recipe) -> float:
     """Return when a file of a recipe was last modified, as a Unix timestamp. 0 if that is known for none of them."""
     files = [file for call in recipe for file in _files_of(call)]
     times = [0.0, *(modified_s + _STORE_RESOLUTION_S for modified_s in _times_in_stores(files))]
-    for path in {file.path for file in files if file.is_local}:
+    for path in local_paths(recipe):
         with suppress(OSError):
             times.append(os.stat(path).st_mtime)
     return max(times)
+
+
+def local_paths(recipe: Recipe) -> set[str]:
+    """Return the paths of the local files of a recipe."""
+    return {file.path for call in recipe for file in _files_of(call) if file.is_local}
 
 
 def _files_of(call: Call) -> Sequence[File]:
