@@ -1,4 +1,4 @@
-"""Scale a folder of pictures, write them anew, and put them on one sheet. Broken files do not stop it.
+"""Scale a folder of pictures, save them, and put them on one sheet. Broken files do not stop it.
 
 Shows: `read_images` with `on_error="skip"`, rows that hold arrays, `write_images`. Makes its pictures itself. Needs
 the `data` extra. `--count 500` is how many pictures there are.

@@ -1,7 +1,7 @@
 """Compares reading a clean CSV file with polars, DuckDB and an earlier zmesh.
 
 Each engine takes turns in a fresh interpreter, in rotated order, and warms up on a small file. Every measurement opens
-the file anew, so detection is included. The table has the medians of seconds, or with --show of CPU seconds of all
+the file again, so detection is included. The table has the medians of seconds, or with --show of CPU seconds of all
 processes or of the highest peak of resident memory of one process. DuckDB runs if it is installed.
 
 polars and DuckDB take their types from a sample, and pyarrow, which only writes Parquet here, from its first block.

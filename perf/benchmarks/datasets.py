@@ -46,7 +46,7 @@ class Peak:
             self.store = max(self.store, zmesh.status()["store"]["used"])
 
     def take(self) -> tuple[int, int]:
-        """Return (private, in the store), and begin anew."""
+        """Return (private, in the store), and reset both."""
         found = self.private, self.store
         self.private = self.store = 0
         return found

@@ -94,7 +94,7 @@ WITHOUT_MESH = {
     "memo": "digests folder release_stability store_races",
     "rl": "config learners",
     "serve": "app_state autoscaling batching decorators forwarding hedging limits route_table schema",
-    "train": "gang rendezvous",
+    "train": "rendezvous worker_group",
     "tune": "slots spaces study",
 }
 # {reason: how the IDs of the tests begin that run only with `--separate-hosts=member`}

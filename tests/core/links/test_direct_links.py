@@ -72,7 +72,7 @@ def test_driver_connects_to_the_offered_address_before_switching_to_the_direct_l
     assert driver.take() == [fx.SendByNode(node_peer(REMOTE), Switch(offer.token))]
     assert driver.half.open == {REMOTE: True}
     driver.half.connected(REMOTE, offer.token, 1.0)
-    assert driver.take() == [], "a connection made anew is no second switch"
+    assert driver.take() == [], "reconnecting does not switch again"
     driver.half.check()
 
 

@@ -127,7 +127,7 @@ def test_pending_refs_fail_if_the_node_reports_that_their_objects_were_already_f
     references.drop(pending)
     assert driver.take_sent(HOME) == []
     driver.receive(NODE, Uncounted([oid]))
-    assert driver.core.nested.promote([own]) is not None, "it is told anew before it leaves"
+    assert driver.core.nested.promote([own]) is not None, "it is announced again before it is sent"
 
 
 def test_arguments_are_held_until_references_kept_by_the_worker_are_registered(driver: Driver) -> None:

@@ -486,7 +486,7 @@ def test_oom_retries_do_not_count_against_reconstruction(owner: Owner) -> None:
     owner.tick()
     owner.steal(US + b"worker.2")
     [(seq, attempt, _)] = owner.work(US + b"worker.2")
-    assert attempt == 2, "started anew, and again for want of memory"
+    assert attempt == 2, "rerun once for its lost result, and once for lack of memory"
     owner.done((seq, attempt), peer=US + b"worker.2")
     assert task.value[2] == US + b"worker.2"
     assert owner.core.lineage._recipes[task.seq].attempt == 1

@@ -105,7 +105,7 @@ def constants_of(module: types.ModuleType) -> dict[str, str]:
 
 
 def check_constants(modules: Iterable[types.ModuleType]) -> None:
-    """Warn about assignments such as `config.RATE = 5`, which workers miss because they import the module anew."""
+    """Warn about assignments such as `config.RATE = 5`, which workers miss because they import the module again."""
     for module in modules:
         constants = constants_of(module)
         for name, text in list(constants.items()):
