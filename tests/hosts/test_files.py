@@ -75,10 +75,10 @@ def cluster():
         yield start(cluster)
 
 
-def leftovers(cluster):
+def leftovers(cluster, hosts="host-0, host-1, host-2"):
     done = cluster.hosts.run(0, [ZMESH, "leftovers"], cwd="/")
     assert done.returncode == 0, done.stderr
-    assert "host-1, host-2. Hosts whose nodes are stopped are not searched" in done.stderr
+    assert f"{hosts}. Hosts whose nodes are stopped are not searched" in done.stderr
     return {line.rpartition("/")[2]: line.split()[2].split(":") for line in done.stdout.splitlines()}
 
 
@@ -453,4 +453,5 @@ def test_files_on_a_host_of_an_earlier_release_are_named_and_those_of_its_progra
         assert project.files() == {"nested": "task"}
         assert f"host-2 runs zmesh {SHARE_A_MESH[commit]}" in err
         assert Project(cluster, host=2).run("zmesh.get(on(1, save).remote('new'))", env=earlier) == ""
-        assert {name: host for name, (host, _) in leftovers(cluster).items()} == {"old": "host-2", "new": "host-1"}
+        found = leftovers(cluster, f"{hosts.address(2)}, host-0, host-1")  # an earlier release reports no name
+        assert {name: host for name, (host, _) in found.items()} == {"old": "host-2", "new": "host-1"}

@@ -210,7 +210,7 @@ def test_ten_percent_packet_loss_loses_no_task_or_member(three: Cluster) -> None
 
 def test_files_next_to_a_script_are_sent_to_a_host_that_lacks_them(shared_cluster: Cluster) -> None:
     code = """
-import beside
+import beside, traceback
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy as On
 @zmesh.remote
 def reads():
@@ -222,7 +222,7 @@ results = [zmesh.get(reads.options(scheduling_strategy=On(node)).remote()) for n
 try:
     zmesh.get(fails.options(scheduling_strategy=On(IDS[1])).remote())
 except ModuleNotFoundError as error:
-    print(json.dumps([results, str(error.__cause__)]))
+    print(json.dumps([results, "".join(traceback.format_exception(error))]))
 """.replace("IDS", repr([shared_cluster.node_id(0), shared_cluster.node_id(2)]))
     files = {"beside.py": "VALUE = 7", "late.py": "VALUE = 8", "data.txt": "some data", "program.py": PREAMBLE + code}
     write = f"import os; os.mkdir('/tmp/job'); [open('/tmp/job/' + name, 'w').write(t) for name, t in {files}.items()]"
@@ -233,7 +233,7 @@ except ModuleNotFoundError as error:
     assert here == [7, 8, "some data", "/tmp/job"]
     assert there[:3] == here[:3]
     assert there[3].startswith(shared_cluster.hosts.home(2))
-    assert "on the host host-2" in trace
+    assert trace.count("on the host host-2") == 1
 
 
 def test_a_remote_client_needs_to_reach_only_one_member_at_a_time() -> None:
