@@ -5,7 +5,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from zmesh._base.stamps import Stamp, is_shared
+from zmesh._base.stamps import Stamp, is_shared, read
 
 
 class Layout(NamedTuple):
@@ -22,6 +22,10 @@ class Layout(NamedTuple):
     def is_shared(self, directory: str) -> bool:
         """Return whether a directory of this host is the driver's directory at the same path."""
         return directory in self.stamps and is_shared(self.stamps[directory])
+
+    def is_unchanged(self, directory: str) -> bool:
+        """Return whether a directory still has the driver's stamp, which leaves no doubt that it is shared."""
+        return tuple(self.stamps.get(directory, ())) == read(directory)
 
 
 def encode(layout: Layout) -> bytes:

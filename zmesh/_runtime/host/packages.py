@@ -8,6 +8,7 @@ import sys
 from typing import NamedTuple
 
 _METADATA = r"([^-]+)-(\d[^-]*?)(-py[\d.]+(-.+)?)?\.(dist|egg)-info"
+_DIRECTORIES_MAX = 16
 
 
 class Distribution(NamedTuple):
@@ -27,9 +28,17 @@ def installed() -> dict[str, Distribution]:
     found: dict[str, Distribution] = {}
     for directory in list(sys.path):
         with contextlib.suppress(OSError, TypeError, ValueError):
-            for name in os.listdir(directory or "."):
-                if name.endswith("-info") and name.isascii() and (parts := re.fullmatch(_METADATA, name)):
-                    found.setdefault(normalize(parts[1]), Distribution(parts[2], os.path.join(directory, name)))
+            if names := tuple(name for name in os.listdir(directory or ".") if name.endswith("-info")):
+                found = _parse_names(directory, names) | found
+    return found
+
+
+@functools.lru_cache(_DIRECTORIES_MAX)  # workers inherit this cache from their fork server
+def _parse_names(directory: str, names: tuple[str, ...]) -> dict[str, Distribution]:
+    found: dict[str, Distribution] = {}
+    for name in names:
+        if name.isascii() and (parts := re.fullmatch(_METADATA, name)):
+            found.setdefault(normalize(parts[1]), Distribution(parts[2], os.path.join(directory, name)))
     return found
 
 

@@ -153,7 +153,7 @@ def _fork_server_initializer(
     """
     libraries = settings["libraries"]
     if not libraries:
-        return lambda: _make_worker(node, run_dir)
+        return lambda: _make_worker(node, run_dir, is_private=bool(settings["driver"]))
     for name in ("zmesh._runtime.node.main", "zmesh._runtime.worker.main"):
         importlib.import_module(name)
     gc.collect()  # collect now, so that the imports below reuse the freed memory
@@ -161,16 +161,18 @@ def _fork_server_initializer(
         # If an optional dependency is missing, the worker that needs it raises the error later.
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
-    run = _make_worker(node, run_dir)
+    run = _make_worker(node, run_dir, is_private=bool(settings["driver"]))
     settle()
     return lambda: run
 
 
-def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]:
+def _make_worker(node: PeerID, run_dir: RunDir, *, is_private: bool) -> Callable[[WorkerStart], None]:
     """Import what workers need, and return the function that each of them runs."""
-    from zmesh._runtime.worker import interpreter
+    from zmesh._runtime.worker import environments, interpreter
     from zmesh._runtime.worker.main import make_worker
 
+    if not is_private:
+        environments.prepare_for_other_hosts()
     for name in PICKLED:
         importlib.import_module(name)
     # Preload the modules of `zmesh map`, whose jobs any node may run. Otherwise each worker would import them while its

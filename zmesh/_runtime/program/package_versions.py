@@ -54,8 +54,9 @@ class ImportWatch:
         self, of_program: bytes, cache: str, requirements: Sequence[str], report: Callable[[list[Difference]], None]
     ) -> None:
         theirs = msgpack.unpackb(zlib.decompress(of_program))
+        unequal = {name: own for name, own in packages.installed().items() if own.version != theirs.get(name)}
         inside = os.path.join(os.path.realpath(cache), "")  # a copy of the project may link to the host's own `.venv`
-        sent = [path for path in sys.path if os.path.realpath(path).startswith(inside)]
+        sent = [path for path in sys.path if unequal and os.path.realpath(path).startswith(inside)]
         pinned = {packages.normalize(found[1]) for line in requirements if (found := re.match(_PINNED, line))}
         self._inputs = of_program, set(sys.path)
         self._report = report
@@ -63,7 +64,7 @@ class ImportWatch:
         self._of_commands: set[str] = set()  # the modules that subprocesses import, and the names of their programs
         self._unreported = {
             name: own
-            for name, own in packages.installed().items()
+            for name, own in unequal.items()
             if name not in (*_OF_ZMESH, *pinned)
             and _release(own.version) != _release(theirs.get(name, ""))
             and not any(_provides(directory, own) for directory in sent)

@@ -39,6 +39,16 @@ RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for
 _FOR_ANY_DRIVER = (CopyEvent.VARIABLE_READ, CopyEvent.WRITTEN_ELSEWHERE, CopyEvent.LISTED)  # also of detached actors
 
 
+def prepare_for_other_hosts() -> None:
+    """In a fork server, do once what each worker of another host's program would otherwise repeat at its start."""
+    from zmesh._options.variables import describes_host
+    from zmesh._runtime.host import packages
+    from zmesh._runtime.worker import file_accesses  # noqa: F401
+
+    describes_host("")  # compiles a pattern
+    packages.installed()
+
+
 class Environment:
     """The runtime environment of one worker. Main thread only.
 
@@ -226,12 +236,13 @@ class Environment:
         cwd = os.fsdecode(self._config.get("cwd", root))
         if self._entered_program == (digest, root, encoded_layout, cwd):
             return
+        layout = layouts.decode(encoded_layout if self.program.elsewhere else None)
         if self.program.lacks(root):
             try:
                 self._use_copy(digest, self._unpacked(digest, oid), root, encoded_layout, None)
             except RuntimeEnvError as error:  # the task may not need these files
                 print(f"zmesh: continuing without the files next to the script: {error}", file=sys.stderr)
-        elif self.program.elsewhere:
+        elif self.program.elsewhere and (self.program.uses_copy or not layout.is_unchanged(root)):
             summary = None if fingerprint is None else outdated_files.Fingerprint(*fingerprint)
             self._replace_outdated(package, summary, encoded_layout)
         if missing.place is not None and not missing.place.copy:
@@ -239,7 +250,7 @@ class Environment:
         if self.program.needs_substitute(cwd):
             self._use_substitute(cwd)
         if self._serves_driver and self.program.elsewhere and encoded_layout is not None:
-            self._watch_own_directories(root, layouts.decode(encoded_layout))
+            self._watch_own_directories(root, layout)
         self._entered_program = digest, root, encoded_layout, cwd
 
     def _use_substitute(self, cwd: str) -> None:

@@ -164,7 +164,7 @@ class FileAccesses:
         if len(self._directories) >= CHECKED_MAX or not self._directories.isdisjoint((path, os.path.dirname(path))):
             return False
         if is_below(path, cache := cache_root()):  # only a path such as ../../x leads out of the copies
-            return not re.match(rf"({copies.PROJECTS}/|{copies.WORK}|unlocked/)", path[len(cache) + 1 :])
+            return not path.startswith((f"{copies.PROJECTS}/", copies.WORK, "unlocked/"), len(cache) + 1)
         known = (*self._watcher.own_directories, self._watcher.shared_root, *announced)
         is_known = any(directory and is_below(path, directory) for directory in known)
         return not (is_known or f"{os.sep}." in path or path.startswith(_system.KERNEL_DIRECTORIES))
