@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from zmesh._runtime.host import packages
 from zmesh._runtime.program import package_versions
 from zmesh._runtime.program.package_versions import HOSTS_NAMED_MAX, ImportWatch, VersionWarnings
 
@@ -38,3 +39,15 @@ def test_a_distribution_that_only_a_subprocess_imports_is_reported(tmp_path, mon
     watch.add_command("python /bin/tool run.py\nimport os, first as one\nfrom second.part import name  # unused")
     watch.check()
     assert sorted(name for name, _, _ in reports) == ["first", "second", "tool"]
+
+
+def test_the_list_of_distributions_follows_installations_and_the_order_of_the_path(tmp_path, monkeypatch):
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.mkdir()
+    (second / "My_Tool-1.0.dist-info").mkdir(parents=True)
+    monkeypatch.setattr(sys, "path", [str(first), str(second)])
+    assert packages.versions() == {"my-tool": "1.0"}
+    (second / "My_Tool-1.0.dist-info").rename(second / "My_Tool-2.0.dist-info")
+    assert packages.versions() == {"my-tool": "2.0"}
+    (first / "my.tool-3.0.dist-info").mkdir()
+    assert packages.versions() == {"my-tool": "3.0"}

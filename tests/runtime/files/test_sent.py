@@ -56,3 +56,13 @@ def test_a_directory_that_has_just_changed_is_selected_again(tmp_path, monkeypat
     for _ in range(5):
         directories.options(str(tmp_path), counted)
     assert counted.call_count == 5
+
+
+def test_only_an_equal_stamp_leaves_no_doubt_that_a_directory_is_shared(tmp_path):
+    root = str(tmp_path)
+    sent_layout = layout.decode(sent.SentDirectories().options(root, pack)["layout"])
+    assert sent_layout.is_unchanged(root)
+    assert not layout.Layout().is_unchanged(root)
+    await_next_tick(tmp_path)  # as on a host from the same image, whose directory has the same inode number
+    assert sent_layout.is_shared(root)
+    assert not sent_layout.is_unchanged(root)
