@@ -72,6 +72,11 @@ ONE_HOST = {
     "they check the imports and workers of a run on one host": (
         "tests/cli/test_map.py::test_a_shell_job_imports_nothing_heavy",
         "tests/cli/test_map.py::test_a_worker_starts_before_the_first_job",
+        "tests/cli/test_map.py::test_jobs_blocked_by_a_slow_reader",
+    ),
+    "their jobs use a directory that no host with CPUs has, and they capture the warning about that": (
+        "tests/cli/test_map.py::test_resume_accepts_other_blocks_if_none_is_done",
+        "tests/cli/test_map.py::test_retry_failed_refuses_jobs_that_had_input",
     ),
     "they count the messages to a local worker": (
         "tests/mesh/tasks/test_tasks.py::test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread",
