@@ -32,7 +32,7 @@ SIDE_CHANNELS = (
 # {reason: a pattern in the source of the test or of one of its fixtures}
 ONE_HOST_BY_SOURCE = {
     "they run tasks in the process of the test": r"testing\.mesh\(|local=True",
-    "they start and stop the nodes of their own mesh": r"\b(nodes_in|Nodes|Cluster|Hosts|lifecycle\.start)\(",
+    "they start and stop the nodes of their own mesh": r'\b(nodes_in|Nodes|Cluster|Hosts|lifecycle\.start)\(|"--join"',
     "a task needs all CPUs of the mesh, which are divided between two hosts": r"\b(options|remote)\(num_cpus=[2-9]",
 }
 # {reason: how the IDs of the tests begin}
@@ -50,9 +50,11 @@ ONE_HOST = {
     ),
     "they expect the placement on a single host": (
         "tests/separate/test_programs.py::test_pipeline[zmesh up",  # `zmesh exec --all` prints a line for each host
+        "tests/cli/test_map.py::test_a_command_runs_once_on_each_host",
         "tests/compat/test_basics.py::test_a_program_looks_around",
         "tests/compat/test_placement_groups.py::test_other_strategies",
         "tests/data/test_lean.py::test_a_numeric_run_imports_only",  # one worker must run all tasks
+        "tests/mesh/integrations/test_joblib.py::test_joblib_uses_all_cluster_cpus",  # one job would run in the program
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
         "tests/serve/test_options.py::test_http_and_handles_find_a_model",  # a host's port prefers its own replicas
         "tests/serve/test_options.py::test_ranks_have_no_gaps",  # it takes the local ranks for the global ones
@@ -77,6 +79,13 @@ ONE_HOST = {
     "their jobs use a directory that no host with CPUs has, and they capture the warning about that": (
         "tests/cli/test_map.py::test_resume_accepts_other_blocks_if_none_is_done",
         "tests/cli/test_map.py::test_retry_failed_refuses_jobs_that_had_input",
+        "tests/cli/test_map.py::test_retrying_failed_jobs_preserves_line_breaks",
+        "tests/cli/test_map.py::test_short_jobs_are_not_blocked_by_a_long_job",
+        "tests/cli/test_map.py::test_a_worker_death_fails_only_one_job_of_its_batch",
+    ),
+    "they fill a disk that only the program's host has": (
+        "tests/cli/test_map.py::test_a_job_fails_if_its_output_fills_the_disk",
+        "tests/cli/test_map.py::test_a_job_that_lost_output_fails",
     ),
     "they count the messages to a local worker": (
         "tests/mesh/tasks/test_tasks.py::test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread",
