@@ -88,7 +88,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             raise TypeError("initializer must be a callable")
         if max_tasks_per_child is not None:
             max_tasks_per_child = as_integer("max_tasks_per_child", max_tasks_per_child, 1, INT32_MAX)
-        if str(getattr(getattr(initializer, "__self__", None), "__module__", "")).startswith("tqdm."):
+        if str(getattr(getattr(initializer, "__func__", None), "__module__", "")).startswith("tqdm."):
             initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
         self._cpus = {} if max_workers else internal.node_cpus()
         self._has_grown = False  # whether the mesh has gained CPUs since then

@@ -374,10 +374,15 @@ def test_the_executor_works_with_asyncio_run_in_executor(pool: zmesh.Executor) -
     assert asyncio.run(main()) == [0, 2, 4, 6, 8]
 
 
-def test_tqdm_shows_the_progress_of_executor_map(capsys: pytest.CaptureFixture[str]) -> None:
-    concurrent = pytest.importorskip("tqdm.contrib.concurrent")
-    assert concurrent._executor_map(zmesh.Executor, double, range(5), max_workers=2) == [0, 2, 4, 6, 8]
-    assert "5/5" in capsys.readouterr().err
+def test_tqdm_shows_the_progress_of_executor_map() -> None:
+    concurrent, steps = pytest.importorskip("tqdm.contrib.concurrent"), []
+
+    class Bar(pytest.importorskip("tqdm").tqdm):
+        def update(self, n=1):  # the last call may come after the bar is closed, as with ProcessPoolExecutor
+            steps.append(n)
+
+    assert concurrent._executor_map(zmesh.Executor, double, range(5), max_workers=2, tqdm_class=Bar) == [0, 2, 4, 6, 8]
+    assert sum(steps) == 5
 
 
 PROGRAM = """
