@@ -129,6 +129,12 @@ def test_a_host_with_another_file_of_that_name_reads_no_blocks(lab):
     assert f"leaving out host-1, where {project.path}/n has another size or modification time" in done.stderr
 
 
+def test_a_directory_whose_name_prevents_sending_it_is_named(lab):
+    done = Project(lab, CLIENT).run("mkdir $'d\\xff'; cd $'d\\xff'; zmesh map --py x ::: 1 2 3")
+    assert sorted(done.stdout.split()) == list("123")
+    assert done.stderr.count("are not sent to other hosts, because that path is not valid UTF-8") == 1
+
+
 def meeting(lab, count):
     """Return a command that waits until it runs on `count` hosts."""
     met = f"{lab.hosts.config_home}/met-{next(_serial)}"
