@@ -20,6 +20,21 @@ AREAS = (
 
 # How the IDs of tests begin that signal to their tasks, or observe them, through files. All hosts see their `tmp_path`.
 SIDE_CHANNELS = (
+    *(
+        f"tests/cli/test_map.py::test_{name}"
+        for name in (
+            "a_full_disk_is_reported",
+            "a_job_waits_for_its_process_substitutions",
+            "a_worker_death_fails_only_one_job",
+            "commands_that_bypass_the_shell",
+            "jobs_run_in_a_directory_whose_name_is_not_utf8",
+            "resume_accepts_other_blocks",
+            "retry_failed_refuses_jobs",
+            "retrying_failed_jobs",
+            "short_jobs_are_not_blocked",
+        )
+    ),
+    "tests/rl/test_scaling.py",
     "tests/mesh/",
     "tests/compat/",
     "tests/data/test_datasink.py",
@@ -76,12 +91,19 @@ ONE_HOST = {
         "tests/cli/test_map.py::test_a_worker_starts_before_the_first_job",
         "tests/cli/test_map.py::test_jobs_blocked_by_a_slow_reader",
     ),
-    "their jobs use a directory that no host with CPUs has, and they capture the warning about that": (
-        "tests/cli/test_map.py::test_resume_accepts_other_blocks_if_none_is_done",
-        "tests/cli/test_map.py::test_retry_failed_refuses_jobs_that_had_input",
-        "tests/cli/test_map.py::test_retrying_failed_jobs_preserves_line_breaks",
-        "tests/cli/test_map.py::test_short_jobs_are_not_blocked_by_a_long_job",
-        "tests/cli/test_map.py::test_a_worker_death_fails_only_one_job_of_its_batch",
+    "they check what each host keeps for itself: its home, search path, shell level, CPU affinity and limits": (
+        "tests/cli/test_map.py::test_commands_that_bypass_the_shell_give_the_same_results_as_in_bash[script]",
+        "tests/cli/test_map.py::test_commands_that_bypass_the_shell_give_the_same_results_as_in_bash[printenv _",
+        "tests/cli/test_like_parallel.py::test_output_and_exit_code_match_gnu_parallel[-k 'echo $HOME",
+        "tests/cli/test_map.py::test_jobs_inherit_the_same_process_attributes_as_in_a_shell_loop[taskset",
+        "tests/cli/test_map.py::test_jobs_inherit_the_same_process_attributes_as_in_a_shell_loop[ulimit -S -v",
+    ),
+    "their simulated GPUs exist only on the program's host": (
+        "tests/rl/test_scaling.py::test_the_torch_networks_that_sac_uses_on_a_gpu",
+        "tests/rl/test_scaling.py::test_learners_get_their_own_gpus",
+        "tests/rl/test_scaling.py::test_a_trial_reserves_what_its_learners_need",
+        "tests/rl/test_scaling.py::test_runners_have_indices_and_resources",
+        "tests/rl/test_scaling.py::test_a_task_that_holds_the_gpus",
     ),
     "they fill a disk that only the program's host has": (
         "tests/cli/test_map.py::test_a_job_fails_if_its_output_fills_the_disk",
@@ -95,7 +117,7 @@ ONE_HOST = {
         "tests/mesh/util/test_executor.py::test_workers_can_use_the_queues_of_a_multiprocessing_manager",
     ),
     "they download a model, and the hosts have no internet": tuple(
-        f"{EXAMPLE}[{name}]" for name in ("data_llm", "serve_chat", "serve_words")
+        f"{EXAMPLE}[{name}]" for name in ("case_classifier", "data_llm", "serve_chat", "serve_words")
     ),
     "they start and stop the nodes of their own mesh": tuple(
         f"{EXAMPLE}[{name}]" for name in ("growing_mesh", "rl_sb3", "spot_sweep")

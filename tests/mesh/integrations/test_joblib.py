@@ -97,7 +97,7 @@ def test_an_error_or_a_timeout_stops_running_calls(error: type[Exception], tmp_p
 def copies(array: Any, _: int) -> tuple[float, int]:
     from zmesh.util.state import list_objects
 
-    return float(array[0]), sum(row["size"] > 8e6 for row in list_objects())
+    return float(array[0]), sum(0 <= row["size"] - array.nbytes < 100_000 for row in list_objects())
 
 
 @pytest.mark.usefixtures("here")
