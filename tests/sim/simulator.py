@@ -510,17 +510,21 @@ class Simulation(UserCode, Network):
 
     def _enter(self, process: Process, running: Any, stored: list[Any]) -> None:
         """Map what the task needs, and run it."""
-        gone = [(key, value[0], value[2]) for value, key in stored if self._is_gone(process, value[0])]
+        gone = [(key, value[0], value[2]) for value, key in stored if self._is_gone(process, value[0], key)]
         if gone:
             self._finish(process, running, m.LOST, gone, [])
             return
         closings = [self._open(process, running, value, key) for value, key in stored]
         self._execute(process, running, msgpack.unpackb(running.args), closings)
 
-    def _is_gone(self, process: Process, segment: int) -> bool:
-        """Whether a segment that a call is about to read is gone, which is allowed only after a partition."""
+    def _is_gone(self, process: Process, segment: int, key: Any = None) -> bool:
+        """Whether a segment that a call is about to read is gone.
+
+        That is allowed only after a partition, or if the object is borrowed and its home node has died, which ends it.
+        """
         gone = segment not in self.written
-        assert not gone or self.partitioned, f"seed {self.seed}: {process.name} maps segment {segment}, which is gone"
+        is_allowed = self.partitioned or (gone and type(key) is bytes and not self.hosts[key[:8]].process.alive)
+        assert not gone or is_allowed, f"seed {self.seed}: {process.name} maps segment {segment}, which is gone"
         self.unreadable += gone
         return gone
 
