@@ -17,7 +17,8 @@ def program(kind: str, **fields: Any) -> bytes:
     """Return the arguments of a simulated task.
 
     Kinds: "work" (seconds, value), "die" (seconds, times: attempts that kill the worker), "raise", "retry" (times),
-    "big" (value: stored), "nest" (children: programs it submits, waits for and returns the values of),
+    "big" (value: stored), "small" (SMALL_BYTES, stored only if the owner says so),
+    "nest" (children: programs it submits, waits for and returns the values of),
     "stream" (items, stored), "many" (values), "parts" (count: all but the last are stored), "borrow" (oids), "unpack"
     (keeps: always retain the refs for a while, instead of at random), "hand_back" (oid), "give" (count, stored) and
     "hang". For "actor" and "use", see actors.py.
@@ -27,6 +28,7 @@ def program(kind: str, **fields: Any) -> bytes:
 
 
 SIGKILL = 9
+SMALL_BYTES = 20_000
 
 
 def describe_status(status: int) -> tuple[int | None, str | None, str]:
@@ -119,6 +121,8 @@ class UserCode(ActorCode):
             self.at(seconds, lambda: end(status, b"error", []))
         elif kind == "big":
             self.at(seconds, lambda: end(m.STORED, self.write(process, code.get("value")), []) if still() else None)
+        elif kind == "small":
+            self.at(seconds, lambda: self._small(process, running, end) if still() else None)
         elif kind == "nest":
             self._nest(process, running, code["children"], end)
         elif kind == "many":
@@ -142,6 +146,13 @@ class UserCode(ActorCode):
             self._use(process, running, code, still, end)
         elif kind != "hang":
             self.at(seconds, lambda: end(m.INLINE, msgpack.packb(code.get("value")), []))
+
+    def _small(self, process: Any, running: Any, end: Callable[..., None]) -> None:
+        if process.core.thief.keep_bytes(running) is None:
+            end(m.INLINE, msgpack.packb(bytes(SMALL_BYTES)), [])
+        else:
+            segment, _, producer = self.write(process, None)
+            end(m.STORED, (segment, SMALL_BYTES, producer), [])
 
     def _parts(self, process: Any, count: int, end: Callable[..., None]) -> None:
         parts = [(m.STORED, self.write(process, index), []) for index in range(count - 1)]

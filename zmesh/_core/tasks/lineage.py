@@ -11,7 +11,8 @@ ordinary retries share the limit max_retries. _core/objects/locations.py request
 
 A small result normally travels to its owner, where no other host's death can affect it. It may stay on its host only if
 its lineage is *complete*: it leads back to values that the records themselves contain. Such results are secured, by a
-copy or a rerun, as soon as that could change: when a host is lost, or well before records are evicted.
+copy or a rerun, as soon as that could change: when a host is lost, or well before records are evicted. A record keeps
+the small results of its rerun, so that the tasks that have read them do not each use up one of its retries.
 
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
@@ -90,6 +91,7 @@ class LineageRecord:
     entries: dict[int, Entry] = field(default_factory=dict)
     # For results that only borrowers still hold, maps the result's index to the node that stores the result.
     remembered: dict[int, NodeID] = field(default_factory=dict)
+    values: dict[int, bytes] = field(default_factory=dict)  # the results that a rerun has returned inline, by index
     items: int = 0  # the number of items yielded, if the task is a stream
     # The indexes of the stream items that a rerun must keep; all other items are freed as they arrive.
     kept_items: Sequence[int] = ()
@@ -283,7 +285,7 @@ class Lineage:
         for parent in parents:
             parent.children -= 1
         large, recipe.large = recipe.large, None
-        recipe.args, recipe.deps, recipe.nested, recipe.nbytes = None, [], [], 0
+        recipe.args, recipe.deps, recipe.nested, recipe.values, recipe.nbytes = None, [], [], {}, 0
         if large is not None:
             self._references.drop(large)
         internal, recipe.internal = recipe.internal, ()
@@ -410,7 +412,7 @@ class Lineage:
         for source in recipe.deps:
             if isinstance(source, RecipeResult):
                 parent, index = self._recipes[source.seq], source.index
-                if index not in parent.entries and index not in parent.remembered:
+                if index not in parent.entries and index not in parent.remembered and index not in parent.values:
                     freed.append((parent, index))
         return freed
 
@@ -480,6 +482,8 @@ class Lineage:
                 entry = self._locations.reclaim(self._references.own_id(parent.seq, index))
                 deps.append(entry)
                 borrowed.append(entry)
+            elif index in parent.values:
+                deps.append(Entry(0, 0, INLINE, parent.values[index]))
             else:
                 assert parent.rerun is not None
                 deps.append(_results(parent.rerun)[index])
@@ -522,6 +526,7 @@ class Lineage:
         wanted, recipe.wanted = recipe.wanted, {}
         results = _results(task)
         if task.status not in FAILURE_STATUSES:
+            self._keep_values(recipe, results)
             for index in self._also_lost(recipe, wanted):
                 self._adopt(recipe, index, results[index])
         recipe.gone.clear()
@@ -536,6 +541,17 @@ class Lineage:
         for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
         self._drop_unused([recipe])
+
+    def _keep_values(self, recipe: LineageRecord, results: list[Entry]) -> None:
+        """Keep a rerun's inline results for the records that depend on them, as far as that evicts nothing."""
+        if recipe.why or recipe.items or not recipe.children:
+            return
+        for result in results:
+            is_plain = result.status == INLINE and (result.share is None or not result.share.inside)
+            if is_plain and result.index not in recipe.values and self._nbytes + len(result.value) <= LINEAGE_BYTES_MAX:
+                recipe.values[result.index] = result.value
+                recipe.nbytes += len(result.value)
+                self._nbytes += len(result.value)
 
     def _also_lost(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
         """Return the indexes of the task's other results that were stored on the same nodes as the lost results.
