@@ -158,6 +158,20 @@ def groups(n):
     return run
 
 
+def fold(n):
+    sim, driver, spec = start()
+
+    def action():
+        total = sim.submit(driver, spec, program("work"))
+        for _ in range(n):
+            total = sim.submit(
+                driver, spec, program("work"), Inputs([total, sim.submit(driver, spec, program("work"))])
+            )
+        sim.finish([total])
+
+    return action
+
+
 def tasks_on_as_many_hosts(n):
     sim, driver, spec = start(hosts=n // 2)
     sim._beat = lambda host: None  # heartbeats are all-to-all here; test_scale.py measures gossip traffic
@@ -170,6 +184,7 @@ def tasks_on_as_many_hosts(n):
     [
         tasks,
         chain_of_tasks,
+        fold,
         objects_of_another_host,
         arguments_of_a_remote_task,
         references_in_a_result,

@@ -14,7 +14,9 @@ from zmesh._wire.messages import STORED
 LEVELS_MAX = 16  # how many consumers above a task are examined
 SHARED_INPUTS_MAX = 8  # a consumer with more inputs than this, beside its relatives, is too wide to be examined
 READERS_MAX = 4  # a result with more readers than this is needed on many hosts, wherever it is made
-VISITS_PER_RELATIVE = 8  # bounds the search in a graph with long chains
+# A search may visit this many tasks for each level and each relative that it has found. Otherwise each input of a long
+# fold, `total = add(total, part)`, would follow the whole chain.
+VISITS_PER_RELATIVE = 8
 
 Dependents = Mapping[int, Mapping[Any, int]]  # see OwnedTasks.dependents
 
@@ -36,9 +38,8 @@ def relatives_of(
     queued: list[Task] = []
     hosts: list[NodeID] = []
     seen: dict[Entry, None] = {task: None}
-    visits_max = VISITS_PER_RELATIVE * (count_max + LEVELS_MAX)
     current = task
-    for _ in range(LEVELS_MAX):
+    for level in range(1, LEVELS_MAX + 1):
         consumer = min(islice(_consumers(current, dependents), READERS_MAX), key=_width, default=None)
         if consumer is None:
             break
@@ -52,7 +53,8 @@ def relatives_of(
             elif host := _host_of(other, dependents):
                 hosts.append(host)
             elif isinstance(other, Task) and other.state is WAITING and other.inputs is not None:
-                if len(other.inputs.deps) > count_max + SHARED_INPUTS_MAX or len(seen) > visits_max:
+                is_fruitless = len(seen) - len(todo) > VISITS_PER_RELATIVE * (1 + level + len(queued))
+                if is_fruitless or len(other.inputs.deps) > count_max + SHARED_INPUTS_MAX:
                     todo.append(other)
                     break
                 sources = (_producer(dep, producers) or dep for dep in reversed(other.inputs.deps))
