@@ -22,9 +22,9 @@ class Broadcast:
         assert not effect.error
         self.finished[host] = self.clock.now
 
-    def transfers(self, *, without=None):
+    def transfers(self, *, without=()):
         """Return the time until all receivers have the object, in units of one transfer."""
-        hosts = [host for host in self.hosts[1:] if host != without]
+        hosts = [host for host in self.hosts[1:] if host not in without]
         self.clock.until(lambda: all(host in self.finished for host in hosts), 1000)
         return max(map(self.finished.get, hosts)) / (self.nbytes / RATE)
 
@@ -42,7 +42,17 @@ def test_a_broadcast_takes_about_as_long_as_one_transfer(receivers, megabytes, l
 def test_a_slow_host_delays_only_itself(seed):
     rng = random.Random(seed)
     slow = b"host%04d" % rng.randrange(1, 8)
-    assert Broadcast(8, 40 * MB, {slow: RATE / rng.choice([5, 20, 100])}).transfers(without=slow) < 1.5
+    assert Broadcast(8, 40 * MB, {slow: RATE / rng.choice([5, 20, 100])}).transfers(without=[slow]) < 1.5
+
+
+@pytest.mark.parametrize("positions", [(1, 2), (4, 5), (2, 3, 4)])
+def test_several_slow_hosts_in_a_row_are_bypassed(positions):
+    slow = {b"host%04d" % position: RATE / 20 for position in positions}
+    assert Broadcast(8, 40 * MB, slow).transfers(without=slow) < 2
+
+
+def test_trials_take_little_of_a_slow_link():
+    assert Broadcast(8, 10 * MB, {b"host%04d" % n: RATE / 10 for n in range(9)}).transfers() < 10 * 1.4
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -51,4 +61,4 @@ def test_the_others_do_not_wait_until_a_silent_host_is_declared_dead(seed):
     silent = rng.choice(broadcast.hosts[1:-1])
     broadcast.clock.run(rng.uniform(0.1, 3))
     broadcast.links.kill(silent, noticed_after_s=rng.choice([0.1, 30]))
-    assert broadcast.transfers(without=silent) < 1.5
+    assert broadcast.transfers(without=[silent]) < 1.5

@@ -40,7 +40,9 @@ ANCESTORS_MAX = 4  # how many hosts before a receiver in a chain are named to it
 # A receiver in a chain tries the host before its source at this interval. It moves there if the trial chunk takes less
 # than 1/TRIAL_GAIN of the time that its source has lately needed for one, and the source has not sped up since.
 TRIAL_INTERVAL_S, TRIAL_GAIN = 0.4, 2
-TRIAL_RATE_MAX = 400_000  # large chunks are tried less often, so that trials take at most this many bytes per second
+TRIAL_MISSES = 3  # after this many trials in a row whose chunks have not arrived, the next earlier host is tried
+# Trials become rarer if they would take more than this many bytes per second, or this share of the link.
+TRIAL_RATE_MAX, TRIAL_SHARE_MAX = 400_000, 0.1
 GONE = "the node that stores it is gone"
 CHUNK_TIMEOUT_S = 5.0  # a source that delivers no chunk for this long has timed out
 SILENT_S = 15.0  # the user is warned if a source that has timed out stays silent for this much longer
@@ -83,10 +85,12 @@ class Measured:
 
 @dataclass(slots=True)
 class Trial:
-    """A chunk that was requested from the source's own source, which counts as faster if it arrives by `due_s`."""
+    """A chunk that was requested from a host before the source, which counts as faster if it arrives by `due_s`."""
 
     offset: int
     due_s: float
+    skipped: int  # how many hosts are between that one and the source
+    misses: int  # how many trials directly before this one were still unanswered when the next began
 
 
 @dataclass(slots=True)
@@ -271,6 +275,7 @@ class Receiver:
             transfer.received_s = now
             transfer.period_chunks += 1
         elif trial and offset == trial.offset and now <= trial.due_s and transfer.period_chunks <= 1:
+            del transfer.ancestors[: trial.skipped]
             self._move_up(transfer, now)
         self._ask(transfer, now)
         self._start_queued(transfer, now)
@@ -356,8 +361,9 @@ class Receiver:
 
     def poll(self, now: float) -> None:
         """Retry stalled transfers, and start trials. Called several times a second while there are transfers."""
+        trial_rate = min(TRIAL_RATE_MAX, self._meter.rate * TRIAL_SHARE_MAX or inf)
         for transfer in self.transfers.values():
-            due_s = transfer.period_s + max(TRIAL_INTERVAL_S, transfer.chunk_bytes / TRIAL_RATE_MAX)
+            due_s = transfer.period_s + max(TRIAL_INTERVAL_S, transfer.chunk_bytes / trial_rate)
             if transfer.source != transfer.origin and transfer.asked and now >= due_s:
                 self._try_ancestor(transfer, now)
         for transfer in [transfer for transfer in self.transfers.values() if self._stalled(transfer, now)]:
@@ -368,13 +374,21 @@ class Receiver:
                 self._move_up(transfer, now)
 
     def _try_ancestor(self, transfer: Transfer, now: float) -> None:
-        """Ask the source's own source for the chunk that would arrive last. It lacks that unless it is far ahead."""
+        """Ask the source's own source for the chunk that would arrive last. It lacks that unless it is far ahead.
+
+        If such chunks keep failing to arrive, that host may be slow too, so the one before it is asked.
+        """
+        transfer.ancestors = [node for node in transfer.ancestors if self._reachable(node)]
+        # The hosts far down a long chain must not all ask the origin.
+        hosts, before = [*transfer.ancestors, transfer.origin][: ANCESTORS_MAX - 1], transfer.trial
+        misses = 0 if before is None or before.offset in transfer.chunks else before.misses + 1
+        skipped = misses // TRIAL_MISSES % len(hosts)
         offset = transfer.wanted[0] if transfer.wanted else max(transfer.asked)
         chunk_s = (now - transfer.period_s) / max(1, transfer.period_chunks)
-        transfer.trial, transfer.period_s, transfer.period_chunks = Trial(offset, now + chunk_s / TRIAL_GAIN), now, 0
-        ancestor = next((node for node in (*transfer.ancestors, transfer.origin) if self._reachable(node)), None)
-        if ancestor is not None:
-            self._request(transfer, ancestor, offset)
+        transfer.trial = Trial(offset, now + chunk_s / TRIAL_GAIN, skipped, misses)
+        transfer.period_s, transfer.period_chunks = now, 0
+        if self._reachable(hosts[skipped]):
+            self._request(transfer, hosts[skipped], offset)
 
     def _stalled(self, transfer: Transfer, now: float) -> bool:
         if not transfer.asked or now - transfer.received_s <= CHUNK_TIMEOUT_S:
