@@ -321,3 +321,17 @@ def test_member_wrongly_declared_dead_returns_without_stale_reservations(seed: i
     assert [value_of(task) for task in tasks] == list(range(6))
     group.remove()
     until(sim, lambda: idle(sim), 10.0)
+
+
+def test_other_nodes_learn_of_a_reservation_and_its_release_at_once():
+    sim = Simulation(0, cpus=2, hosts=2)
+    driver, free = sim.driver("d"), []
+    sim.run(sim.now + 1.0)
+    sim.hosts[NODE].core.load_changed = lambda node, load, now: free.append(load["available"]["CPU"])
+    group = Group(sim, driver, [1, 1], "STRICT_SPREAD")
+    until(sim, lambda: there(group), 1.0)
+    sim.run(sim.now + 0.05)
+    assert free == [1]
+    group.remove()
+    sim.run(sim.now + 0.05)
+    assert free == [1, 2]

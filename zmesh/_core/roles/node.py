@@ -148,6 +148,7 @@ class NodeCore:
             host,
             effects,
             clients=self.clients,
+            resources=self.resources,
             matchmaking=self.matchmaking,
             memory_monitor=self.memory_monitor,
             remote_nodes=self.remote_nodes,

@@ -14,10 +14,11 @@ from zmesh._core.scheduling.memory_monitor import MemoryMonitor
 from zmesh._core.scheduling.node_leases import NodeLeases, lease_key
 from zmesh._core.scheduling.offers import Offers
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
+from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import SERVING
 from zmesh._core.shapes import ShapeKey
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh._wire.messages import Bandwidth, FreeResources, LeasePending, NodeLease, ReduceNodeLease
+from zmesh._wire.messages import Bandwidth, FreeResources, LeasePending, NodeLease, ReduceNodeLease, Shape
 from zmesh._wire.messages.nodes import Demand, StateSaved
 
 # A backlog that differs from the last one only in the amounts of its resources is announced at most this often. In a
@@ -43,6 +44,7 @@ class RemoteWork:
         effects: list[Effect],
         *,
         clients: Clients,
+        resources: Resources,
         matchmaking: Matchmaking,
         memory_monitor: MemoryMonitor,
         remote_nodes: RemoteNodes,
@@ -55,6 +57,7 @@ class RemoteWork:
         self._host = host
         self._effects = effects
         self._clients = clients
+        self._resources = resources
         self._matchmaking = matchmaking
         self._memory_monitor = memory_monitor
         self._remote_nodes = remote_nodes
@@ -66,6 +69,7 @@ class RemoteWork:
         # The set of (job, resource shape) pairs in the last announced backlog.
         self._announced: dict[tuple[PeerID, ShapeKey], bool] = {}
         self._announced_s = 0.0
+        self._announced_held: Shape = {}  # the resources of placement groups
         self._rate = 0  # the measured bandwidth of this node's link, in bytes per second, or 0
         self._told_rate: dict[PeerID, None] = {}  # the clients that know it
         self.draining = False
@@ -149,6 +153,10 @@ class RemoteWork:
             if demand.is_remote:
                 self._offers.reply_to_lease(demand)
         self._offer(now)
+        if self._resources.held != self._announced_held:
+            # Programs read the available resources right after they have created or removed a placement group.
+            self._announced_held = dict(self._resources.held)
+            self._host.announce(self._status.load(), now, True)
         backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
         # Announce the end of a backlog immediately, just like its start. Each node may have only a few resource offers
         # outstanding, and other nodes would waste an offer on this node until they learned that the backlog had ended.
