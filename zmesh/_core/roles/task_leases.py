@@ -175,7 +175,8 @@ class TaskLeases:
         _, _, status, _, _ = unpack_result(result)
         is_retryable = status == RETRYABLE
         self._victim.returned(thief, task)
-        deps = () if thief.fetches_functions or task.inputs is None else task.inputs.deps
+        is_old = thief.is_remote and not thief.fetches_functions  # remote workers set that since 0.4.0
+        deps = task.inputs.deps if is_old and task.inputs is not None else ()
         if any(dep.status == INLINE and dep.value[:1] == LAYOUT for dep in deps):
             report = HostFailure(task.seq, False, "its release of zmesh cannot read calls made before it joined")
         if report is not None and not report.started:
