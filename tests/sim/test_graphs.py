@@ -151,3 +151,12 @@ def test_a_task_that_was_prefetched_behind_a_long_one_is_recalled():
 def test_results_that_are_combined_share_a_host_although_each_has_other_readers():
     _, megabytes = graphs.run(graphs.statistics, 0, 6)
     assert megabytes < 20  # of 384
+
+
+def test_transfers_that_were_quicker_than_estimated_do_not_keep_later_tasks_from_moving():
+    sim, shards = with_shards(24, megabytes=1)
+    fetch = sim.links.fetch
+    sim.links.fetch = lambda host, oid, nbytes, origin: fetch(host, oid, nbytes // 20, origin)  # compressed
+    sim.finish([sim.call("upload", 0.1, inputs=[sim.put(20 * MB)]) for _ in range(60)])
+    sim.links.fetch = fetch
+    assert sim.finish([sim.call("use", 2, inputs=[shard]) for shard in shards]) < 6  # of 24 on one host

@@ -86,6 +86,10 @@ class TransferTimes:
         for table in (self._rates, self._sending_until, self._receiving_until):
             table.pop(host, None)
 
+    def all_arrived(self) -> None:
+        """Record that no task awaits a transfer. Those of compressible data end long before their estimates."""
+        self._sending_until, self._receiving_until = {}, {}
+
     def rate(self, host: NodeID) -> float:
         """Return a host's bandwidth, in bytes per second."""
         return self._rates.get(host) or self._usual_rate or DEFAULT_RATE

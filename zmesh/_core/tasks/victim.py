@@ -260,9 +260,11 @@ class Victim:
         if thief.state is ALONE:
             thief.state = BUSY
         if task.inputs is not None:
-            thief.queue.fetching.pop(task, None)
+            was_last = thief.queue.fetching.pop(task, None) is not None and not thief.queue.fetching
             if finished_s is not None and self._is_mesh:
                 self.placement.transfers.finished(task, thief.host, finished_s)
+                if was_last and not any(queue.fetching for queue in self.queues.values()):
+                    self.placement.transfers.all_arrived()
         if thief.leased:
             thief.load_s = max(0.0, thief.load_s - (task.spec.peak_s or 0.0))
         else:
