@@ -187,6 +187,25 @@ def test_files_that_appear_during_a_commit_are_an_error_only_if_they_were_staged
     assert ("another write has added files" in caplog.text) != is_overwrite
 
 
+@pytest.mark.parametrize("consumer", ["deletes", "renames", "deletes after a read", "deletes beside an append"])
+def test_an_overwrite_whose_files_are_consumed_only_warns(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, consumer: str
+) -> None:
+    consumed = []
+
+    def consume() -> None:
+        consumed.extend(ids(tmp_path))  # this applies the manifest, if it is still there
+        for path in list(tmp_path.glob("*.parquet")):
+            path.rename(f"{path}.done") if consumer == "renames" else path.unlink()
+        if consumer == "deletes beside an append":
+            data.range(1).write_parquet(tmp_path)
+
+    meanwhile(monkeypatch, "apply_manifest" if consumer == "deletes after a read" else "check_overwritten", consume)
+    data.range(2, override_num_blocks=2).write_parquet(tmp_path, mode="overwrite")
+    assert consumed == [0, 1]
+    assert "2 of the 2 files that were written" in caplog.text
+
+
 def test_an_append_warns_if_an_overwrite_has_removed_its_files(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

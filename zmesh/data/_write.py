@@ -216,7 +216,7 @@ def write_files(
         raise
     if is_staged:
         try:
-            folder.apply_manifest(f"{staging_dir}.json")
+            moved = folder.apply_manifest(f"{staging_dir}.json")
         except FileNotFoundError as error:
             error.add_note(f"zmesh.data: another write has changed {root} meanwhile, so this one is incomplete")
             raise
@@ -226,7 +226,7 @@ def write_files(
             )
             raise
     if mode == "overwrite":
-        folder.check_overwritten(own_files, listed)
+        folder.check_overwritten(own_files, moved, listed)
     elif missing := [info.path for info in target_fs.get_file_info(sorted(written - present)) if not info.is_file]:
         # This is no error, because another program may consume the files as they appear.
         _log.warning(

@@ -75,26 +75,37 @@ class OutputDirectory:
         """Return where a staged file of any write will be moved. Other paths are returned unchanged."""
         return self.path + re.sub(rf"^/\{STAGING_PREFIX}[0-9a-f]{{32}}/", "/", path.removeprefix(self.path))
 
-    def check_overwritten(self, own: set[str], listed: Iterable[str]) -> None:
-        """Check that the directory holds exactly the files of a finished overwrite, and warn of any that were added.
+    def check_overwritten(self, own: set[str], moved: set[str], listed: Iterable[str]) -> None:
+        """Check that no other overwrite has interfered with a finished one, and warn of missing or added files.
+
+        A file that disappears after it was moved into place is no error, because another program may consume the files
+        as they appear. Only an overwrite deletes staged files, and it always has files of its own.
 
         Args:
             own: The paths of its files.
+            moved: Those that were still staged when it applied its manifest.
             listed: The files that it found just before its commit.
 
         Raises:
             OSError: Another overwrite has removed some of its files, or has mixed its own with them.
         """
         files = {*self.files()}
-        others = {*filter(self.is_visible, files - own)}
-        staged = {self.destination(path) for path in listed if not self.is_visible(path)}
-        if own - files or others & staged:
-            problem = f"{min(own - files)} is missing" if own - files else f"{min(others & staged)} is not its own"
+        missing, others = own - files, {*filter(self.is_visible, files - own)}
+        deleted = missing - moved if files - own else set()
+        mixed = others & {self.destination(path) for path in listed if not self.is_visible(path)}
+        if deleted or mixed:
+            problem = f"{min(deleted)} is missing" if deleted else f"{min(mixed)} is not its own"
             raise OSError(
                 f"another write has changed {self.path} while this one replaced its files: {problem}. The directory "
                 "may hold rows of both; overwrite it again, with one write at a time"
             )
-        if others:
+        if missing:
+            _log.warning(
+                "%s of the %s files that were written to %s are missing, such as %s. Unless another program has "
+                "consumed them, their rows are lost",
+                *(len(missing), len(own), self.path, min(missing)),
+            )
+        elif others:
             _log.warning("another write has added files while %s was overwritten, such as %s", self.path, min(others))
 
     def commit(self, run: str, old: Iterable[str]) -> None:
@@ -105,14 +116,17 @@ class OutputDirectory:
             stream.write(json.dumps([old_path.removeprefix(self.path) for old_path in old]).encode())
         self.filesystem.move(f"{path}.begun", path)
 
-    def apply_manifest(self, manifest: str) -> None:
-        """Apply what remains of a manifest. No file outside the directory is touched, whatever it lists."""
+    def apply_manifest(self, manifest: str) -> set[str]:
+        """Apply what remains of a manifest, and return the new paths of the files that were still staged.
+
+        No file outside the directory is touched, whatever the manifest lists.
+        """
         staging_dir = manifest.removesuffix(".json")
         try:
             with self.filesystem.open_input_stream(manifest) as stream:
                 old = {f"{self.path}{relative_path}" for relative_path in json.loads(stream.read())}
         except FileNotFoundError:  # another process has applied it
-            return
+            return set()
         moves = self._moves(staging_dir)
         self.remove(old.intersection(self.files()))
         for folder in {destination.rpartition("/")[0] for destination in moves.values()}:
@@ -122,6 +136,7 @@ class OutputDirectory:
         with contextlib.suppress(FileNotFoundError):
             self.filesystem.delete_dir(staging_dir)
         self.remove([manifest])
+        return {*moves.values()}
 
     def _moves(self, staging_dir: str) -> dict[str, str]:
         """Return {path of a staged file: its destination}.
