@@ -292,15 +292,21 @@ def open_descriptors() -> dict[int, str]:
     return found
 
 
-def files_open_in_group() -> set[str]:
-    """Return the real paths of the files that are open in this process group, such as a shell's pipeline."""
-    paths, group = set(), os.getpgrp()
+def is_written_by_group(path: str) -> bool:
+    """Return whether a process of this group, such as a shell's pipeline, has a file open for writing only."""
+    real_path, group = os.path.realpath(path), os.getpgrp()
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # the process has exited, or is another user's
             for number in os.listdir(f"/proc/{pid}/fd") if os.getpgid(int(pid)) == group else ():
                 with contextlib.suppress(OSError):
-                    paths.add(os.readlink(f"/proc/{pid}/fd/{number}"))
-    return paths
+                    if os.readlink(f"/proc/{pid}/fd/{number}") == real_path and _is_write_only(pid, number):
+                        return True
+    return False
+
+
+def _is_write_only(pid: str, fd: str) -> bool:
+    with open(f"/proc/{pid}/fdinfo/{fd}") as lines:
+        return any(line.startswith("flags:") and int(line.split()[1], 8) & os.O_WRONLY for line in lines)
 
 
 def descriptor_path(pid: int, fd: int) -> str:

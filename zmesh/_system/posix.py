@@ -247,16 +247,13 @@ def open_descriptors() -> dict[int, str]:
     return dict.fromkeys(map(int, os.listdir("/dev/fd")), "")
 
 
-def files_open_in_group() -> set[str]:
-    """Only regular files are included."""
-    import psutil
-
-    paths: set[str] = set()
-    for pid in psutil.pids():
+def is_written_by_group(path: str) -> bool:
+    """Only this process counts, because psutil does not tell how another has opened a file."""
+    for fd in open_descriptors():
         with contextlib.suppress(OSError):
-            if os.getpgid(pid) == os.getpgrp():
-                paths.update(file.path for file in _ask(pid, "open_files", ()))
-    return paths
+            if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_WRONLY and os.path.samestat(os.fstat(fd), os.stat(path)):
+                return True
+    return False
 
 
 def descriptor_path(pid: int, fd: int) -> str:

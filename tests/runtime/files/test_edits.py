@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from zmesh import _system
 from zmesh._options import archives
 from zmesh._runtime.files import edits
 from zmesh._runtime.files.originals import Originals
@@ -45,31 +46,32 @@ def test_a_call_without_time_for_a_check_is_checked_at_exit(tmp_path, monkeypatc
 
 
 @contextlib.contextmanager
-def held_open(path, by):
-    """Keep a file open in this process, in another of its group, in an unrelated one, or not at all."""
+def held_open(path, by, mode="a"):
+    """Keep a file open in this process, in another of its group, or in an unrelated one."""
     with contextlib.ExitStack() as stack:
         if by == "program":
-            stack.enter_context(path.open("a"))
-        elif by != "nobody":
-            with path.open("a") as file:
+            stack.enter_context(path.open(mode))
+        else:
+            with path.open(mode) as file:
                 options = {"stdin": subprocess.PIPE, "stdout": file, "start_new_session": by == "server"}
                 stack.enter_context(subprocess.Popen(["cat"], **options))
         yield
 
 
-@pytest.mark.parametrize("is_opened_later", [False, True])
-@pytest.mark.parametrize("by", ["program", "pipeline", "server", "nobody"])
+@pytest.mark.parametrize("mode", ["a", "r", "r+"])
+@pytest.mark.parametrize("by", ["program", "pipeline", "server"])
 @pytest.mark.parametrize("name", ["a.log", "a.out", "a.txt"])
-def test_only_the_programs_own_logs_change_without_making_a_package_outdated(tmp_path, name, by, is_opened_later):
+def test_only_the_programs_open_logs_change_without_making_a_package_outdated(tmp_path, name, by, mode):
     (tmp_path / name).write_text("a")
     files, originals = archives.files_beside(str(tmp_path), []), Originals()
     originals.add(files)
     watched = edits.Edits(originals)
-    with held_open(tmp_path / name, "nobody" if is_opened_later else by):
+    is_own_log = name != "a.txt" and mode == "a" and (by == "program" or (by == "pipeline" and _system.IS_LINUX))
+    with held_open(tmp_path / name, by, mode):
         watched.add("digest", files, [str(tmp_path)])
-    (tmp_path / name).write_text("ab")
-    with held_open(tmp_path / name, by if is_opened_later else "nobody"):
-        assert watched.is_outdated("digest") == (name == "a.txt" or by in ("server", "nobody"))
+        (tmp_path / name).write_text("ab")
+        assert watched.is_outdated("digest") != is_own_log
+    assert watched.is_outdated("digest")
 
 
 def test_a_new_file_makes_a_package_outdated(tmp_path):

@@ -5,7 +5,8 @@ They are checked before a call, as long as checks have taken a small share of th
 is made up for.
 
 The program's own logs change all the time, and are not inputs. Those are its standard streams, and the files with a
-log's suffix that it, or a command of its pipeline such as `tee`, keeps open.
+log's suffix that it, or a command of its pipeline such as `tee`, has open for writing at the time of the check. A log
+that it has closed, or that another program writes, may be an input.
 """
 
 import contextlib
@@ -30,12 +31,10 @@ class Edits:
         self._folders: dict[str, dict[str, int]] = {}  # by digest, the modification times of its directories
         self._unchecked_ns: dict[str, int] = {}  # the time of each package's last call, unless it was checked
         self._next_check_s = 0.0
-        self._logs: set[str] = set()  # the paths of the program's own logs
 
     def add(self, digest: str, files: Sequence[File], folders: Sequence[str] = ()) -> None:
         """Record that these files are being sent, and that others may appear in `folders`."""
         self._files[digest] = list(files)
-        self._find_logs(files)  # now, because they may be closed or rotated by the time of a check
         self._folders[digest] = {path: _modified_ns(path) for path in folders}
 
     def is_outdated(self, digest: str) -> bool:
@@ -61,8 +60,6 @@ class Edits:
 
     def _edited(self, digest: str, before_ns: int | None) -> Iterator[str]:
         for file in self._files.get(digest, ()):
-            if file.path in self._logs:
-                continue
             try:
                 status = os.stat(file.path)
             except OSError:
@@ -71,15 +68,8 @@ class Edits:
                 continue
             is_touched = (status.st_size, status.st_mtime_ns) != (file.nbytes, file.changed_ns)
             is_in_time = before_ns is None or status.st_mtime_ns <= before_ns
-            if is_touched and is_in_time and not _is_output(status):
-                self._find_logs([file])
-                if file.path not in self._logs and not self._originals.has_same_contents(file):
-                    yield file.name
-
-    def _find_logs(self, files: Sequence[File]) -> None:
-        if paths := {file.path for file in files if file.name.endswith(_LOG_SUFFIXES)} - self._logs:
-            open_paths = _system.files_open_in_group()
-            self._logs.update(path for path in paths if os.path.realpath(path) in open_paths)
+            if is_touched and is_in_time and not (_is_own_log(file, status) or self._originals.has_same_contents(file)):
+                yield file.name
 
 
 def _modified_ns(path: str) -> int:
@@ -88,8 +78,8 @@ def _modified_ns(path: str) -> int:
     return 0
 
 
-def _is_output(status: os.stat_result) -> bool:
-    """Return whether standard output or standard error is redirected to a file."""
+def _is_own_log(file: File, status: os.stat_result) -> bool:
     with contextlib.suppress(OSError):
-        return any(os.path.samestat(status, os.fstat(fd)) for fd in (1, 2))
-    return False
+        if any(os.path.samestat(status, os.fstat(fd)) for fd in (1, 2)):
+            return True
+    return file.name.endswith(_LOG_SUFFIXES) and _system.is_written_by_group(file.path)
