@@ -361,6 +361,19 @@ def test_a_key_changes_with_an_object_that_keeps_its_size(server, read, suffix):
         client().pipe_file(f"{s3.BUCKET}/{folder}/a.txt", content)
         keys += [key(read(server, folder + suffix)) for _ in range(2)]
     assert keys[0] == keys[1] != keys[2] == keys[3]
+    rows = read(server, folder + suffix)
+    client().pipe_file(f"{s3.BUCKET}/{folder}/a.txt", b"six")
+    keys += [key(rows), key(rows)]
+    client().rm_file(f"{s3.BUCKET}/{folder}/a.txt")
+    assert keys[3] != keys[4] == keys[5] != key(rows)
+
+
+def test_a_datasource_need_not_call_the_constructor_of_its_base():
+    class Empty(FileBasedDatasource):
+        def __init__(self):
+            pass
+
+    assert descriptions.local_paths((("read_datasource", 0, (), {"datasource": Empty()}),)) == set()
 
 
 def test_a_key_changes_with_a_local_file_of_a_datasource(tmp_path):
@@ -382,6 +395,17 @@ def test_an_earlier_result_is_ignored_if_an_object_is_newer(cached, server, is_s
     assert [call(value) == "old" for _ in range(2)] == [not is_stale] * 2
 
 
+def test_an_earlier_result_is_ignored_if_an_object_has_changed_since_it_was_listed(cached, server):
+    call, store = cached
+    name = f"{uuid.uuid4().hex}.txt"
+    assert server.put(name, b"one")
+    value = data.read_text(server.url(name))
+    key(value)  # this waits until a rewrite changes the object's time
+    store(value, "old", time.time())
+    client().pipe_file(f"{s3.BUCKET}/{name}", b"two")
+    assert call(value) != "old"
+
+
 def test_files_without_modification_times_cause_a_warning(tmp_path, monkeypatch, caplog):
     files = pytest.importorskip("fsspec").filesystem("dir", path=str(tmp_path), target_protocol="file")
     (tmp_path / "a.txt").write_text("text")
@@ -399,13 +423,25 @@ def global_rows():
     return GLOBAL_ROWS
 
 
-@pytest.mark.parametrize("route", ["closure", "global", "ref", "ref in a closure"])
-def test_a_process_notices_that_a_local_file_has_changed_between_calls(tmp_path, monkeypatch, two_cpus, route):
-    (tmp_path / "a.txt").write_text("one")
-    rows = data.read_text(tmp_path / "a.txt")
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("route", ["argument", "closure", "global", "ref", "ref in a closure"])
+@pytest.mark.usefixtures("two_cpus")
+def test_a_process_notices_that_a_file_has_changed_between_calls(tmp_path, monkeypatch, server, route, is_remote):
+    name = f"{uuid.uuid4().hex}.txt"
+
+    def write(text):
+        if is_remote:
+            client().pipe_file(f"{s3.BUCKET}/{name}", text.encode())
+        else:
+            (tmp_path / "new").write_text(text)
+            (tmp_path / "new").rename(tmp_path / name)
+
+    write("one")
+    rows = data.read_text(server.url(name) if is_remote else tmp_path / name)
     monkeypatch.setitem(globals(), "GLOBAL_ROWS", rows)
     ref = zmesh.put(rows)
     function, *args = {
+        "argument": [lambda rows: uuid.uuid4(), rows],
         "closure": [lambda: (rows, uuid.uuid4())[1]],
         "global": [lambda: (global_rows, uuid.uuid4())[1]],
         "ref": [lambda rows: uuid.uuid4(), ref],
@@ -413,8 +449,7 @@ def test_a_process_notices_that_a_local_file_has_changed_between_calls(tmp_path,
     }[route]
     remote, results = zmesh.remote(memo=tmp_path / "memo")(function), []
     for text in "one", "two":
-        (tmp_path / "new").write_text(text)
-        (tmp_path / "new").rename(tmp_path / "a.txt")
+        write(text)
         results += [zmesh.get(remote.remote(*args)) for _ in range(2)]
     assert results[0] == results[1] != results[2] == results[3]
 

@@ -10,6 +10,7 @@ import pytest
 
 import zmesh
 from zmesh._base.files.locations import path_within, resolve_arrow
+from zmesh._base.files.operations import modification_time
 from zmesh._base.urls import without_credentials
 from zmesh.util.checkpoint import Store
 
@@ -92,3 +93,19 @@ def test_a_url_without_credentials_names_the_same_location(url, expected):
 def test_a_url_with_leading_whitespace_is_not_a_local_path():
     with pytest.raises(ValueError, match=r"' s3://\*\*\*@bucket' is not a valid URL"):
         Store(" s3://key:secret@bucket")
+
+
+@pytest.mark.parametrize(
+    ("entry", "expected"),
+    [
+        ({"mtime": 1.5}, 1.5),
+        ({"updated": "1970-01-01T00:01:00Z"}, 60),
+        ({"last_modified": "Thu, 01 Jan 1970 00:01:00 GMT"}, None),
+        ({"mtime": "yesterday"}, None),
+        ({"mtime": (1970, 1, 1)}, None),
+        ({"LastModified": "yesterday", "mtime": 2}, 2),
+        ({}, None),
+    ],
+)
+def test_a_modification_time_in_an_unknown_format_counts_as_missing(entry, expected):
+    assert modification_time(entry) == expected

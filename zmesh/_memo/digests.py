@@ -24,6 +24,7 @@ from joblib.hashing import NumpyHasher
 from zmesh._base import pickling
 from zmesh._memo import released
 from zmesh._memo.keys import (
+    ALWAYS_CHANGED,
     BASES,
     RELEASES,
     Deferred,
@@ -67,7 +68,7 @@ class _Pass:
     differing: set[Scheme] = field(default_factory=set)
     classes: list[type[Any]] = field(default_factory=list)
     cache: dict[Any, Any] = field(default_factory=dict)  # for `__zmesh_key__`
-    files: dict[str, tuple[int, ...]] = field(default_factory=dict)  # the stamps of the local files in the value
+    files: dict[str, tuple[int, ...] | None] = field(default_factory=dict)  # the stamps of the files in the value
 
     @property
     def modified_s(self) -> float:
@@ -171,6 +172,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             if key not in cache:
                 cache[key] = value, value.__zmesh_key__(RELEASES.get(scheme), cache)
                 self._pass.files.update((path, file_stamp(path)) for path in cache.pop("paths", ()))
+                if cache.pop("has_remote_files", False):
+                    self._pass.files.update(ALWAYS_CHANGED)
             value = cache[key][1]
         if isinstance(value, ObjectRef):
             digests = split_digests(text := self._pass.of_ref(value))

@@ -11,7 +11,8 @@ A class whose pickle may change between releases, such as `Dataset`, defines `__
 returns what to hash in place of an instance: a stable description if `release` is None, and otherwise what that release
 has hashed. `cache` is a dict that lasts for one pass over a value. If the instance depends on files, whose contents the
 keys of earlier releases did not cover, it raises `cache["modified_s"]` to the time of their last modification. It
-stores the paths of local ones in `cache["paths"]`, so that the digest is reused only until one changes.
+stores the paths of local ones in `cache["paths"]`, so that the digest is reused only until one changes. If it sets
+`cache["has_remote_files"]`, the digest is never reused.
 """
 
 import enum
@@ -45,7 +46,8 @@ BASES = {
 RELEASES = {Scheme.SEEDED: "0.1.0", Scheme.FORMAT_1: "0.1.0", Scheme.FORMAT_2: "0.2.0", Scheme.RELEASE_0_3: "0.3.0"}
 
 
-FileStamps = Mapping[str, tuple[int, ...]]  # {path: the result of `file_stamp`}
+FileStamps = Mapping[str, tuple[int, ...] | None]  # {path: the result of `file_stamp`}
+ALWAYS_CHANGED: FileStamps = {"": None}  # stands for remote files, which only a new digest can check
 
 
 class Digest(str):

@@ -150,6 +150,7 @@ class Dataset:
     def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
         """Return what the cache keys of a release hash in place of this dataset; see `zmesh._memo.keys`."""
         cache["paths"] = descriptions.local_paths(self._get_recipe())
+        cache["has_remote_files"] = bool(descriptions.remote_files(self._get_recipe()))
         if release in released_code.RELEASES:
             cache["modified_s"] = max(cache.get("modified_s", 0), descriptions.last_modified(self._get_recipe()))
             rebuilt = released_plans.rebuild_dataset(release, self._get_recipe(), self.name, cache)

@@ -151,6 +151,13 @@ class FileBasedDatasource(Datasource):
         """Return the size of the files in bytes."""
         return sum(file.size for file in self.__files)
 
+    def __zmesh_files__(self) -> Sequence[File]:
+        """Return the files to read, for cache keys."""
+        try:
+            return self.__files
+        except AttributeError:  # a subclass need not call this constructor
+            return ()
+
     def _open_input_source(self, filesystem: Any, path: str, **open_args: Any) -> pa.NativeFile:
         return filesystem.open_input_stream(path, **open_args)
 

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine.formats.paths import File
+from zmesh.data._engine.formats.paths import File, current_infos
 from zmesh.data._engine.lazy_modules import pc
 from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Call, Recipe
 from zmesh.data.datasource import FileBasedDatasource
@@ -46,8 +46,7 @@ def describe_recipe(recipe: Recipe) -> list[Any]:
 
 def last_modified(recipe: Recipe) -> float:
     """Return when a file of a recipe was last modified, as a Unix timestamp. 0 if that is known for none of them."""
-    files = [file for call in recipe for file in _files_of(call)]
-    times = [0.0, *(modified_s + _STORE_RESOLUTION_S for modified_s in _times_in_stores(files))]
+    times = [_settled_at(current_infos(remote_files(recipe)))]
     for path in local_paths(recipe):
         with suppress(OSError):
             times.append(os.stat(path).st_mtime)
@@ -59,15 +58,28 @@ def local_paths(recipe: Recipe) -> set[str]:
     return {file.path for call in recipe for file in _files_of(call) if file.is_local}
 
 
+def remote_files(recipe: Recipe) -> list[File]:
+    """Return the files of a recipe that are not on a mounted filesystem."""
+    return [file for call in recipe for file in _files_of(call) if not file.is_mounted]
+
+
 def _files_of(call: Call) -> Sequence[File]:
     name, _, args, kwargs = call
     if name == "read_datasource" and isinstance(source := kwargs["datasource"], FileBasedDatasource):
-        return getattr(source, "_FileBasedDatasource__files", ())  # a subclass need not call its constructor
+        return source.__zmesh_files__()
     return args[1] if name == FILES else ()
 
 
-def _times_in_stores(files: Sequence[File]) -> list[float]:
-    return [file.listed_mtime_ns / 1e9 for file in files if file.listed_mtime_ns and not file.is_mounted]
+def _settled_at(infos: Sequence[Any]) -> float:
+    """Return the Unix timestamp from which rewriting one of these objects changes its time. 0 if none has a time."""
+    return float(max((info.mtime_ns / 1e9 + _STORE_RESOLUTION_S for info in infos if info.mtime_ns), default=0))
+
+
+def _wait_until_settled(infos: Sequence[Any]) -> None:
+    """Wait while an object could be rewritten without a new time, which would leave a stale result under its key."""
+    remaining_s = _settled_at(infos) - time.time()
+    if 0 < remaining_s < 2 * _STORE_RESOLUTION_S:  # a longer time means that the clocks differ
+        time.sleep(remaining_s)
 
 
 def _ordered(value: Any) -> Any:
@@ -78,29 +90,26 @@ def _ordered(value: Any) -> Any:
 
 
 def _describe_files(files: Sequence[File]) -> list[Any]:
-    # An object that is rewritten within the same second keeps its time, so no result may be computed from it yet.
-    age_s = time.time() - max(_times_in_stores(files), default=0)
-    if abs(age_s) < _STORE_RESOLUTION_S:
-        time.sleep(_STORE_RESOLUTION_S - age_s)
-    is_small = sum(file.size for file in files) <= CONTENT_BYTES_MAX
-    return [
-        [
-            file.path,
-            file.size,
-            _version(file.path, is_small) if file.is_local else _version_elsewhere(file),
-            _ordered({**file.extra}),
-        ]
-        for file in files
-    ]
+    infos = current_infos([file for file in files if not file.is_mounted])
+    _wait_until_settled(infos)
+    remaining_infos, is_small = iter(infos), sum(file.size for file in files) <= CONTENT_BYTES_MAX
+
+    def version_of(file: File) -> Any:
+        if not file.is_mounted:
+            return _remote_version(file, next(remaining_infos))
+        return _version(file.path, is_small) if file.is_local else file.stat().st_mtime_ns
+
+    return [[file.path, file.size, version_of(file), _ordered({**file.extra})] for file in files]
 
 
-def _version_elsewhere(file: File) -> Any:
-    """Return the time of a file of another host, or else its filesystem and its time in the listing."""
-    if file.is_mounted:
-        return file.stat().st_mtime_ns
-    if not file.listed_mtime_ns:
+def _remote_version(file: File, info: Any) -> list[Any]:
+    """Return a value that changes when an object is rewritten.
+
+    It includes the time in the listing, because the dataset may keep what it has inferred from that version.
+    """
+    if info.is_file and not info.mtime_ns:
         _warn_of_missing_times(file.filesystem.type_name)
-    return [file.filesystem, file.listed_mtime_ns]
+    return [file.filesystem, file.listed_mtime_ns, info.size, info.mtime_ns]
 
 
 @functools.cache

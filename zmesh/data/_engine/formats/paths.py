@@ -59,6 +59,7 @@ class File:
         mtime_ns: The modification time of a local file at the last `refresh_files`.
         may_be_sent: Whether its source is small enough to be sent to other hosts; see sent_files.py.
         listed_mtime_ns: The modification time in the listing, if the filesystem reports one. Only cache keys use it.
+        listed_in: The directory whose recursive listing has found the file, or "" if the user has named it.
     """
 
     path: str
@@ -70,8 +71,9 @@ class File:
     mtime_ns: int | None = None
     may_be_sent: bool = field(default=False, compare=False, repr=False)
     listed_mtime_ns: int | None = field(default=None, compare=False, repr=False)
+    listed_in: str = field(default="", compare=False, repr=False)
 
-    __zmesh_unhashed__ = ("may_be_sent", "listed_mtime_ns")
+    __zmesh_unhashed__ = ("may_be_sent", "listed_mtime_ns", "listed_in")
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """A dataset that is passed to a task or actor keeps referring to the files of the host that has listed them."""
@@ -171,6 +173,23 @@ def refresh_files(files: Sequence[File]) -> list[File]:
         return file if is_current else replace(file, size=status.st_size, mtime_ns=status.st_mtime_ns)
 
     return [current(file) if file.is_mounted else file for file in files]
+
+
+def current_infos(files: Sequence[File]) -> list[Any]:
+    """Return the `FileInfo` that each file has now. This repeats the requests with which `list_files` found them."""
+    listings: dict[tuple[int, str], dict[str, Any]] = {}
+
+    def info_of(file: File) -> Any:
+        if not file.listed_in:
+            return file.filesystem.get_file_info(file.path)
+        key = id(file.filesystem), file.listed_in
+        if key not in listings:
+            selector = fs.FileSelector(file.listed_in, allow_not_found=True, recursive=True)
+            listings[key] = {info.path: info for info in file.filesystem.get_file_info(selector)}
+        return listings[key].get(file.path) or fs.FileInfo(file.path, fs.FileType.NotFound)
+
+    with redacted_errors():
+        return [*map(info_of, files)]
 
 
 def changed_error(file: File) -> ConfigError:
@@ -386,7 +405,7 @@ def list_files(
                 _check_links(folders, endings, is_text, may_skip=ignore_missing or skips)
             infos = {entry.path: entry for entry in entries if entry.is_file}
             listed = [
-                File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns)
+                File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns, listed_in=path)
                 for name in _select_files(infos, path, endings, is_text, shown)
             ]
             files += sift(listed) if sift else listed
@@ -407,6 +426,7 @@ def list_files(
             *(file.path, file.size, file.filesystem, extras[file.path.rpartition("/")[0]], skips),
             may_be_sent=is_small,
             listed_mtime_ns=file.listed_mtime_ns,
+            listed_in=file.listed_in,
         )
         for file in files
     ]
