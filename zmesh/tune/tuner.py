@@ -3,6 +3,7 @@
 import logging
 import os
 import sqlite3
+import sys
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -20,6 +21,7 @@ from zmesh._runs.settings import RunConfig
 from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh._runs.types import FileSystem, Mode
 from zmesh.exceptions import ConfigError
+from zmesh.tune._code import code_fingerprint
 from zmesh.tune._execution.controller import TuneController
 from zmesh.tune._execution.invocation import wrap_trainable_class
 from zmesh.tune._storage.backups import has_backups
@@ -422,6 +424,14 @@ class Tuner:
                 ", ".join(uncertain),
                 db.folder,
             )
+        earlier_code = metadata.get("code", {}).get(sys.implementation.cache_tag)  # earlier releases did not store it
+        if earlier_code and earlier_code != code_fingerprint(self._trainable.function):
+            _log.warning(
+                "the code of %s has changed since the experiment in %s began. Its existing results are kept, so they "
+                "will be a mix of both versions. To start afresh, choose a different name",
+                name,
+                db.folder,
+            )
         earlier_values = metadata.get("values", values)
         if changed := ", ".join(sorted(key for key in earlier_values if earlier_values[key] != values.get(key))):
             _log.warning(
@@ -466,6 +476,7 @@ class Tuner:
             objects=objects,
             values=values,
             trainable=name,
+            code={sys.implementation.cache_tag: code_fingerprint(self._trainable.function)},
             seed=getattr(_without_limiter(self._rules.searcher), "seed", None),
         )
         db.save_search_space(self._space)
