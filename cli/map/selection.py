@@ -59,9 +59,10 @@ class Selection:
 
     @property
     def lacks_directory(self) -> bool:
-        """Whether the jobs may need their directory, but no member shares it, as on a laptop."""
+        """Whether the jobs may need their directory, but no usable member shares it, as on a laptop."""
         is_undecided = self._may_leave_out and self._copies is None
-        return is_undecided and bool(self._members) and not any(map(self._shares, self._members))
+        usable = filter(self._is_usable, self._members)
+        return is_undecided and bool(self._members) and not any(map(self._shares, usable))
 
     @property
     def own_variables(self) -> frozenset[bytes]:
@@ -96,8 +97,8 @@ class Selection:
     def _select(self) -> None:
         if self._copies is not None:
             fitting = [node for node in self._members if self._shares(node) or node["NodeID"] in self._copies]
-            fitting = list(filter(self._is_usable, fitting)) if self._settings.pipe_part else fitting
-            self.nodes = fitting or self.nodes  # if those have died, jobs must fail rather than run elsewhere
+            # If none of those is left, jobs must fail rather than run elsewhere.
+            self.nodes = list(filter(self._is_usable, fitting)) or self.nodes
         elif self._settings.on:
             self.nodes = self._members
         else:

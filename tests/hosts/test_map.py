@@ -129,6 +129,19 @@ def test_a_host_with_another_file_of_that_name_reads_no_blocks(lab):
     assert f"leaving out host-1, where {project.path}/n has another size or modification time" in done.stderr
 
 
+@pytest.mark.parametrize("has_same_blocks", [False, True])
+def test_blocks_and_a_file_that_the_command_names_are_both_required(lab, has_same_blocks):
+    project = Project(lab, MEMBER)
+    files = f"mkdir -p {project.path}; cd {project.path}; echo title > head; seq 99 > n; touch -d 2020-01-01 head n"
+    project.on(MEMBER, files)
+    project.on(1, files if has_same_blocks else f"{files}; seq 99 | tr 1 2 > n")
+    command = f"{PAUSE}; hostname; cat ./head -"
+    done = project.run(f"zmesh map -k --pipepart --block 50 '{command}' :::: n")
+    words = done.stdout.split()
+    assert ([*filter(str.isdigit, words)], done.returncode) == ([str(number) for number in range(1, 100)], 0)
+    assert {word for word in words if not word.isdigit()} == {"title", "host-0", *["host-1"] * has_same_blocks}
+
+
 def test_a_directory_whose_name_prevents_sending_it_is_named(lab):
     done = Project(lab, CLIENT).run("mkdir $'d\\xff'; cd $'d\\xff'; zmesh map --py x ::: 1 2 3")
     assert sorted(done.stdout.split()) == list("123")
