@@ -13,7 +13,7 @@ from zmesh.exceptions import ConfigError
 
 from .amounts import DEFAULT_MAX_SLOTS, parse_bytes
 from .arguments.grouping import LINE_MAX, Command, Grouping, group
-from .arguments.inputs import Inputs, ReadOptions, Source, read, split_command_line
+from .arguments.inputs import Inputs, ReadOptions, Source, read, source_files, split_command_line
 from .arguments.template import SLOT, Template
 from .jobs.files import copy_of
 from .jobs.task import INLINE_BYTES, Data, FileRange, Task
@@ -63,7 +63,7 @@ class Plan:
 
             self._completed = joblog.CompletedJobs(joblog.read(settings.joblog), rerun_failed=not settings.resume)
         command, sources = split_command_line(words)
-        self._files = [*settings.arg_file, *(source.file for source in sources if source.file is not None)]
+        self._files = source_files(settings.arg_file, sources)
         if not settings.replace:
             raise ConfigError("-I requires a non-empty placeholder, e.g. -I @")
         if any(

@@ -22,7 +22,7 @@ from zmesh.exceptions import ConfigError
 
 from . import variables
 from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
-from .arguments.inputs import split_command_line
+from .arguments.inputs import source_files, split_command_line
 from .jobs import process, worker
 from .jobs.inherited import InheritedState
 from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
@@ -74,8 +74,7 @@ class Submitter:
         if not settings.on:
             growth.wait_for_cpus()
         self._node_cpus = growth.node_cpus()
-        files = [*settings.arg_file, *(source.file for source in sources if source.file is not None)]
-        split_files = [os.path.abspath(name) for name in files] if settings.pipe_part else []
+        split_files = [*map(os.path.abspath, source_files(settings.arg_file, sources))] if settings.pipe_part else []
         self._selection = Selection(settings, self._job_env.node, self._job_env.directory, self._members, split_files)
         self._submit: Submit | None = None
         self._admitted = frozenset([self._job_env.node])  # the nodes on which `_function` runs jobs

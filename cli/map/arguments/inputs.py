@@ -84,6 +84,11 @@ def split_command_line(words: Sequence[str]) -> tuple[list[str], list[Source]]:
     return list(words[: starts[0]]), sources
 
 
+def source_files(arg_files: Sequence[str], sources: Sequence[Source]) -> list[str]:
+    """Return the files that -a and `::::` name."""
+    return [*arg_files, *(source.file for source in sources if source.file is not None)]
+
+
 def read(sources: Sequence[Source], options: ReadOptions) -> Inputs:
     """Return the arguments from all sources, or from standard input if no source is given."""
     streams = [_records(source, options) for source in sources or [Source(file="-")]]
