@@ -62,3 +62,11 @@ def matches(earlier: Stamp, later: Stamp) -> bool:
 def is_shared(theirs: Stamp) -> bool:
     """Return whether this host has the very file or directory that another host has stamped."""
     return matches(theirs, read(theirs[0]))
+
+
+def is_unchanged(theirs: Stamp) -> bool:
+    """Return whether a path still has exactly another host's stamp, which leaves no doubt that it is shared.
+
+    Hosts cloned from one image have equal inode numbers, so a later ctime may be that of another file.
+    """
+    return tuple(theirs) == read(theirs[0])  # JSON turns a stamp into a list

@@ -5,7 +5,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from zmesh._base.stamps import Stamp, is_shared, read
+from zmesh._base.stamps import Stamp, is_shared, is_unchanged
 
 
 class Layout(NamedTuple):
@@ -25,7 +25,7 @@ class Layout(NamedTuple):
 
     def is_unchanged(self, directory: str) -> bool:
         """Return whether a directory still has the driver's stamp, which leaves no doubt that it is shared."""
-        return tuple(self.stamps.get(directory, ())) == read(directory)
+        return directory in self.stamps and is_unchanged(self.stamps[directory])
 
 
 def encode(layout: Layout) -> bytes:

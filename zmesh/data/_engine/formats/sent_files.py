@@ -49,8 +49,7 @@ class Original(NamedTuple):
 
     def is_shared(self) -> bool:
         """Return whether this host has the very same file."""
-        # Hosts cloned from one image have equal inode numbers, so the ctime must match too.
-        return stamps.read(self.path) == (self.path, self.status.st_ino, self.status.st_ctime_ns)
+        return stamps.is_unchanged((self.path, self.status.st_ino, self.status.st_ctime_ns))
 
     def has_local_copy(self) -> bool:
         """Return whether the file at this path on this host can be read in place of the program's."""
