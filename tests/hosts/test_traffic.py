@@ -207,3 +207,38 @@ def test_a_reader_of_a_shard_fetches_no_rows_of_other_shards(cluster, method, me
     (first, megabytes), (second, _) = cluster.ask(0, PROGRAM + SHARDS.replace("METHOD", method), seconds=200)
     assert len(first) == len(second) == len({*first, *second}) / 2 == 4000
     assert megabytes < megabytes_max
+
+
+TRAINING = """
+from zmesh import train
+def loop():
+    before = through_driver()  # on this host
+    ids = [int(one) for batch in train.get_dataset_shard("rows").iter_batches() for one in batch["id"]]
+    found = ids, through_driver() - before
+    train.collective.barrier()
+    return found
+zmesh.data.DataContext.get_current().execution_options.preserve_order = IS_ORDERED
+scaling = train.ScalingConfig(num_workers=2, placement_strategy="STRICT_SPREAD")
+trainer = train.DataParallelTrainer(loop, scaling_config=scaling, datasets={"rows": dataset})
+print(json.dumps(trainer.fit().return_value))
+"""
+BLOCKS = """
+import zmesh.data, pyarrow as pa
+def block(number):
+    ids = np.arange(50_000) + 50_000 * number
+    return pa.table({"id": ids, "x": noise(0.4), "y": noise(0.4), "z": noise(0.4)})
+refs = [zmesh.remote(block).options(**on(1 + number % 2)).remote(number) for number in range(8)]
+dataset = zmesh.data.from_arrow_refs(refs).materialize()
+"""
+
+
+def test_ranks_get_the_blocks_of_their_hosts_if_the_order_is_free(cluster):
+    ids, megabytes = cluster.ask(0, PROGRAM + BLOCKS + TRAINING.replace("IS_ORDERED", "False"), seconds=200)
+    assert len(set(ids)) == 200_000
+    assert len({one // 50_000 % 2 for one in ids}) == 1
+    assert megabytes < 1
+
+
+def test_the_rows_of_a_rank_do_not_depend_on_the_hosts_by_default(cluster):
+    ids, _ = cluster.ask(0, PROGRAM + BLOCKS + TRAINING.replace("IS_ORDERED", "True"), seconds=200)
+    assert ids == [one for one in range(400_000) if one % 50_000 < 25_000]

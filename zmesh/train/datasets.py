@@ -71,26 +71,40 @@ class Datasets:
             _check_dataset(name, dataset)
         return datasets
 
-    def shards(self, size: int, *, per_process: bool = False) -> list[dict[str, Any]]:
+    def shards(self, size: int, *, per_process: bool = False, nodes: Sequence[str] = ()) -> list[dict[str, Any]]:
         """Return {name: shard} for each rank. The shards of a dataset have equal length.
 
         Args:
             size: The number of ranks.
             per_process: Whether each rank calls this method separately and uses only its own shard.
+            nodes: The node ID of each rank, if they are known.
         """
-        parts = {name: self._split_dataset(name, dataset, size, per_process) for name, dataset in self._made.items()}
+        parts = {
+            name: self._split_dataset(name, dataset, size, per_process, nodes) for name, dataset in self._made.items()
+        }
         return [{name: split[rank] for name, split in parts.items()} for rank in range(size)]
 
-    def _split_dataset(self, name: str, dataset: Any, size: int, per_process: bool) -> Sequence[Any]:
+    def _split_dataset(
+        self, name: str, dataset: Any, size: int, per_process: bool, nodes: Sequence[str]
+    ) -> Sequence[Any]:
         splits_itself = hasattr(dataset, "streaming_split")
         if name not in self._split:
             return [dataset.streaming_split(1, equal=True)[0] if splits_itself else dataset for _ in range(size)]
         if splits_itself:
             # If each process split the stream, the other ranks' shards would stay unread in the object store.
             split = dataset.split if per_process and size > 1 else dataset.streaming_split
-            parts: Sequence[Any] = split(size, equal=True)
+            hints = {"locality_hints": nodes} if _is_unordered(dataset) else {}
+            parts: Sequence[Any] = split(size, equal=True, **hints)
             return parts
         return [_shard(dataset, rank, size, name) for rank in range(size)]
+
+
+def _is_unordered(dataset: Any) -> bool:
+    """Return whether a rank's rows may depend on where blocks are stored. Otherwise a seeded run must be repeatable."""
+    data = sys.modules.get("zmesh.data")
+    if data is None or not isinstance(dataset, data.Dataset):
+        return False
+    return not data.DataContext.get_current().execution_options.preserve_order
 
 
 def _is_function(dataset: Any) -> bool:

@@ -197,7 +197,8 @@ class TrainController:
         shared_variables["TORCHELASTIC_RUN_ID"] = self._run.name
         own_process = get_runtime_context().get_node_id(), os.getpid()
         lend_dir = self._run.lend_dir if all(process["node"] == own_process[0] for process in processes) else ""
-        checkpoint, shards = self._latest_checkpoint(is_local=bool(lend_dir)), self._datasets.shards(len(processes))
+        checkpoint = self._latest_checkpoint(is_local=bool(lend_dir))
+        shards = self._datasets.shards(len(processes), nodes=[process["node"] for process in processes])
         self._order_check = OrderCheck()
         refs = []
         for actor, rank_info, process in zip(self._ranks, rank_infos(processes), processes, strict=True):
