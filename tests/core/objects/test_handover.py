@@ -23,7 +23,7 @@ class Host:
         self.effects, self.stored = [], {}
         self.copies = Mock(Copies, location_of=self.stored.get)
         directory = Mock(small_value={OID: inline}.get, location_of={OID: REMOTE}.get)
-        self.replicas = Replicas(self.effects, copies=self.copies, members=[FAR], directory=directory)
+        self.replicas = Replicas(self.effects, copies=self.copies, members={FAR: {}}, directory=directory)
 
 
 def test_draining_node_sends_an_inline_value_to_another_node_in_a_message():

@@ -25,7 +25,7 @@ class Host:
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
-        self.members: dict[NodeID, bool] = dict.fromkeys([HOME, *OTHERS], True)
+        self.members: dict[NodeID, Any] = {node: {"CPU": 1} for node in (HOME, *OTHERS)}
         self.copies = Copies(
             NODE, self.effects, Timers(), reachable=self.members.__contains__, copied=lambda *word: self.copied(*word)
         )
@@ -74,6 +74,18 @@ def test_owner_is_notified_when_all_replicas_exist(host: Host) -> None:
     host.replicas.freed(MINE)
     host.replicas.replicated(first[:8], MINE, "")
     assert host.take_sent() == [], "late words of what is freed"
+
+
+@pytest.mark.parametrize("without_cpus", [1, 3, 40])
+def test_replicas_avoid_hosts_without_cpus_and_can_still_be_found(host: Host, without_cpus: int) -> None:
+    host.members |= {b"idle.%03d" % index: {"memory": 1} for index in range(without_cpus)}
+    for oid in (object_id(D, seq) for seq in range(100)):
+        host.known[oid] = PLACE
+        host.replicas.replicate(D, 5, oid, 2)
+        [node] = host.asked()
+        assert "CPU" in host.members[node] or without_cpus > 3
+        host.replicas.seek(E, [oid])
+        assert node in host.asked()
 
 
 def test_failed_replication_is_retried_on_another_node(host: Host) -> None:

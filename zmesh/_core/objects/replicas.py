@@ -14,7 +14,7 @@ home node is gone.
 Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
@@ -36,6 +36,7 @@ from zmesh._wire.messages.objects import (
     Seek,
     SmallReplica,
 )
+from zmesh._wire.schema import Shape
 
 # How long an orphaned replica is kept after the store fills up. A replica is orphaned when its owner's node is gone.
 # Orphans are not deleted at once, because a job that has just lost a host needs the replicas to recover.
@@ -45,6 +46,9 @@ SMALL_BYTES_MAX = 64 << 20
 # How many of the members that rank highest for an object are asked for its replica. This is more than the usual number
 # of replicas, because members that joined later may rank above those that store the replicas.
 ASK_MAX = 8
+# Among this many members that rank highest, those with CPUs are preferred. A host without CPUs usually runs a driver,
+# whose link should carry only what the driver reads.
+CANDIDATES = ASK_MAX // 2
 
 
 @dataclass(slots=True)
@@ -71,7 +75,7 @@ class Replicas:
 
     Args:
         copies: This host's copies of remote objects.
-        members: The other members of the mesh.
+        members: The total resources of each other member of the mesh.
         directory: Provides the locations of the objects owned on this node.
     """
 
@@ -80,7 +84,7 @@ class Replicas:
         effects: list[Effect],
         *,
         copies: Copies,
-        members: Collection[NodeID],
+        members: Mapping[NodeID, Shape],
         directory: Directory,
     ) -> None:
         self._effects = effects
@@ -161,7 +165,9 @@ class Replicas:
         """Request the missing replicas. Once no replies are outstanding, report the count to the waiting client."""
         free = [node for node in self._members if node not in replicated.nodes and node not in replicated.failed]
         if replicated.location is not None:
-            for node in _best(oid, free, max(0, replicated.wanted - len(replicated.nodes))):
+            missing = max(0, replicated.wanted - len(replicated.nodes))
+            candidates = _best(oid, free, max(missing, CANDIDATES))
+            for node in sorted(candidates, key=lambda node: not self._members[node].get("CPU"))[:missing]:
                 replicated.nodes[node] = False
                 self._effects.append(Send(node_peer(node), KeepReplica(oid, replicated.location)))
         if replicated.requester is not None and all(replicated.nodes.values()):
