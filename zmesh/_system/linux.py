@@ -643,6 +643,13 @@ def _sched_attr() -> _SchedAttr | None:
     return _SchedAttr(*struct.unpack(_SCHED_ATTR, buffer.raw))
 
 
+def loaded_libraries() -> set[str]:
+    """Return the paths of the shared libraries in this process."""
+    with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as lines:
+        return {os.fsdecode(line.split(maxsplit=5)[-1].rstrip()) for line in lines if b".so" in line}
+    return set()
+
+
 def thread_names() -> list[str]:
     """Return the names of all threads of this process, including those of C libraries."""
     names = []

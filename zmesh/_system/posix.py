@@ -544,6 +544,11 @@ def time_slice() -> int:
     return 0
 
 
+def loaded_libraries() -> set[str]:
+    """They are not listed."""
+    return set()
+
+
 def thread_names() -> list[str]:
     """The names are unknown, and all empty."""
     return [""] * int(_ask(os.getpid(), "num_threads", 1))

@@ -11,6 +11,7 @@ import pytest
 import zmesh
 from tests.mesh.programs import run_program
 from tests.until import HANGS_S, until
+from zmesh import _system
 from zmesh.exceptions import TaskCancelledError
 
 
@@ -93,8 +94,30 @@ class Solver:
         {end}
 zmesh.wait([Solver.remote().solve.remote()])
 """
-    assert "no newline" in run_program(tmp_path, code).stdout
+    done = run_program(tmp_path, code)
+    assert "no newline" in done.stdout
+    assert "native code has not closed" in done.stderr
     assert (tmp_path / "solver.log").read_text() == "42"
+
+
+@pytest.mark.skipif(not _system.IS_LINUX, reason="it needs the GNU runtime libraries")
+def test_fortran_units_and_cout_are_flushed_at_exit(tmp_path):
+    code = """
+import ctypes, glob, numpy
+@zmesh.remote
+def solve():
+    fortran = ctypes.CDLL(glob.glob(f"{numpy.__path__[0]}.libs/libgfortran*")[0])
+    fortran._gfortran_st_open((ctypes.c_int * 256)(0, 10))  # open(10)
+    fortran._gfortran_fputc(ctypes.byref(ctypes.c_int(10)), b"F", ctypes.c_size_t(1))
+    cpp = ctypes.CDLL("libstdc++.so.6")
+    cpp._ZNSt8ios_base15sync_with_stdioEb(False)
+    cpp._ZNSo5writeEPKcl(ctypes.byref(ctypes.c_void_p.in_dll(cpp, "_ZSt4cout")), b"from C++", ctypes.c_long(8))
+    return os.path.getsize("fort.10")
+assert zmesh.get(solve.remote()) == 0
+"""
+    done = run_program(tmp_path, code)
+    assert ((tmp_path / "fort.10").read_text(), "from C++" in done.stdout) == ("F", True)
+    assert "has not closed" not in done.stderr
 
 
 def test_c_stdout_is_line_buffered(tmp_path, monkeypatch):

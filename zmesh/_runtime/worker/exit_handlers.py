@@ -3,15 +3,18 @@
 import atexit
 import contextlib
 import ctypes
+import fcntl
 import gc
 import io
 import os
 import signal
+import stat
 import sys
 import threading
 from time import monotonic
 from typing import NoReturn
 
+from zmesh import _system
 from zmesh._runtime.worker.forkserver import kill_descendants
 
 EXIT_TIMEOUT_S = 30  # the process is killed if its exit handlers take longer than this
@@ -67,7 +70,7 @@ def _user_threads() -> list[threading.Thread]:
 
 
 def close_files() -> None:
-    """Close all files that are open for writing, outermost wrappers first. Also flush the C stdio streams."""
+    """Close all files that are open for writing, outermost wrappers first. Also flush those of native code."""
     standard_streams = [sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__]
     # Avoid isinstance, because it reads `__class__`, which makes some PyTorch objects print a warning.
     files = [obj for obj in gc.get_objects() if issubclass(type(obj), io.IOBase) and obj not in standard_streams]
@@ -80,6 +83,37 @@ def close_files() -> None:
         with contextlib.suppress(Exception):
             stream.flush()
     _fflush(None)
+    _flush_native_runtimes()
+    _warn_of_native_files()
+
+
+def _flush_native_runtimes() -> None:
+    """Flush the units of GNU Fortran and `std::cout`, which the C exit handlers of a process would."""
+    for path in _system.loaded_libraries():
+        with contextlib.suppress(OSError, AttributeError, ValueError):  # it has been deleted, or lacks the symbol
+            if "/libgfortran" in path:
+                ctypes.CDLL(path, os.RTLD_NOLOAD)._gfortran_flush_i4(None)  # without a unit, it flushes all
+            elif "/libstdc++" in path:
+                library = ctypes.CDLL(path, os.RTLD_NOLOAD)
+                if (cout := ctypes.c_void_p.in_dll(library, "_ZSt4cout")).value:  # it has been constructed
+                    library["_ZNSo5flushEv"](ctypes.byref(cout))  # std::ostream::flush()
+
+
+def _warn_of_native_files() -> None:
+    """Name the files that a C++ stream may still have output for. Only its destructor could flush that.
+
+    Unlike Python and most libraries, `std::ofstream` opens an inheritable descriptor.
+    """
+    for fd, path in _system.open_descriptors().items():
+        with contextlib.suppress(OSError):
+            is_candidate = fd > 2 and os.get_inheritable(fd) and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_WRONLY
+            if is_candidate and stat.S_ISREG(os.fstat(fd).st_mode) and sys.__stderr__ is not None:
+                print(
+                    f"zmesh worker: native code has not closed {path or 'a file'}. If a C++ stream writes it, what "
+                    "that has not flushed is lost. Close the file before the task or actor ends",
+                    file=sys.__stderr__,
+                    flush=True,
+                )
 
 
 def _closing_order(file: io.IOBase) -> int:
