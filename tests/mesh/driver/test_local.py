@@ -142,6 +142,24 @@ def test_wait_that_would_deadlock_raises_an_error(monkeypatch: pytest.MonkeyPatc
     assert zmesh.get(gate.nap.remote(0.1)) == 0.1
 
 
+@pytest.mark.parametrize("polls", [9, 20])
+def test_a_task_that_keeps_polling_gets_one_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, polls: int
+) -> None:
+    now_s = [time.monotonic()]
+    monkeypatch.setattr("zmesh._runtime.local.mesh.monotonic", lambda: now_s[0])
+    queue = Queue()
+
+    @zmesh.remote
+    def poll() -> None:
+        for _ in range(polls):
+            now_s[0] += 1
+            assert queue.empty()
+
+    zmesh.get([poll.remote(), poll.remote()])
+    assert caplog.text.count("a task has been running for 10 s") == (polls > 10)
+
+
 def test_actors_await_each_other() -> None:
     first, second = Gate.remote(), Gate.remote()
     waits = first.wait_at.remote(second)

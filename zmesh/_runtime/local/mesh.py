@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.local.worker import LocalWorker
 
 NODE = b"inline\0\0"
+POLLING_S = 10.0  # a task that still calls zmesh after this time gets a warning
 
 _log = logging.getLogger("zmesh.local")
 
@@ -154,6 +155,8 @@ class LocalMesh:
         self.later: deque[Callable[[], None]] = deque()
         self._workers: dict[PeerID, LocalWorker] = {}
         self.may_wait = True  # whether a wait may block when nothing can run; False during shutdown
+        self._step_began_s = 0.0  # when the outermost running step began
+        self._has_warned_of_polling = False
         self._boxes = BlackBoxes(Limits().workers_max)
         effects: list[fx.Effect] = []
         timers = Timers()
@@ -206,6 +209,7 @@ class LocalMesh:
     def step(self) -> bool:
         """Run one ready task, actor call, generator step or callback. Return False if nothing was ready."""
         with self.lock:
+            self._watch_for_polling()
             for worker in self.entered:
                 worker.lend()
             self.run_until_idle()
@@ -214,6 +218,17 @@ class LocalMesh:
         if step is not None:
             step()
         return step is not None
+
+    def _watch_for_polling(self) -> None:
+        if not self.entered:
+            self._step_began_s = monotonic()
+        elif monotonic() - self._step_began_s >= POLLING_S and not self._has_warned_of_polling:
+            self._has_warned_of_polling = True
+            _log.warning(
+                "a task has been running for %g s. In local mode its caller cannot continue meanwhile, so it never "
+                'finishes if it polls for something that happens later. Test that with zmesh.init("local")',
+                POLLING_S,
+            )
 
     def run(self) -> None:
         """Run tasks, actor calls and callbacks until none is ready."""
