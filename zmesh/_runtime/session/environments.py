@@ -211,7 +211,7 @@ class Environments:
             root = program_root()
             versions = (self._session.job, package_versions.summary())
             options = {"modules": outdated_modules.summary(root), "versions": versions}
-            if not is_text(root) and len(self._session.core.victim.totals) > 1:
+            if not is_text(root):  # even without other hosts, because they may join later
                 _warn_of_name(root)
             if not (os.path.isdir(root) and is_text(root)):
                 return options
