@@ -53,6 +53,8 @@ ONE_HOST_BY_SOURCE = {
 # {reason: how the IDs of the tests begin}
 ONE_HOST = {
     "a task needs all CPUs of the mesh, which are divided between two hosts": (
+        "tests/data/test_processes.py::test_actor_pools_of_all_steps_and_runs_leave_enough_cpus",
+        "tests/data/test_processes.py::test_a_dataset_limits_the_threads_of_polars",
         "tests/mesh/tasks/test_tasks.py::test_tasks_get_the_resources_they_request",
         "tests/mesh/tasks/test_task_names.py::test_repeated_options_give_each_task",
         "tests/mesh/tasks/test_worker_process.py::test_blas_thread_count",
