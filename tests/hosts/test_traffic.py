@@ -74,6 +74,28 @@ def test_pools_send_a_repeated_argument_at_most_twice(cluster, call):
     assert megabytes_through_driver(cluster, f"{POOLS}assert list({call}) == [x[0]] * 24") < 5
 
 
+def test_threads_that_pass_the_same_argument_at_once_send_it_once(cluster):
+    code = """
+import concurrent.futures, threading
+x, barrier = noise(8), threading.Barrier(8)
+first = zmesh.remote(lambda n, x: x[0]).options(**on(1))
+zmesh.get(first.remote(0, [0]))
+def call(n):
+    barrier.wait()
+    return first.remote(n, x)
+assert zmesh.get(list(concurrent.futures.ThreadPoolExecutor(8).map(call, range(8)))) == [x[0]] * 8
+"""
+    assert megabytes_through_driver(cluster, code) < 12
+
+
+def test_a_host_keeps_the_arguments_of_a_finished_call_for_calls_that_repeat_them(cluster):
+    code = """
+x, first = noise(2), zmesh.remote(lambda x, earlier: time.sleep(0.5) or x[0]).options(**on(1))
+assert zmesh.get(first.remote(x, first.remote(x, None))) == x[0]
+"""
+    assert megabytes_through_driver(cluster, code) < 3
+
+
 def test_small_results_go_from_producer_to_consumer(cluster):
     code = """
 split = zmesh.remote(num_returns=12)(lambda n: time.sleep(0.5) or [noise(0.05) * 0 + n for _ in range(12)])

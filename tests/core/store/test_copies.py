@@ -6,7 +6,7 @@ import pytest
 
 from tests.core.roles.client_harness import D, Worker
 from zmesh._core.effects import DropCopies, FetchCopy, Send
-from zmesh._core.store.copies import FULL_PAUSE_S, FULL_TRIES, UNUSED_S, Copies
+from zmesh._core.store.copies import ARGUMENT_BYTES_MAX, FULL_PAUSE_S, FULL_TRIES, UNUSED_S, Copies
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.timers import Timers
 from zmesh._wire.messages import ERROR, PENDING, STORED, Pull, Pulled, ReleaseCopies, Work
@@ -213,15 +213,21 @@ def test_a_copy_that_nobody_will_read_again_is_deleted_once_it_is_complete_and_u
     assert harness.take_sent() == [DropCopies([oid], clean=True)]
 
 
-@pytest.mark.parametrize("readers", [[A], [B, A]])
-def test_the_arguments_of_a_call_stay_if_another_call_has_read_them(readers):
-    harness = Harness()
-    for client in readers:
-        harness.copies.pull(client, [(OID, *PLACE)], 0.0)
-    harness.copies.fetched(OID, COPY, "", 1.0)
-    for client in readers:
-        harness.copies.release(client, [(OID, True)], 1.0, [OID] * (client == A))
-    assert len(harness.copies) == len(readers) - 1
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_the_arguments_of_a_call_stay_until_newer_ones_replace_them_unless_they_are_repeated(is_repeated):
+    harness, oids = Harness(), [OID[:-1] + bytes([number]) for number in range(4)]
+    for oid in oids:
+        harness.copies.pull(A, [(oid, 7, ARGUMENT_BYTES_MAX // 2, MAKER)], 0.0)
+        harness.copies.fetched(oid, COPY, "", 1.0)
+        harness.copies.release(A, [(oid, True)], 1.0, [oid])
+        if is_repeated and oid == oids[1]:
+            harness.copies.pull(B, [(oids[0], *PLACE)], 1.0)
+            harness.copies.release(B, [(oids[0], True)], 1.0)
+        harness.copies.check()
+    assert harness.copies.stored_objects() == oids[:is_repeated] + oids[2:]
+    harness.timers.tick(1.0 + UNUSED_S)
+    harness.copies.check()
+    assert not harness.copies
 
 
 def test_only_the_copy_of_arguments_passed_by_value_ends_with_its_task():

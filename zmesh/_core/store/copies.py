@@ -5,6 +5,7 @@ is needed. Objects are immutable, so a copy is never stale. _core/store/object_t
 transfer the data. The runtime aborts transfers from a lost node, and reports each through `Copies.fetched`.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -19,6 +20,9 @@ FULL_TRIES = 5  # how many times a transfer is tried if the store is full; each 
 FULL_PAUSE_S = 0.2
 UNUSED_S = 30.0  # how long an unused copy is cached, since later tasks often take the same argument
 SCAN_INTERVAL_S = 0.1  # the minimum time between two scans for unused copies that have expired
+# The most recent arguments of finished calls are cached up to this total size, because a later call may repeat them.
+# Most are never read again, and deleting the older ones lets new transfers reuse their memory.
+ARGUMENT_BYTES_MAX = 64 << 20
 
 
 @dataclass(slots=True)
@@ -62,6 +66,8 @@ class Copies:
         self._timers = timers
         self._reachable = reachable
         self._copies: dict[ObjectID, HostCopy] = {}
+        self._arguments: OrderedDict[ObjectID, int] = OrderedDict()  # sizes of copies that only their own call has read
+        self._argument_bytes = 0
         self._timer = 0
 
     def __len__(self) -> int:
@@ -91,6 +97,7 @@ class Copies:
                 self._lost(copy, oid, "the node that stores it is gone")
         copy.users[peer] = copy.users.get(peer, 0) + 1
         copy.requests += 1
+        self._argument_bytes -= self._arguments.pop(oid, 0)
         if copy.status == PENDING:
             copy.waiting[peer] = True
         else:
@@ -142,7 +149,7 @@ class Copies:
     def release(self, peer: PeerID, objects: list[Any], now: float, final: Sequence[ObjectID] = ()) -> None:
         """Decrement a client's use count of each of these copies.
 
-        Those in `final` are deleted once unused. Only the owner can know that of an object with several readers.
+        Unused ones in `final` are deleted if the client owns them. The others are the arguments of a finished call.
         """
         for oid, clean in objects:
             copy = self._copies.get(oid)
@@ -151,9 +158,15 @@ class Copies:
                 copy.users[peer] -= 1
                 if not copy.users[peer]:
                     self._remove_user(copy, peer, now)
-        copies = {oid: self._copies[oid] for oid in final if oid in self._copies}
-        copies = {oid: copy for oid, copy in copies.items() if copy.requests == 1 or oid.startswith(peer)}
-        self._drop([oid for oid, copy in copies.items() if not copy.users and copy.status != PENDING])
+        copies = {oid: self._copies[oid] for oid in final if oid in self._copies and oid not in self._arguments}
+        unused = {oid: copy for oid, copy in copies.items() if not copy.users and copy.status != PENDING}
+        self._drop([oid for oid in unused if oid.startswith(peer)])
+        for oid, copy in unused.items():
+            if copy.requests == 1 and not oid.startswith(peer):
+                self._arguments[oid] = copy.nbytes
+                self._argument_bytes += copy.nbytes
+        while self._argument_bytes > ARGUMENT_BYTES_MAX:
+            self._drop([next(iter(self._arguments))])
 
     def _remove_user(self, copy: HostCopy, peer: PeerID, now: float) -> None:
         del copy.users[peer]
@@ -224,9 +237,12 @@ class Copies:
                 self._effects.append(DropCopies(dropped, clean))
         for oid in oids:
             del self._copies[oid]
+            self._argument_bytes -= self._arguments.pop(oid, 0)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
+        assert self._argument_bytes == sum(self._arguments.values())
+        assert not any(self._copies[oid].users for oid in self._arguments)
         for copy in self._copies.values():
             assert all(count > 0 for count in copy.users.values())
             assert copy.status == PENDING or not copy.waiting

@@ -7,7 +7,9 @@ one. That *base* is copied and cached like any object. Fingerprints only find ca
 Such a call has extra dependencies: a *layout*, which says where the missing parts are, and after it the bases.
 """
 
+import contextlib
 import pickle
+import threading
 import zlib
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -35,6 +37,7 @@ FINGERPRINTS_MAX = 16_384
 # A base that has been reused stays in the store for one or two HOLD_S after its last task. Together such bases take at
 # most 1/HELD_SHARE of the store, unless there is only one.
 HOLD_S, HELD_SHARE = 10.0, 8
+TURN_WAIT_S = 1.0  # the thread that has the turn may be waiting for space in the store
 
 Place = int | tuple[int, int]  # in a packed value: the index of a buffer, or the (start, end) of a range of the stream
 Fingerprint = tuple[int, int]
@@ -67,6 +70,7 @@ class RepeatedArguments:
         self._held_bytes = 0
         self._idle: set[Entry] = set()  # the held bases that had no task when the timer last fired
         self._timer = 0
+        self._turn = threading.RLock()
         # The inline objects that were an argument, with a stored copy of those that were one again.
         self._stored_copies: WeakKeyDictionary[Entry, ref[Entry] | None] = WeakKeyDictionary()
 
@@ -98,6 +102,15 @@ class RepeatedArguments:
                 inputs.refs, inputs.internal = (*inputs.refs, copy), (*inputs.internal, copy._entry)
 
     # Arguments that are passed by value.
+
+    def take_turn(self) -> None:
+        """Wait, for at most TURN_WAIT_S, until other threads have stored their calls, which this one may repeat."""
+        self._turn.acquire(timeout=TURN_WAIT_S)
+
+    def end_turn(self) -> None:
+        """Let the next thread compare its call."""
+        with contextlib.suppress(RuntimeError):  # the wait timed out, or was interrupted
+            self._turn.release()
 
     def remove_repeats(self, packed: Packed) -> tuple[Packed, Entry | None, list[ObjectRef[Any]]]:
         """Return a call without the parts that earlier calls had, the layout if there are any, and their bases."""

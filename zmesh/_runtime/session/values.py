@@ -262,26 +262,31 @@ class Values:
             self._session.promote(held)
         entries = [ref._entry for ref in deps]
         may_repeat = self._core.sends_repeats_once and not is_recorded and packed.nbytes > self.repeated.bytes_min
-        if may_repeat:
-            packed, layout, bases = self.repeated.remove_repeats(packed)
-            if layout is not None:
-                entries += [layout, *(base._entry for base in bases)]
-                deps += bases
-                updates += bases
-        payload: Any
-        refs = [*deps, *packed.refs]
-        if packed.nbytes <= self.inline_bytes_max:
-            payload = serialization.to_inline(packed)
-        else:
-            site = calls.call_site()
-            location = self._write_segment(packed)
-            with self._reactor.lock:
-                entry = self._core.references.put(STORED, location, [], site)
-                refs.append(ObjectRef(entry, self._session))  # frees the arguments if the call is never submitted
-            held.append(entry)
-            payload = (*location, entry.seq)
+        try:
             if may_repeat:
-                self.repeated.stored(packed, entry)
+                self.repeated.take_turn()
+                packed, layout, bases = self.repeated.remove_repeats(packed)
+                if layout is not None:
+                    entries += [layout, *(base._entry for base in bases)]
+                    deps += bases
+                    updates += bases
+            payload: Any
+            refs = [*deps, *packed.refs]
+            if packed.nbytes <= self.inline_bytes_max:
+                payload = serialization.to_inline(packed)
+            else:
+                site = calls.call_site()
+                location = self._write_segment(packed)
+                with self._reactor.lock:
+                    entry = self._core.references.put(STORED, location, [], site)
+                    refs.append(ObjectRef(entry, self._session))  # frees the arguments if the call is never submitted
+                held.append(entry)
+                payload = (*location, entry.seq)
+                if may_repeat:
+                    self.repeated.stored(packed, entry)
+        finally:
+            if may_repeat:
+                self.repeated.end_turn()
         if not deps and not held:
             return payload, None
         internal = [ref._entry for ref in updates]
