@@ -187,6 +187,7 @@ CORE_STDLIB = (
     "random",
     "typing",
     "weakref",
+    "zlib",
 )
 
 

@@ -58,6 +58,7 @@ from zmesh._wire.messages import (
     CopyReport,
     Failure,
     Fetched,
+    Location,
     MembersChanged,
     NodeGone,
     PackageVersions,
@@ -413,9 +414,9 @@ class ClientCore:
         """Update an actor's state after its creation task or one of its method calls has finished or failed."""
         self.actors.ended(task)
 
-    def record_lineage(self, task: Task, results: list[Entry], bytes_min: int) -> None:
+    def record_lineage(self, task: Task, results: dict[Entry, Location]) -> None:
         """Record how to recompute a task's stored results."""
-        self.lineage.record(task, results, bytes_min)
+        self.lineage.record(task, results)
 
     def entry_freed(self, entry: Entry, value: Any) -> None:
         """Drop the lineage records that were kept only for an object that has now been released."""

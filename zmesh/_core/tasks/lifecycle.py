@@ -36,6 +36,7 @@ from zmesh._wire.messages import (
     STORED,
     Cancel,
     Kill,
+    Location,
     Outcome,
     Result,
     ReturnValue,
@@ -62,7 +63,7 @@ class TaskOwner(Protocol):
     def actor_task_resolved(self, task: Task) -> None:
         """Handle an actor's creation task or method call that has finished, or has failed permanently."""
 
-    def record_lineage(self, task: Task, results: list[Entry], bytes_min: int) -> None:
+    def record_lineage(self, task: Task, results: dict[Entry, Location]) -> None:
         """Record how to recompute a task's stored results. Called before the task's arguments are released."""
 
 
@@ -104,6 +105,7 @@ class OwnedTasks:
         self.parents: dict[TaskID, dict[int, Task]] = {}  # in a worker, the unresolved children of each task, by seq
         self._oom_kills: dict[int, int] = {}  # the number of out-of-memory kills of each retried task, by seq
         self._moves: dict[int, int] = {}  # how often each task was retried because its host left, by seq
+        self.extra_retries: dict[int, int] = {}  # what reruns get beyond max_retries, by seq; see lineage.py
         self.many: dict[int, Task] = {}  # unresolved tasks whose num_returns is not 1, by seq
         self.open = 0  # unresolved tasks
         self.unhandled = UnhandledErrors(effects, timers)
@@ -263,7 +265,7 @@ class OwnedTasks:
             if inside is not None:
                 self._nested.inside(task, inside)
             if status == STORED:
-                self._owner.record_lineage(task, [task], value[1])
+                self._owner.record_lineage(task, {task: value})
             self.resolve(task, status, value)
         elif attempt != task.attempt and status not in (MANY, END):
             return  # ignore the failure of an earlier attempt
@@ -298,9 +300,9 @@ class OwnedTasks:
 
     def _many(self, task: Task, values: list[ReturnValue]) -> None:
         assert task.outputs is not None
-        stored = [output for output, (status, _, _) in zip(task.outputs, values, strict=True) if status == STORED]
+        stored = {one: value for one, (status, value, _) in zip(task.outputs, values, strict=True) if status == STORED}
         if stored:
-            self._owner.record_lineage(task, stored, min(value[1] for status, value, _ in values if status == STORED))
+            self._owner.record_lineage(task, stored)
         for output, (status, value, inside) in zip(task.outputs, values, strict=True):
             if inside:
                 self._nested.inside(output, inside)
@@ -314,9 +316,9 @@ class OwnedTasks:
             text = f"{task.spec.name} gave {len(task.outputs)} items, but {count} when it was retried"
             self.resolve(task, ERROR, ("StreamReplayError", text, {}))
         else:
-            stored = [output for output in task.outputs if output.status == STORED and output.refs]
+            stored = {output: output.value for output in task.outputs if output.status == STORED and output.refs}
             if stored:
-                self._owner.record_lineage(task, stored, min(output.value[1] for output in stored))
+                self._owner.record_lineage(task, stored)
             self.resolve(task, INLINE, None)
 
     def resolve(self, task: Task, status: int, value: Any) -> None:
@@ -331,6 +333,7 @@ class OwnedTasks:
             self.retried.pop(task.seq, None)
             self._oom_kills.pop(task.seq, None)
             self._moves.pop(task.seq, None)
+            self.extra_retries.pop(task.seq, None)
         if task.timer:
             self._timers.cancel(task.timer)
         if task.parent is not None:
@@ -383,7 +386,8 @@ class OwnedTasks:
         """Return how often an unresolved task may still be retried."""
         if is_abandoned(task):
             return 0
-        return inf if task.spec.max_retries < 0 else task.spec.max_retries - self.charged(task)
+        retries = task.spec.max_retries
+        return inf if retries < 0 else retries + self.extra_retries.get(task.seq, 0) - self.charged(task)
 
     def _may_retry(self, task: Task) -> bool:
         return self.retries_left(task) > 0

@@ -11,8 +11,9 @@ ordinary retries share the limit max_retries. _core/objects/locations.py request
 
 A small result normally travels to its owner, where no other host's death can affect it. It may stay on its host only if
 its lineage is *complete*: it leads back to values that the records themselves contain. Such results are secured, by a
-copy or a rerun, as soon as that could change: when a host is lost, or well before records are evicted. A record keeps
-the small results of its rerun, so that the tasks that have read them do not each use up one of its retries.
+copy or a rerun, as soon as that could change: when a host is lost, or well before records are evicted. Their lineage
+gets extra retries, and the record of a large result keeps its small inputs alive, as it would keep inline ones. Since a
+rerun may return another value, a surviving copy is preferred, and a checksum reveals a value that has changed.
 
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
@@ -21,9 +22,11 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 from typing import Any, ClassVar
+from weakref import WeakKeyDictionary
+from zlib import crc32
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._core.effects import Effect, Send
+from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.object_values import SMALL_BYTES_MAX, error_text, is_lost, node_of, segment_key
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
@@ -41,6 +44,7 @@ from zmesh._wire.messages import (
     Failure,
     Location,
     LostArgument,
+    Outcome,
     Resolve,
 )
 from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
@@ -51,6 +55,10 @@ EVICT_AMONG = 16  # to free memory, the largest of this many oldest lineage reco
 # A small result goes to its owner if recomputing its inputs would take longer than REPLAY_S_MAX, so that a host's death
 # does not replay a long iteration. Each step counts as at least RERUN_S_MIN.
 REPLAY_S_MAX, RERUN_S_MIN = 5.0, 0.05
+# A small result would have survived any number of failures at its owner, so the tasks in its lineage get this many
+# retries beyond max_retries.
+EXTRA_RETRIES = 16
+COPY_TRIES = 3  # how often a task is sent again for a small input that its owner has, before the input is recomputed
 _GONE_FROM = "its data is no longer on the node that stored it"
 NO_LINEAGE = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
@@ -63,6 +71,7 @@ class RecipeResult:
 
     seq: int
     index: int
+    held: Entry | None = None  # set while the reader's record keeps the input alive; see `LineageRecord.small_inputs`
 
 
 Source = Entry | RecipeResult  # a task input, as kept in a lineage record
@@ -82,7 +91,13 @@ class LineageRecord:
     nested: list[Entry] = field(default_factory=list)  # refs inside the arguments; the record does not keep them alive
     large: Entry | None = None  # holds the serialized arguments, if they are in the object store
     internal: Sequence[Entry] = ()  # the stored `Inputs.internal`, which the record keeps alive
+    small_inputs: Sequence[Entry] = ()  # the small stored results of other tasks that the record keeps alive
     nbytes: int = 0
+    small_input_bytes: int = 0
+    extra_retries: int = 0
+    checksums: dict[int, int] = field(default_factory=dict)  # of the small results that stayed on their host, by index
+    # The callbacks that wait for the search for a copy of each of those results. The list is empty after the search.
+    searches: dict[int, list[Callable[[bool, float], None]]] = field(default_factory=dict)
     # How long recomputing the results and their inputs would take, or inf if the lineage is incomplete. It is valid
     # only while `epoch` equals `Lineage._epoch`.
     replay_s: float = inf
@@ -138,6 +153,12 @@ class Lineage:
         self._epoch = 0  # counts the events after which no earlier lineage is known to be complete
         self._has_small_results = False  # whether a small result may exist only on another host
         self._internal: dict[Entry, int] = {}  # how many records keep each internal input, which counts only once
+        self._holding: dict[int, LineageRecord] = {}  # the records that have `small_inputs`, oldest first
+        self._small_input_bytes = 0  # limited separately, because they are mostly on other hosts
+        self._checksums: WeakKeyDictionary[Task, dict[int, int]] = WeakKeyDictionary()  # by segment, until `record`
+        self._searches: dict[ObjectID, Callable[[Outcome, float], None]] = {}  # called with the reply to Seek
+        self._is_node_lost = False
+        self._changed: dict[str, None] = {}  # the functions whose changed results the user has been warned about
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
         self._is_finishing = False  # whether `_ended` is running; keeps it from being re-entered
         # Lost borrowed objects, each with the callbacks that are waiting for it. The owner's node has been asked for
@@ -149,19 +170,25 @@ class Lineage:
 
     # Recording and evicting lineage.
 
-    def record(self, task: Task, results: list[Entry], bytes_min: int) -> None:
+    def note_checksums(self, task: Task, checksums: Sequence[tuple[int, int]]) -> None:
+        """Record (segment, checksum) for each small result that a task is about to report as stored."""
+        self._checksums[task] = dict(checksums)
+
+    def record(self, task: Task, results: dict[Entry, Location]) -> None:
         """Record the lineage of a task's stored results, just before the task is resolved.
 
         Results of actor calls are never reconstructed, because they depend on the actor's state at the time.
-
-        Args:
-            bytes_min: The size of the smallest result.
         """
         if type(task) is not Task or not self._needed():
             return
         recipe = LineageRecord(task.seq, task.spec, task.depth, self._tasks.charged(task))
         recipe.entries = {entry.index: entry for entry in results}
+        recipe.extra_retries = self._tasks.extra_retries.get(task.seq, 0)
         self._recipes[task.seq] = recipe
+        sizes = [nbytes for _, nbytes, _ in results.values()]
+        has_small = min(sizes) <= SMALL_BYTES_MAX
+        if has_small and (checksums := self._checksums.pop(task, None)):
+            recipe.checksums = {one.index: checksums[at[0]] for one, at in results.items() if at[0] in checksums}
         name = task.spec.name
         if task.spec.num_returns < 0:
             recipe.items, recipe.kept_items = len(_results(task)), list(recipe.entries)
@@ -173,10 +200,14 @@ class Lineage:
             inputs_s = self._replay_s(task)
             recipe.epoch, recipe.replay_s = self._epoch, inputs_s + max(RERUN_S_MIN, task.spec.expected_s or 0.0)
             self._keep(recipe, task)
-            self._has_small_results |= bytes_min <= SMALL_BYTES_MAX
+            if max(sizes) > SMALL_BYTES_MAX and task.inputs is not None:
+                self._hold_small_inputs(recipe, task.inputs)
+            if has_small:
+                self._has_small_results = True
+                self._add_retries(recipe)
             if self._has_small_results and self._is_crowded:
                 self._timers.set(0.0, lambda now: self.secure_small_results())
-            elif bytes_min <= SMALL_BYTES_MAX and inputs_s == inf:  # its lineage was complete when it was sent
+            elif has_small and inputs_s == inf:  # its lineage was complete when it was sent
                 self._timers.set(0.0, lambda now: self._secure(recipe))
             if recipe.total_bytes > LINEAGE_BYTES_MAX:
                 # Evict an oversized record first, or `_trim` would needlessly evict older records to make room for it.
@@ -257,6 +288,45 @@ class Lineage:
         self._runnable[recipe.seq] = recipe
         self._nbytes += recipe.nbytes
 
+    def _add_retries(self, recipe: LineageRecord) -> None:
+        todo = [recipe]
+        while todo:
+            recipe = todo.pop()
+            if not recipe.extra_retries:
+                recipe.extra_retries = EXTRA_RETRIES
+                todo += [self._recipes[source.seq] for source in recipe.deps if isinstance(source, RecipeResult)]
+
+    def _hold_small_inputs(self, recipe: LineageRecord, inputs: Inputs) -> None:
+        """Keep the small inputs of a large result alive, so that it does not depend on their lineage."""
+        held = []
+        for source, entry in zip(recipe.deps, inputs.deps, strict=True):
+            is_small = entry.status == STORED and entry.value[1] <= SMALL_BYTES_MAX
+            if not is_small or (entry.share is not None and entry.share.inside):
+                continue
+            if isinstance(source, RecipeResult):
+                source.held = entry
+            elif not _is_borrowed(entry):
+                continue
+            entry.refs += 1
+            held.append(entry)
+            recipe.small_input_bytes += entry.value[1]
+        if held:
+            recipe.small_inputs, self._holding[recipe.seq] = held, recipe
+            self._small_input_bytes += recipe.small_input_bytes
+        while self._small_input_bytes > LINEAGE_BYTES_MAX:
+            self._release_small_inputs(next(iter(self._holding.values())))
+
+    def _release_small_inputs(self, recipe: LineageRecord) -> None:
+        if self._holding.pop(recipe.seq, None) is None:
+            return
+        self._small_input_bytes -= recipe.small_input_bytes
+        held, recipe.small_inputs, recipe.small_input_bytes = recipe.small_inputs, (), 0
+        for source in recipe.deps:
+            if isinstance(source, RecipeResult):
+                source.held = None
+        for entry in held:
+            self._references.drop(entry)
+
     def _trim(self) -> None:
         while self._nbytes > LINEAGE_BYTES_MAX:
             oldest = islice(self._runnable.values(), EVICT_AMONG)
@@ -281,6 +351,8 @@ class Lineage:
         if self._runnable.pop(recipe.seq, None) is None:
             return []
         self._nbytes -= recipe.nbytes
+        # While the parents still count this child, freeing their results drops no record, so a chain does not recurse.
+        self._release_small_inputs(recipe)
         parents = [self._recipes[source.seq] for source in recipe.deps if isinstance(source, RecipeResult)]
         for parent in parents:
             parent.children -= 1
@@ -358,8 +430,37 @@ class Lineage:
                 entry, location, now, lambda replayed, at: then(None if replayed else failure, at)
             ):
                 then(failure, now)
+        elif entry.index in recipe.checksums and recipe.searches.get(entry.index) != [] and not self._is_node_lost:
+            self._search(
+                recipe,
+                entry,
+                lambda found, at: then(None, at) if found else self._reconstruct(entry, location, why, then, at),
+            )
         else:
             self._want(recipe, entry.index, node_of(location), why, then, now)
+
+    def _search(self, recipe: LineageRecord, entry: Entry, then: Callable[[bool, float], None]) -> None:
+        """Copy a lost result here from a host that has read it. Tell `then` whether that has succeeded."""
+        waiters = recipe.searches.setdefault(entry.index, [])
+        waiters.append(then)
+        if len(waiters) > 1:
+            return
+
+        def finish(now: float) -> None:
+            recipe.searches[entry.index], found = [], not self._locations.needs_transfer(entry)
+            for waiter in waiters:
+                waiter(found, now)
+
+        def replied(outcome: Outcome, now: float) -> None:
+            status, source = outcome
+            if status == STORED:
+                self._locations.copy_from(entry, source, lambda: self._timers.set(0.0, finish))
+            else:
+                finish(now)
+
+        oid = self._references.oid(entry)
+        self._searches[oid] = replied
+        Send.merge(self._effects, self._references.node, Seek([oid]))
 
     @staticmethod
     def _why_no_lineage(entry: Entry) -> str:
@@ -373,6 +474,10 @@ class Lineage:
         First try to copy the object to this host. If the data is lost, reconstruct the object.
         """
         location = entry.value
+        if _is_borrowed(entry) and self._locations.has_copy(entry) and self._locations.location(entry)[1] != location:
+            self._locations.adopt_copy(entry)  # this works even if the owner's host is gone
+            self._timers.set(0.0, lambda now: then(None, now))
+            return
         if _is_borrowed(entry) or not self._locations.needs_transfer(entry):
             self.reconstruct(entry, location, _GONE_FROM, then)
             return
@@ -410,7 +515,7 @@ class Lineage:
         """Return (lineage record, result index) for each input that was freed and must be recomputed first."""
         freed = []
         for source in recipe.deps:
-            if isinstance(source, RecipeResult):
+            if isinstance(source, RecipeResult) and source.held is None:
                 parent, index = self._recipes[source.seq], source.index
                 if index not in parent.entries and index not in parent.remembered and index not in parent.values:
                     freed.append((parent, index))
@@ -441,7 +546,7 @@ class Lineage:
         spec, name = recipe.spec, recipe.spec.name
         if recipe.why:
             return recipe.why
-        if 0 < spec.max_retries <= recipe.attempt:
+        if 0 < spec.max_retries <= recipe.attempt - recipe.extra_retries:
             return f"{name} was started {recipe.attempt + 1} times, the most that max_retries={spec.max_retries} allows"
         needs = [source for source in recipe.deps if isinstance(source, Entry)]
         for entry in (*needs, *recipe.nested):
@@ -476,7 +581,9 @@ class Lineage:
                 deps.append(source)
                 continue
             parent, index = self._recipes[source.seq], source.index
-            if index in parent.entries:
+            if source.held is not None:
+                deps.append(source.held)
+            elif index in parent.entries:
                 deps.append(parent.entries[index])
             elif index in parent.remembered:
                 entry = self._locations.reclaim(self._references.own_id(parent.seq, index))
@@ -492,6 +599,8 @@ class Lineage:
         recipe.attempt += 1
         task = Task(next(self._references.seqs), recipe.spec, recipe.args, recipe.depth)
         task.inputs, task.attempt = inputs, recipe.attempt
+        if recipe.extra_retries:
+            self._tasks.extra_retries[task.seq] = recipe.extra_retries
         if recipe.items:
             if not recipe.children:
                 recipe.kept_items = [*recipe.entries, *recipe.remembered]
@@ -526,6 +635,7 @@ class Lineage:
         wanted, recipe.wanted = recipe.wanted, {}
         results = _results(task)
         if task.status not in FAILURE_STATUSES:
+            self._warn_if_changed(recipe, results)
             self._keep_values(recipe, results)
             for index in self._also_lost(recipe, wanted):
                 self._adopt(recipe, index, results[index])
@@ -541,6 +651,21 @@ class Lineage:
         for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
         self._drop_unused([recipe])
+
+    def _warn_if_changed(self, recipe: LineageRecord, results: list[Entry]) -> None:
+        """Warn if a rerun has not reproduced a small result. It is no error, as equal values may pickle differently."""
+        name = recipe.spec.function_name
+        for index, checksum in recipe.checksums.items():
+            result = results[index]
+            if name not in self._changed and (result.status != INLINE or crc32(result.value) != checksum):
+                self._changed[name] = None
+                self._effects.append(
+                    Warn(
+                        f"a result of {name} was lost with its host, and running {name} again gave a different one. "
+                        "Tasks that have used the first may disagree with later ones. Make the function and its inputs "
+                        "deterministic, or set max_retries=0 so that its small results are sent to the caller"
+                    )
+                )
 
     def _keep_values(self, recipe: LineageRecord, results: list[Entry]) -> None:
         """Keep a rerun's inline results for the records that depend on them, as far as that evicts nothing."""
@@ -595,11 +720,14 @@ class Lineage:
         Each element of `lost` is (key, segment, producer).
         """
         tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
-        inputs = task.inputs
+        inputs = task.inputs or Inputs()
         tickets = []
-        for entry in (*inputs.deps, *inputs.held) if inputs is not None else ():
+        for entry in (*inputs.deps, *inputs.held):
             if entry.status == STORED:
-                segment, _, producer = entry.value
+                segment, nbytes, producer = entry.value
+                is_here = nbytes <= SMALL_BYTES_MAX and not _is_borrowed(entry) and self._locations.has_copy(entry)
+                if is_here and inputs.starved < COPY_TRIES:
+                    continue  # the worker has probably asked this host before the copy arrived
                 if tried.pop(self._references.lend(entry), None) == (segment, producer):
                     tickets.append(self._ticket(entry))
         self._tasks.starved(task, tickets, now)
@@ -662,9 +790,12 @@ class Lineage:
     def fetched(self, objects: list[Any], now: float) -> None:
         """Handle a reply from an owner's node. The reply contains the new location or the error of each lost object."""
         for oid, status, value in objects:
+            if (replied := self._searches.pop(oid, None)) is not None:
+                replied((status, value), now)
             entry, waiters = self._sought.pop(oid, (None, []))
             if entry is not None:
                 self._locations.moved_to(entry, status, value)
+                self._references.prefetch(entry)
             for then in waiters:
                 then(value if status == ERROR else None, now)
 
@@ -676,7 +807,8 @@ class Lineage:
 
     def lose_node(self, failure: Failure, now: float) -> None:
         """Handle the loss of the local node: fail pending requests, and drop lineage kept only for borrowers."""
-        self.fetched([(oid, ERROR, failure) for oid in list(self._sought)], now)
+        self._is_node_lost = True
+        self.fetched([(oid, ERROR, failure) for oid in (*self._sought, *self._searches)], now)
         for recipe in list(self._recipes.values()):
             recipe.remembered.clear()
             self._drop_unused([recipe])
@@ -686,6 +818,7 @@ class Lineage:
         internal_bytes = sum(entry.value[1] for entry in self._internal)
         assert self._nbytes == sum(recipe.nbytes for recipe in self._runnable.values()) + internal_bytes
         assert self._nbytes <= LINEAGE_BYTES_MAX
+        assert self._small_input_bytes == sum(recipe.small_input_bytes for recipe in self._runnable.values())
         assert not self._finished_runs
         needed: dict[int, int] = {}
         for recipe in self._runnable.values():

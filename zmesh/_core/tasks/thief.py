@@ -25,6 +25,7 @@ from zmesh._wire.messages import (
     Attach,
     Blocked,
     Cancel,
+    Checksums,
     Detach,
     GiveBack,
     HostFailure,
@@ -350,6 +351,11 @@ class Attachment:
     def keep_bytes(self, running: Running) -> int | None:
         """Return the size above which a task's results should stay on this host, if its owner has said so."""
         return self._keep_bytes.get(running.seq) if running is self.running else None
+
+    def report_checksums(self, checksums: list[tuple[int, int]]) -> None:
+        """Tell the owner (segment, checksum) of the running task's results that were stored because of `keep_bytes`."""
+        if self.running is not None and not self.victim_dead:
+            self._effects.append(Send(self.victim, Checksums(self.running.seq, checksums)))
 
     def report_failure(self, reason: str, *, started: bool) -> None:
         """Tell the owner that the running task is about to fail, possibly because of this host."""

@@ -353,9 +353,12 @@ class Worker:
             if plain is not None and (len(plain) <= SMALL_BYTES_MIN or self.core.thief.keep_bytes(running) is None):
                 return INLINE, plain, [], len(plain)
             known, keep_bytes = pool_globals.known_to_caller(), self.core.thief.keep_bytes(running)
+            checksums: list[tuple[int, int]] = []
             status, packed, nested_refs, size = self.session.values.pack(
-                value, f"result of {spec.name}", known=known, keep_bytes=keep_bytes
+                value, f"result of {spec.name}", known=known, keep_bytes=keep_bytes, checksums=checksums
             )
+            if checksums:
+                self._report_checksums(checksums)
             oids = self._hold_refs(running, nested_refs)
             # The value may contain the last ref to an object, so delete the value only after calling `_hold_refs`.
             del value
@@ -490,13 +493,20 @@ class Worker:
             return self.failure(values, spec)
         results = []
         total, keep_bytes = 0, self.core.thief.keep_bytes(running)
+        checksums: list[tuple[int, int]] = []
         for index, item in enumerate(values):
             status, packed, nested_refs, size = self.session.values.pack(
-                item, f"result {index} of {spec.name}", keep_bytes=keep_bytes
+                item, f"result {index} of {spec.name}", keep_bytes=keep_bytes, checksums=checksums
             )
             results.append((status, packed, self._hold_refs(running, nested_refs)))
             total += size
+        if checksums:
+            self._report_checksums(checksums)
         return MANY, results, [], total
+
+    def _report_checksums(self, checksums: list[tuple[int, int]]) -> None:
+        with self.reactor.lock:  # the message leaves together with the result
+            self.core.thief.report_checksums(checksums)
 
     def stream(self, running: Running, values: Iterator[Any]) -> Outcome:
         """Run a generator task: send each item as it is yielded, and pause while the consumer is too far behind."""

@@ -17,6 +17,7 @@ from zmesh._wire.schema import (
     Count,
     Segment,
     Shape,
+    Size,
     are_ids,
     by_status,
     is_resolved,
@@ -277,3 +278,14 @@ class Bandwidth:
     """Node to a client that it has given workers: the measured bandwidth of the node's link, in bytes per second."""
 
     rate: Count
+
+
+@message(161)
+class Checksums:
+    """Worker to client, before a Done: the small results that the task `seq` has stored because of `Work.keep`.
+
+    Each item of `results` is `[segment, CRC-32 of the value in its inline form]`.
+    """
+
+    seq: int
+    results: list[tuple[Segment, Size]]
