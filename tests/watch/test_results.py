@@ -284,3 +284,12 @@ def test_liveness_filter_selects_rows_by_their_state():
 
     assert selected("=", True) == selected("!=", "false") == ["idle", "ALIVE"]
     assert selected("=", False) == selected("!=", True) == ["DEAD", "left"]
+
+
+def test_waits_for_the_network_name_programs_and_the_functions_that_made_the_objects():
+    made, put = (f"{OWNER.hex()}{seq:016x}00000000" for seq in (26, 27))
+    report = {"workers": 0, "seconds": 0, "why": "", "programs": 1, "programs_why": f"8 MB (objects {made}, {put})"}
+    host = HostInfo(NODE, {"network_waits": report, "memory": 1, "now": {"memory": 0}})
+    [wait] = overview_of(worker(1, (26, 9.0, 8.0, FINISHED)), host)["waits"]
+    assert (wait["count"], wait["function"]) == (1, "programs")
+    assert wait["why"] == "wait for the network: 8 MB (objects 6f6f6f-1a of f, 6f6f6f-1b)"

@@ -8,13 +8,16 @@ merged into one record. `seq` is then the sequence number of the first run. `fun
 name in the run log's name table.
 """
 
+import re
 import struct
+from collections.abc import Callable
 from enum import IntEnum
 
 RUN = struct.Struct("=16sQdddIIHHBBH")
 RUN_BYTES = RUN.size
 ENDED_AT = struct.Struct("=d")  # the end time of a run
 ENDED_OFFSET, FUNCTION_OFFSET, OUTCOME_OFFSET = 32, 56, 60
+PROGRAM_DIGITS = slice(16, 22)  # the part of a hexadecimal ID that its short form keeps
 
 
 class RunOutcome(IntEnum):
@@ -55,3 +58,24 @@ def short_name(name: str) -> str:
         return name
     third = NAME_BYTES_MAX // 3
     return f"{data[:third].decode(errors='ignore')}…{data[3 - 2 * third :].decode(errors='ignore')}"
+
+
+def short_id(text: str) -> str:
+    """Return the short form of the hexadecimal ID of a task, an object, an actor or a job; see watch/_ids.py."""
+    return f"{text[PROGRAM_DIGITS]}-{int(text[32:48], 16):x}" if len(text) > 32 else text[PROGRAM_DIGITS]
+
+
+def name_objects(text: str, function_of: Callable[[bytes], str], *, shortens_all: bool = True) -> str:
+    """Replace each object ID in a message by its short form and the function that made it, as in `5bc2ef-1a of load`.
+
+    Args:
+        function_of: Returns the function's name, or "" if it is unknown.
+        shortens_all: If false, the IDs of other objects are left for a later call.
+    """
+
+    def named(match: re.Match[str]) -> str:
+        if function := function_of(bytes.fromhex(match[0])):
+            return f"{short_id(match[0])} of {function}"
+        return short_id(match[0]) if shortens_all else match[0]
+
+    return re.sub(r"\b[0-9a-f]{56}\b", named, text)

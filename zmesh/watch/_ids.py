@@ -10,15 +10,15 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
+from zmesh._wire.runs import PROGRAM_DIGITS, short_id
 from zmesh.exceptions import ConfigError
 
-_PROGRAM_DIGITS = slice(16, 22)
 _SHORT = re.compile(r"([0-9a-f]{6})(?:-([0-9a-f]{1,16}))?", re.IGNORECASE)
 
 
 def short(text: str) -> str:
     """Return the short ID of a task, an actor or a job."""
-    return f"{text[_PROGRAM_DIGITS]}-{int(text[32:48], 16):x}" if len(text) > 32 else text[_PROGRAM_DIGITS]
+    return short_id(text)
 
 
 def expand_id(text: str, programs: Callable[[], Iterable[str]]) -> str:
@@ -35,7 +35,7 @@ def expand_id(text: str, programs: Callable[[], Iterable[str]]) -> str:
     if not match:
         return text
     program, number = match.groups()
-    known = {candidate for candidate in programs() if candidate[_PROGRAM_DIGITS] == program.lower()}
+    known = {candidate for candidate in programs() if candidate[PROGRAM_DIGITS] == program.lower()}
     if len(known) != 1:
         problem = f"{len(known)} programs match" if known else "no program matches"
         raise ConfigError(f"{problem} the short ID {text!r}: `zmesh tasks` lists tasks, and shows full IDs with --json")

@@ -1,7 +1,7 @@
 """Pure functions that compute the overview: failures, waiting tasks, CPU time and progress."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any
 
@@ -20,7 +20,7 @@ from zmesh._wire.rows import (
     of_type,
     run_at,
 )
-from zmesh._wire.runs import DIED, FAILED, RUN, RUNS
+from zmesh._wire.runs import DIED, FAILED, RUN, RUNS, name_objects
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import FailureRow, FunctionRow, Now, Part, Wait
 
@@ -100,25 +100,32 @@ def wait_rows(rows: Sequence[Row], now: float) -> list[Wait]:
                 count = count - running[row.function] if row.needs.startswith("actor ") else 0
             if count > 0:
                 waits.append(_describe_wait(row, count, longest, now))
-    waits += [
-        Wait(
-            count=host["workers"],
-            function="workers",
-            what=NETWORK,
-            why=f"wait for the network: {host['why']}",
-            holder="",
-            since_s=None,
-            task_id="",
-        )
+    transfers = [
+        (who, host[who], host[why])
         for host in _network_waits(rows)
-        if host["workers"]
+        for who, why in (("workers", "why"), ("programs", "programs_why"))
+        if host[who]
     ]
+    function_of = _function_lookup(rows if transfers else ())
+    for who, count, text in transfers:
+        why = f"wait for the network: {name_objects(text, function_of)}"
+        waits.append(Wait(count=count, function=who, what=NETWORK, why=why, holder="", since_s=None, task_id=""))
     return sorted(waits, key=lambda wait: -wait["count"])
 
 
 def _network_waits(rows: Sequence[Row]) -> list[dict[str, Any]]:
     """Return each host's report of the workers that wait for data. Hosts of earlier releases have none."""
     return [row.stats["network_waits"] for row in of_type(HostInfo, rows) if "network_waits" in row.stats]
+
+
+def _function_lookup(rows: Sequence[Row]) -> Callable[[bytes], str]:
+    """Return a function that tells which function made an object, or "" if the recent runs do not show that."""
+    functions = {
+        task_id(run.owner, run.seq): row.functions.get(run.function, "")
+        for row in of_type(WorkerRuns, rows)
+        for run in iter_runs(row.data)
+    }
+    return lambda oid: functions.get(oid.hex()[:48], "")
 
 
 def _describe_wait(group: PendingGroup, count: int, longest: Mapping[str, tuple[float, int]], now: float) -> Wait:
@@ -246,7 +253,8 @@ def spent(rows: Sequence[Row], waits: list[Wait], cpus: float, now: float) -> di
     idle = max(0.0, cpus * SPENT_S - used)
     network = _network_waits(rows)
     if (copying := min(idle, sum(host["seconds"] for host in network))) > STARVED_MIN_S:
-        parts.append({"kind": "copy", "seconds": copying, "why": max(network, key=lambda host: host["seconds"])["why"]})
+        why = max(network, key=lambda host: host["seconds"])["why"]
+        parts.append({"kind": "copy", "seconds": copying, "why": name_objects(why, _function_lookup(rows))})
         idle -= copying
     waiting = [wait["since_s"] for wait in waits if wait["since_s"]]
     since = max(now - SPENT_S, min(waiting, default=now))

@@ -13,6 +13,7 @@ import pytest
 import zmesh
 from tests.mesh.nodes import Nodes
 from zmesh import lifecycle
+from zmesh._wire.messages import INLINE, STORED
 from zmesh.exceptions import ObjectLostError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -286,3 +287,42 @@ def test_put_warns_about_too_few_replicas_and_replicas_are_freed_with_the_object
         time.sleep(0.02)
     with pytest.raises(zmesh.exceptions.ConfigError):
         zmesh.put(1, replicas=0)
+
+
+@pytest.mark.parametrize(("seed", "has_copy"), [(1, False), (None, False), (None, True)])
+def test_a_lost_small_result_keeps_its_value_or_causes_a_warning(nodes, caplog, seed, has_copy):
+    hosts = [nodes.start(num_cpus=cpus) for cpus in (0, 1, 1)]
+    for node in hosts:
+        nodes.await_members(node, 3)
+    zmesh.init(hosts[0].name)
+    size = 8000  # stays on its host on links of up to 160 MB/s
+
+    @zmesh.remote(num_returns=3)
+    def draw():
+        time.sleep(0.3)
+        rng = numpy.random.default_rng(seed)
+        return rng.random(size), rng.bytes(8 * size), zmesh.get_runtime_context().get_node_id()
+
+    array, data, where = draw.remote()
+    reader = zmesh.remote(lambda *values: None).remote(array, zmesh.remote(lambda _: time.sleep(1)).remote(where))
+    producer, other = sorted(hosts[1:], key=lambda node: node.id != zmesh.get(where))
+    zmesh.cancel(reader)
+    assert (array._entry.status, data._entry.status) == (STORED, STORED)
+    describe = zmesh.remote(lambda array, data: (array.sum(), data[:9])).options(num_cpus=0)
+    first = zmesh.get(describe.options(**on(other if has_copy else producer)).remote(array, data))
+    kill(nodes, producer, 2)
+    is_equal = zmesh.get(describe.remote(array, data), timeout=60) == first
+    assert is_equal == bool(seed or has_copy)
+    assert caplog.text.count("again gave a different one") == (not is_equal)
+
+
+def test_a_borrower_keeps_a_small_value_that_it_has_read_from_its_own_host(nodes):
+    hosts = [nodes.start() for _ in range(2)]
+    nodes.await_members(hosts[1], 2)
+    zmesh.init(hosts[0].name)
+    value = numpy.arange(1000)
+    value.flags.writeable = False
+    [ref] = zmesh.get(zmesh.remote(lambda: [zmesh.put(value, replicas=2)]).options(**on(hosts[0])).remote())
+    zmesh.get(ref)[:] = 0
+    assert ref._entry.status == INLINE
+    assert zmesh.get(total.options(**on(hosts[1])).remote(ref)) == value.sum()

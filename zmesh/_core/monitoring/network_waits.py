@@ -14,15 +14,17 @@ Awaited = dict[PeerID, dict[ObjectID, Location]]
 
 
 class NetworkWaits:
-    """Samples the workers that have a task, but cannot start it yet.
+    """Samples the workers that have a task, but cannot start or continue it yet.
 
     Args:
         awaited: Returns those workers, and the objects that each is waiting for.
+        read: Returns the same for drivers, whose waits leave no CPU idle and so are not sampled.
     """
 
-    def __init__(self, node: PeerID, awaited: Callable[[], Awaited]) -> None:
+    def __init__(self, node: PeerID, awaited: Callable[[], Awaited], read: Callable[[], Awaited]) -> None:
         self._node = node
         self._awaited = awaited
+        self._read = read
         self._samples: deque[tuple[float, float]] = deque()  # (time, worker-seconds), only those above zero
         self._sampled_s: float | None = None
         self._why = ""  # the transfers of the latest such sample
@@ -37,9 +39,16 @@ class NetworkWaits:
             self._samples.popleft()
 
     def report(self) -> dict[str, Any]:
-        """Return the workers that are waiting now, the worker-seconds of the last minute, and what was awaited."""
+        """Return the workers and drivers that wait now, for what, and the worker-seconds of the last minute."""
         awaited, seconds = self._awaited(), sum(seconds for _, seconds in self._samples)
-        return {"workers": len(awaited), "seconds": seconds, "why": self._describe(awaited) if awaited else self._why}
+        read = self._read()
+        return {
+            "workers": len(awaited),
+            "seconds": seconds,
+            "why": self._describe(awaited) if awaited else self._why,
+            "programs": len(read),
+            "programs_why": self._describe(read) if read else "",
+        }
 
     def _describe(self, awaited: Awaited) -> str:
         return transfer_text({oid: at for objects in awaited.values() for oid, at in objects.items()}, self._node)

@@ -33,6 +33,11 @@ class Catalog:
         _, spec = self._stored.get((entry.seq, entry.index), (entry, None))
         return spec
 
+    def function_of(self, seq: int, index: int) -> str:
+        """Return the name of the function that produced an object, or "" if none did or the object is not listed."""
+        _, spec = self._stored.get((seq, index), (None, None))
+        return "" if spec is None else spec.name
+
     def remove(self, entry: Entry) -> None:
         """Remove an object that was freed, or whose value is being replaced."""
         self._stored.pop((entry.seq, entry.index), None)

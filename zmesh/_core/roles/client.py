@@ -210,6 +210,7 @@ class ClientCore:
             groups=self.groups,
             references=references,
             locations=self.locations,
+            pulls=self.pulls,
         )
         self.monitoring = ClientMonitoring(
             self.me,
@@ -318,8 +319,9 @@ class ClientCore:
     def _members_changed(self, peer: PeerID, message: MembersChanged, now: float) -> None:
         """Re-evaluate infeasible tasks and the demand for workers after a membership change."""
         del peer
+        addresses = dict(message.addresses)
         for node, host in message.hosts:
-            host_names.remember(node, host)
+            host_names.remember(node, host, addresses.get(node, ""))
         before, self.others_lack_files = self.victim.totals, message.others_lack_files
         self.sends_repeats_once = message.reads_repeated and len(message.totals) > 1
         self.victim.set_totals(message.totals, now)

@@ -4,7 +4,7 @@ from typing import Any
 
 from zmesh._core.effects import Effect, Prepare, ReadOutput, Send
 from zmesh._core.host_calls import HostCalls
-from zmesh._core.host_names import host_name
+from zmesh._core.host_names import host_name, shared_names
 from zmesh._core.records import Client, ClientKind
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
@@ -148,4 +148,6 @@ class Clients:
     def _members(self) -> MembersChanged:
         totals = [dict(self._resources.total), *(dict(total) for total in self._remote_nodes.usable)]
         hosts = [(node, name) for node in (self._node, *self._remote_nodes.totals) if (name := host_name(node))]
-        return MembersChanged(totals, self.others_lack_files, hosts, not self.old_members)
+        shared = shared_names()
+        addresses = [(node, shared[node]) for node, _ in hosts if node in shared]
+        return MembersChanged(totals, self.others_lack_files, hosts, not self.old_members, addresses)

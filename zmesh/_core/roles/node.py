@@ -159,7 +159,11 @@ class NodeCore:
             offers=self.offers,
         )
         self.monitoring = NodeMonitoring(node, host, effects, timers, clients=self._watched)
-        self.network_waits = NetworkWaits(node_peer(node), lambda: self.copies.awaited_by(self._is_idle_worker))
+        self.network_waits = NetworkWaits(
+            node_peer(node),
+            lambda: self.copies.awaited_by(self._is_idle_worker),
+            lambda: self.copies.awaited_by(self._is_driver),
+        )
         self.pools = Autoscaler(
             node,
             effects,
@@ -702,9 +706,14 @@ class NodeCore:
             self.evacuation.copied(oid, error)
 
     def _is_idle_worker(self, peer: PeerID) -> bool:
-        """Return whether a client is a worker that runs no task. Whether an actor runs a call is not known here."""
+        """Return whether a client is a worker that is blocked or runs no task. The node does not see actor calls."""
         worker = self.matchmaking.workers.get(peer)
-        return worker is not None and worker.state is ATTACHED and not self.matchmaking.executes(worker)
+        if worker is None:
+            return False
+        return worker.is_waiting or (worker.state is ATTACHED and not self.matchmaking.executes(worker))
+
+    def _is_driver(self, peer: PeerID) -> bool:
+        return peer in self.clients.local and self.clients.local[peer].kind is ClientKind.DRIVER
 
     def _watched(self, with_idle: bool) -> dict[PeerID, int]:
         """Return the pid of each client that may have tasks or calls. Include idle workers if `with_idle` is true."""

@@ -201,13 +201,13 @@ class Copies:
                 copy.clean = False
                 self._remove_user(copy, peer, now)
 
-    def awaited_by(self, is_idle: Callable[[PeerID], bool]) -> dict[PeerID, dict[ObjectID, Location]]:
-        """Return the transfers that each client is waiting for, among the clients that have nothing else to do."""
+    def awaited_by(self, is_wanted: Callable[[PeerID], bool]) -> dict[PeerID, dict[ObjectID, Location]]:
+        """Return the transfers that each client is waiting for, among the clients that `is_wanted` selects."""
         awaited: dict[PeerID, dict[ObjectID, Location]] = {}
         for oid, copy in self._copies.items():
             for peer in copy.waiting:
                 awaited.setdefault(peer, {})[oid] = (copy.segment, copy.nbytes, copy.producer)
-        return {peer: objects for peer, objects in awaited.items() if is_idle(peer)}
+        return {peer: objects for peer, objects in awaited.items() if is_wanted(peer)}
 
     def stored_objects(self) -> list[ObjectID]:
         """Return the IDs of the remote objects that have a complete copy on this host."""

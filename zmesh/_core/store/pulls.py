@@ -46,6 +46,10 @@ class Pulls:
         copy.users += 1
         return copy
 
+    def pending(self) -> dict[ObjectID, Location]:
+        """Return the objects that have been requested, but have not arrived."""
+        return {oid: copy.source for oid, copy in self._copies.items() if copy.status == PENDING}
+
     def use(self, copy: Copy) -> None:
         """Increment the use count of a copy that is already in use."""
         assert copy.users > 0

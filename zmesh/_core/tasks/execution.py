@@ -31,6 +31,7 @@ RUN_WEIGHT = 0.125  # the weight of the latest run in the moving average of a fu
 # The error for a task that was cancelled while queued in a worker. A task that had already started is reported with the
 # status CANCELLED instead.
 NOT_STARTED: Failure = ("TaskCancelledError", "it was cancelled before it started", {})
+_FUNCTION: Key = b""  # the key of a stored function among the remote arguments of a task
 
 
 class WorkSpec:
@@ -172,6 +173,16 @@ class Arguments:
                 location, args_seq = split_arguments(args)
                 self._fetch(sender, seq, location, (args_seq, 0))
 
+    def fetch_function(self, sender: PeerID, seq: int, spec: WorkSpec) -> None:
+        """Start copying a task's stored function to this host. The task reads it from the host's cache."""
+        oid, segment, nbytes, producer = spec.blob
+        self.awaited.setdefault((sender, seq), {})[_FUNCTION] = self._pulls.want(oid, (segment, nbytes, producer))
+
+    def lacks_function(self, sender: PeerID, seq: int) -> bool:
+        """Return whether a queued task is waiting for its function."""
+        copy = self.awaited.get((sender, seq), {}).get(_FUNCTION)
+        return copy is not None and copy.status == PENDING
+
     def _fetch(self, sender: PeerID, seq: int, location: Any, key: Any) -> None:
         if self._pulls.is_remote(location):
             copies = self.awaited.setdefault((sender, seq), {})
@@ -188,7 +199,7 @@ class Arguments:
 
     def awaits(self, sender: PeerID, record: TaskRecord) -> bool:
         """Return whether the call had remote arguments when it arrived."""
-        return (sender, seq_of(record)) in self.awaited
+        return any(key != _FUNCTION for key in self.awaited.get((sender, seq_of(record)), ()))
 
     def ready(self, sender: PeerID, record: TaskRecord) -> bool:
         """Return whether all argument transfers of the call have finished or failed."""
@@ -207,7 +218,7 @@ class Arguments:
         if not self.ready(sender, record):
             return []
         copies = self.awaited.get((sender, seq_of(record)), {})
-        lost_keys = [key for key, copy in copies.items() if is_lost(copy.status, copy.value)]
+        lost_keys = [key for key, copy in copies.items() if key != _FUNCTION and is_lost(copy.status, copy.value)]
         # Report the location that was actually tried. An earlier call may have started the transfer from the old
         # location, while this call already carries the location of the reconstructed object.
         return [(key, *segment_key(copies[key].source)) for key in lost_keys]
@@ -227,6 +238,8 @@ class Arguments:
         copies = self.awaited.pop((running.victim, running.seq), None)
         if copies is None:
             return
+        if _FUNCTION in copies:
+            self._pulls.drop(copies.pop(_FUNCTION))
         running.copies = list(copies.values())
         running.deps = [
             (copies[key].status, copies[key].value, copies[key]) if status == STORED and key in copies else dep

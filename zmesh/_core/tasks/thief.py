@@ -114,6 +114,8 @@ class Attachment:
         self._outbox = Outbox(effects, keeps)
         self._links: dict[PeerID, bool] = {}  # the task owners to which a connection is open
         self.arguments = Arguments(pulls)
+        self.is_loaded: Callable[[bytes], bool] = lambda digest: False  # whether the runtime has cached a function
+        self._has_stored_functions = False
 
     # Messages from the node.
 
@@ -224,6 +226,8 @@ class Attachment:
             self._forget(unused)
         self._queue.extend(message.tasks)
         self.arguments.fetch(peer, message.tasks)
+        if self._has_stored_functions:
+            self._fetch_functions(message.tasks)
         if message.keep:
             known = message.tasks or self._queue
             unfinished = dict.fromkeys([*map(seq_of, known), self.running and self.running.seq])
@@ -238,7 +242,16 @@ class Attachment:
         elif self._stalled:
             self._give_back_stalled()
 
+    def _fetch_functions(self, records: list[TaskRecord]) -> None:
+        """Let tasks wait for stored functions as for arguments, so that the transfer does not count as run time."""
+        for record in records:
+            spec = self._specs[spec_index_of(record)]
+            if type(spec.blob) is not bytes and not self.is_loaded(spec.digest):
+                self.arguments.fetch_function(self.victim, seq_of(record), spec)
+
     def _learn(self, spec: WorkSpec) -> None:
+        if type(spec.blob) is not bytes:
+            self._has_stored_functions = True
         self._specs[spec.index] = spec
         self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
 

@@ -19,11 +19,13 @@ from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Entry, Handle
 from zmesh._core.scheduling.labels import amount_of
 from zmesh._core.scheduling.resource_users import Row, describe, is_progressing
 from zmesh._core.shapes import group_of, host_of, shape_key, without_environment
+from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.queues import Site
 from zmesh._core.tasks.unschedulable import Unschedulable
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
+from zmesh._core.waiting.transfers import transfer_text
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, ObjectID, PeerID, node_peer, split_object_id
 from zmesh._wire.messages import PENDING, Shape
 from zmesh._wire.messages.groups import GAVE_UP, HELD_BY_GROUPS, NOT_FREE
@@ -37,6 +39,7 @@ from zmesh._wire.messages.waiting import (
     Because,
     Booked,
 )
+from zmesh._wire.runs import name_objects
 
 # How long to wait for the reply to a query. A live peer can also time out, if its user code holds the GIL.
 REPLY_TIMEOUT_S = 1.0
@@ -69,7 +72,7 @@ class Reasons:
     """Determines what one client's pending objects are waiting for.
 
     Args:
-        tasks, victim, unschedulable, actors, groups, references, locations: the client's other components.
+        tasks, victim, unschedulable, actors, groups, references, locations, pulls: the client's other components.
     """
 
     def __init__(
@@ -85,6 +88,7 @@ class Reasons:
         groups: ClientGroups,
         references: References,
         locations: Locations,
+        pulls: Pulls,
     ) -> None:
         self.me = me
         self._effects = effects
@@ -95,6 +99,7 @@ class Reasons:
         self._groups = groups
         self._references = references
         self._locations = locations
+        self._pulls = pulls
         self._unschedulable = unschedulable
         self._callbacks: dict[int, Callable[[Any, float], None]] = {}  # {request: callback for its reply}
         self._requests = 0
@@ -126,6 +131,28 @@ class Reasons:
             elif group_of(queue.shape):
                 text += f"; {self._groups.describe(group_of(queue.shape))}"
         return text
+
+    def of_ready(self, entry: Entry) -> str:
+        """Return which transfers this process waits for, if that of a ready object is among them; otherwise ""."""
+        copy = entry.share.copy if entry.share is not None else None
+        if copy is None or copy.status != PENDING:
+            return ""
+        text = self._named(transfer_text(self._pulls.pending(), self.me), shortens_all=True)
+        return f"it is ready, but its reader waits for the network: {text}"
+
+    def awaited_transfers(self) -> str:
+        """Return the transfers that this process's threads wait for in `get`, or "" if there are none."""
+        entries = [entry for awaited in self._locations.pending.values() for entry in awaited]
+        copies = [entry.share.copy for entry in entries if entry.share is not None and entry.share.copy is not None]
+        objects = {copy.oid: copy.source for copy in copies if copy.status == PENDING}
+        return self._named(transfer_text(objects, self.me), shortens_all=False) if objects else ""
+
+    def _named(self, text: str, *, shortens_all: bool) -> str:
+        def function_of(oid: ObjectID) -> str:
+            owner, seq, index = split_object_id(oid)
+            return self._references.catalog.function_of(seq, index) if owner == self.me else ""
+
+        return name_objects(text, function_of, shortens_all=shortens_all)
 
     def explain(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...] = ()) -> None:
         """Determine why an object has no value yet, and pass the reason to the callback `then`.
@@ -318,7 +345,8 @@ class Reasons:
             if answer is None:
                 self.ask(node_peer(peer[:NODE_ID_BYTES]), AskBooked(0, {}, peer), node_replied, at)
             else:
-                then(Reason(f"{what}{answer.text}", answer.how, cause), at)
+                text = self._named(answer.text, shortens_all=len(question.path) == 1)
+                then(Reason(f"{what}{text}", answer.how, cause), at)
 
         def node_replied(answer: Booked | None, at: float) -> None:
             silent = f"{what}has not responded for {_timeout_s(question):.1g} s"
@@ -355,7 +383,7 @@ class Reasons:
         if actor is not None and not actor.peer:
             entry = actor.creation
         if entry is None or entry.status != PENDING:
-            then(Reason("it is ready"), now)
+            then(Reason((entry is not None and self.of_ready(entry)) or "it is ready"), now)
         else:
             self.explain(entry, then, now, path)
 

@@ -32,7 +32,9 @@ class RunningReasons:
         call = own or (next(iter(running.values())) if self._server.waits(peer, m.seq) else None)
         copies = self._thief.arguments.pending(peer, m.seq) or self._server.arguments.pending(peer, m.seq)
         if call is None and copies:
-            self._reasons.reply(peer, m, Reason(f"waits for the network: {transfer_text(copies, self._reasons.me)}"))
+            text = f"waits for the network: {transfer_text(copies, self._reasons.me)}"
+            text += "; that includes its function" if self._thief.arguments.lacks_function(peer, m.seq) else ""
+            self._reasons.reply(peer, m, Reason(text))
             return
         if call is None:
             self._reasons.reply(peer, m, Reason("is about to start"))
@@ -61,7 +63,10 @@ class RunningReasons:
             self._reasons.reply(peer, m, Reason(text, STUCK if own is None else RUNS))
         elif awaited is None:
             how = STUCK if own is None and seconds >= LONG_S else RUNS
-            self._reasons.reply(peer, m, Reason(what, how))
+            transfers = self._reasons.awaited_transfers()
+            self._reasons.reply(
+                peer, m, Reason(what + (transfers and f", and waits for the network: {transfers}"), how)
+            )
         else:
             self._reasons.explain(awaited, reply, now, tuple(m.path))
 

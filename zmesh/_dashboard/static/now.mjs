@@ -66,7 +66,8 @@ function verdict({ spent, tasks, waits, silent }) {
   const cause = causes.find((wait) => !/argument/.test(wait.what)) ?? causes[0]; // waiting for arguments is not a root cause
   const transfers = waits.find((wait) => wait.what === "the network");
   const copy = spent.parts.find((part) => part.kind === "copy");
-  if (transfers && share("copy") >= share("function")) return ["Workers are waiting for the network.", `${transfers.why.split(/: | \(/)[1]}.`];
+  const who = transfers?.function === "programs" ? "A program is" : "Workers are";
+  if (transfers && (!tasks.running || share("copy") >= share("function"))) return [`${who} waiting for the network.`, `${transfers.why.split(/: | \(/)[1]}.`];
   if (share("copy") >= 0.2) return [`${percent(share("copy"))} of the time is spent on transfers between hosts.`, `Most recently ${copy.why}.`];
   if (share("starved") >= (cause ? 0.05 : 0.25))
     return [`${percent(share("starved"))} of the cores are idle with work queued.`, cause && `${cause.function} ${phrase(cause)}.`];

@@ -126,7 +126,7 @@ class Mesh:
             "key": self._key.id,
             "keys": [key.id for key in keys],
         }
-        host_names.remember(core.node, str(meta["host"]))
+        host_names.remember(core.node, str(meta["host"]), machine.format_address(*self.address))
         meta |= {"relay": NO_RELAY} if self.guest else {}
         advertised_host, advertised_port = self.address
         row = Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
@@ -296,7 +296,8 @@ class Mesh:
         total = row.meta.get("total")
         if row.node == self._core.node or total is None:
             return
-        host_names.remember(row.node, row.meta.get("host") or row.host)  # earlier releases announce no name
+        name = row.meta.get("host") or row.host  # earlier releases announce no name
+        host_names.remember(row.node, name, machine.format_address(row.host, row.port))
         key_id, is_old = row.meta.get("key", ""), row.meta.get("version", "").startswith(("0.2.", "0.3."))
         self._sockets.add_member(row.node, (row.host, row.port), key_id, row.relay)
         self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay), is_old=is_old)

@@ -449,9 +449,11 @@ class Session:
             ask: also ask other processes, and wait up to 1 s for their replies.
         """
         self.reactor.check_usable()
+        if entry.status in (FAILED, ERROR):
+            return "it has failed: get() raises the error"
         if entry.status != PENDING:
-            failed = entry.status in (FAILED, ERROR)
-            return "it has failed: get() raises the error" if failed else "it is ready: get() returns its value"
+            with self.reactor.lock:
+                return self.core.reasons.of_ready(entry) or "it is ready: get() returns its value"
         if not ask:
             with self.reactor.lock:
                 return self.core.reasons.of(entry)

@@ -44,6 +44,7 @@ class LoadedFunctions:
         self._values = values
         self._load = load
         self._loaded: dict[bytes, Loaded] = {}  # {digest: function}
+        core.thief.is_loaded = self._loaded.__contains__
         self._sizes: dict[bytes, int] = {}  # the pickled size of each function, by digest, oldest first
         # Identifies this worker's assignment to a submitting process. The EARLIER_* limits are enforced whenever the
         # assignment changes.

@@ -155,7 +155,7 @@ class TaskArguments:
         return view or self._view(running, segment, nbytes, producer, key)
 
     def fetch_function(self, oid: ObjectID, segment: int, nbytes: int, producer: PeerID) -> bytes:
-        """Return a pickled function that its owner has stored. The task keeps its CPU while it waits."""
+        """Return a pickled function that its owner has stored. It has normally been copied to this host already."""
         with self._reactor.turn():
             copy = self._core.pulls.want(oid, (segment, nbytes, producer))
         try:

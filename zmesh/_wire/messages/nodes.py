@@ -291,12 +291,14 @@ class MembersChanged:
     `totals` lists the resources of each live member, starting with the client's own node. `others_lack_files` is true
     if some member runs on another host, in a container or as another user. `hosts` lists `[NodeID, host name]`.
     `reads_repeated` says whether all workers can read arguments that refer to parts of an earlier call's.
+    `addresses` lists `[NodeID, HOST:PORT]` of the nodes that share a host name.
     """
 
     totals: list[Shape]
     others_lack_files: bool = False
     hosts: list[tuple[NodeID, str]] = field(default_factory=list)
     reads_repeated: bool = False
+    addresses: list[tuple[NodeID, str]] = field(default_factory=list)
 
 
 @message(38)
