@@ -69,6 +69,15 @@ def test_a_ref_inside_an_argument_attracts_its_task():
     assert sim.host_that_ran(task) == node_id(3)
 
 
+def test_tasks_that_all_get_the_same_list_of_refs_are_spread_over_its_hosts():
+    sim = LinkedMesh(0, 4)
+    shards = [sim.call("load", 0.01, 8 * MB, host=1 + n % 4) for n in range(16)]
+    sim.finish([*shards, sim.call("measure", 0.01, inputs=[sim.put(2 * MB)], host=1)])
+    spec = sim.spec(sim.main)
+    tasks = [sim.submit(sim.main, spec, graphs.program("work", seconds=0.8), Inputs([], shards)) for _ in shards]
+    assert sim.finish(tasks) < 2.6  # of 6.4 on one host
+
+
 @pytest.mark.parametrize("is_measured", [False, True])
 def test_a_busy_host_delays_a_task_by_at_most_the_time_of_the_transfer(is_measured):
     sim, shards = with_shards(1)

@@ -201,7 +201,7 @@ class Placement:
         if (own is not None or queue.anywhere.count) and task.queued_in not in (own, queue.anywhere):
             return False  # the task is overdue on its host, and must not wait again
         inputs, first = stored_inputs(task), next(iter(thief.leased.values()))
-        if task.inputs is not None and self.transfers.is_missing(inputs, thief.host, now):
+        if self.transfers.is_missing(task, thief.host, now):
             return True
         is_first_waiting = first in thief.queue.fetching and self.transfers.delay_s(
             stored_inputs(first), thief.host, now

@@ -99,9 +99,9 @@ class TransferTimes:
         is_on_trial = not self._usual_rate and now < (self._trial_until_s or 0.0)
         return max(0.0, self._plan(inputs, host, now, {}) - now) * (TRIAL_SLOWDOWN if is_on_trial else 1)
 
-    def is_missing(self, inputs: Sequence[Entry], host: NodeID, now: float) -> bool:
-        """Return whether one of these objects is neither on a host nor on its way there."""
-        return any(_arrival_s(entry, host, now) == inf for entry in inputs)
+    def is_missing(self, task: Task, host: NodeID, now: float) -> bool:
+        """Return whether sending a task to a host would start the transfer of an argument."""
+        return any(_arrival_s(entry, host, now) == inf for entry in _arguments(task))
 
     def _plan(self, inputs: Sequence[Entry], host: NodeID, now: float, sending: dict[NodeID, float]) -> float:
         """Return when the objects would have arrived. Put when each source would be done into `sending`."""
@@ -143,10 +143,6 @@ class TransferTimes:
                 self._trial_until_s = now + TRIAL_S
         for entry in missing:
             _need_copies(entry).arriving[host] = arrival_s
-        # The task may or may not read a nested ref. Such an object stays "arriving", so it attracts no tasks there.
-        for entry in task.inputs.held:
-            if entry.status == STORED and not is_on(entry, host, now) and entry not in arguments:
-                _need_copies(entry).arriving[host] = now
         return bool(arguments)
 
     @staticmethod
@@ -158,6 +154,10 @@ class TransferTimes:
                     copies.waited_s = 0.0
                 copies.arriving.pop(host, None)
                 copies.used[host] = now
+        # The task may or may not have read a nested ref. Such an object stays "arriving", so it attracts no tasks.
+        for entry in task.inputs.held if task.inputs is not None else ():
+            if entry.status == STORED and not is_on(entry, host, now):
+                _need_copies(entry).arriving[host] = now
 
     @staticmethod
     def waited(inputs: Sequence[Entry], seconds: float) -> None:
