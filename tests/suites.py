@@ -164,6 +164,7 @@ SAMPLES = {
     "separate-sample": (
         "tests/separate/",
         *(f"{COMPARED_GUIDE}[{page}]" for page in ("README.md", "docs/libraries/data-files.md")),
+        "tests/data/test_datasink.py::test_small_blocks_are_merged",
         *(f"tests/mesh/{file}.py" for file in ("tasks/test_map", "util/test_multiprocessing_pool")),
     ),
     # What assumes no particular system. It runs in the emulation of macOS, in gVisor, and on a Mac.

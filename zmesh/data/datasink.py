@@ -74,7 +74,7 @@ class Datasink(Generic[T]):
 
     @property
     def supports_distributed_writes(self) -> bool:
-        """Whether `write` may run on other hosts than the driver's."""
+        """Whether `write` may run on other hosts. If not, a driver whose host has no CPUs calls it itself."""
         return True
 
     @property
@@ -89,17 +89,24 @@ def write(dataset: DatasetLike, sink: Datasink[Any], options: Mapping[str, Any])
         raise TypeError(f"write_datasink() requires an instance of a Datasink subclass; got {sink!r}")
     options = dict(options)
     options |= options.pop("ray_remote_args", None) or {}
+    is_in_driver = False
     if not sink.supports_distributed_writes:
-        options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), False)
+        node = get_runtime_context().get_node_id()
+        is_in_driver = not internal.node_cpus().get(node) and options.keys() <= {"concurrency"}
+        options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node, False)
     source, min_rows = dataset, sink.min_rows_per_write
     if min_rows:
         source = dataset._add_exchange(f"at least {min_rows:,} rows", partial(exchange.coalesce, min_rows))
     writer = _Writer(sink)
-    source = source._derive(Exchange("start the write", (source._node,), writer.pieces, needs_rows=False))
+    started = source._derive(Exchange("start the write", (source._node,), writer.pieces, needs_rows=False))
     # The pieces do the writing. The step gives their tasks a name and options.
-    written = source._add_step(f"write {sink.get_name()}", _unchanged, options, whole=True)
+    written = started._add_step(f"write {sink.get_name()}", _unchanged, options, whole=True)
     try:
-        calls = [call for block in written._run_for(dataset) for call in block.table().to_pylist()]
+        if is_in_driver:
+            results = writer.write_here(source._run_for(dataset))
+        else:
+            results = (block.table() for block in written._run_for(dataset))
+        calls = [call for table in results for call in table.to_pylist()]
         writer.start(None)
         returns = [internal.cloud_loads(call["returned"]) for call in calls]
         rows, size = (sum(call[key] for call in calls) for key in ("rows", "bytes"))
@@ -126,6 +133,12 @@ class _Writer:
         for number, block in enumerate(block for block in source if block.rows):
             self.start(arrow_schema(block.schema))
             yield Piece(partial(_write_block, self._sink, number), (block,), 1, block.bytes, is_single_task=True)
+
+    def write_here(self, source: Iterable[Block]) -> Iterator[pa.Table]:
+        """Write the blocks in this process. Like a task, each call gets a copy of the sink."""
+        for number, block in enumerate(block for block in source if block.rows):
+            self.start(arrow_schema(block.schema))
+            yield from _write_block(internal.cloud_loads(pickling.cloud_dumps(self._sink)), number, block.table())
 
 
 def _write_block(sink: Datasink[Any], number: int, table: pa.Table) -> Iterator[pa.Table]:
