@@ -130,8 +130,10 @@ class Selection:
         A host that does not share the directory may have its own copies.
         """
         from . import hosts
-        from .file_names import input_files
+        from .file_names import files_read, input_files
 
+        if self._settings.retry_failed:  # the job log records only the commands
+            arguments = files_read(command, self._directory) or ()
         self._paths += input_files(command, arguments, self._directory)
         if self._paths:
             found = self._require_files(self.nodes)
