@@ -67,6 +67,14 @@ def test_the_note_gives_the_reason(lab, read, name, expected):
     assert expected in note_for(read, name)
 
 
+@pytest.mark.parametrize(("clause", "notes"), [("from error", 1), ("from None", 1), ("", 0)])
+def test_the_note_is_added_to_an_error_that_replaces_that_of_the_missing_file(lab, clause, notes):
+    with pytest.raises(ValueError, match="no settings") as caught:
+        exec(f"try: open('.env')\nexcept OSError as error: raise ValueError('no settings') {clause}")
+    missing.add_note(caught.value)
+    assert str(getattr(caught.value, "__notes__", "")).count(".env was not sent") == notes
+
+
 def test_the_note_explains_absolute_paths_and_commands(lab):
     lab.root.rename(lab.top / "moved")
     assert "use a relative path instead of an absolute one: settings.txt" in note_for(open, lab.root / "settings.txt")

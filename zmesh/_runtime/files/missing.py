@@ -59,16 +59,19 @@ def add_note(error: BaseException) -> None:
     """If an exception is about a file or manager that this host lacks, add a note with the reason and the remedy."""
     if type(error).__module__ == "multiprocessing.context" and type(error).__name__ == "AuthenticationError":
         error.add_note(_AUTHENTICATION)
-    if place is None or not isinstance(error, FileNotFoundError | ConnectionRefusedError):
+    cause: BaseException | None = error
+    if not isinstance(error, FileNotFoundError | ConnectionRefusedError) and error.__suppress_context__:
+        cause = error.__cause__ or error.__context__  # a library has replaced it with an error of its own
+    if place is None or not isinstance(cause, FileNotFoundError | ConnectionRefusedError):
         return
-    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(cause.__traceback__)]
     is_manager = "multiprocessing.managers" in modules and modules[-1] == "multiprocessing.connection"
-    if isinstance(error, TaskError) or not (is_manager or isinstance(error, FileNotFoundError)):
+    if isinstance(cause, TaskError) or not (is_manager or isinstance(cause, FileNotFoundError)):
         return
     # `add_note` fails on an exception with frozen attributes, and `abspath` if the directory has been deleted.
     with contextlib.suppress(AttributeError, OSError, ValueError):
         if not any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ())):
-            reason = _MANAGER if is_manager else _explain(error, place, modules)
+            reason = _MANAGER if is_manager else _explain(cause, place, modules)
             error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")
 
 
