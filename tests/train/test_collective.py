@@ -71,7 +71,8 @@ def test_overlapping_groups_match_numpy(members, capfd):
     for name in "all", "pair":
         on_all(members, collective.destroy_collective_group, name)
     until(lambda: not zmesh.util.list_named_actors())
-    assert capfd.readouterr().err == ""
+    no_dns = "The hostname of the client socket cannot be retrieved"  # from torch, on separate hosts
+    assert [line for line in capfd.readouterr().err.splitlines() if no_dns not in line] == []
 
 
 def test_a_group_name_can_be_reused_immediately(members):

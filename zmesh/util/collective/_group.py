@@ -62,7 +62,8 @@ class Group:
 
     def _join(self) -> bool:
         """Register with the rendezvous actor, and return whether that actor's release supports scopes."""
-        this_node = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), soft=False)
+        # The affinity is soft, because the node of a remote client runs no actors.
+        this_node = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), soft=True)
         factory: Any = remote(Rendezvous).options(
             name=f"collective:{self.name}", get_if_exists=True, lifetime="detached", scheduling_strategy=this_node
         )
