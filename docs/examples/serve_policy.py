@@ -24,8 +24,8 @@ EVERY = 4  # steps there is a frame
 class Policy:
     """Says what to do."""
 
-    def __init__(self, checkpoint: str) -> None:
-        self.module = rl.Algorithm.from_checkpoint(checkpoint).get_module()
+    def __init__(self, module: Any) -> None:
+        self.module = module
 
     @serve.batch(max_batch_size=32)
     def act(self, observations: list[list[float]]) -> list[int]:
@@ -78,9 +78,10 @@ def main() -> None:
     parser.add_argument("--film", help="a file for a GIF of the poles")
     given = parser.parse_args()
     checkpoint = given.checkpoint or rl.train("CartPole-v1", seed=0).save_to_path()
+    module = rl.Algorithm.from_checkpoint(checkpoint).get_module()  # here, because other hosts may lack the checkpoint
 
     serve.start(http_options={"port": 0})
-    serve.run(Policy.bind(checkpoint))
+    serve.run(Policy.bind(module))
     with ThreadPoolExecutor(CLIENTS) as clients:
         episodes = list(clients.map(play, range(CLIENTS)))
     print(f"{CLIENTS} clients balanced their poles for {', '.join(str(len(one) - 1) for one in episodes)} steps")
