@@ -19,6 +19,7 @@ TIMEOUT_S = 280
 # What varies between any two runs: IDs, ports, temporary names, times and rates.
 VOLATILE = re.compile(
     r"\b[0-9a-f]{8,}\b(?<!\d{8})|\b[0-9a-f]{16,}\b|(?<=pid[= ])\d+|, (ip|host|node)=[\w.-]+|/tmp/tmp\w+"
+    r"|\d{4}-\d\d-\d\d_\d\d-\d\d-\d\d"
     r"|\d[\d,.]* ?([mµun]?s|seconds|times|core-seconds)\b|\d[\d,.]*( \w+)?(/s| (a|per) second)\b"
 )
 WORKER_LINE = re.compile(r"\(\w+ pid=")

@@ -78,6 +78,7 @@ ONE_HOST = {
         "tests/serve/test_options.py::test_no_host_has_more_replicas_than_it_may",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
+        "tests/train/test_torch.py::test_ranks_on_one_node_share_a_store",
     ),
     "they inspect the program's child processes": (
         "tests/data/test_processes.py::test_ten_times_the_store_is_mapped",
@@ -87,6 +88,7 @@ ONE_HOST = {
         "tests/tune/test_processes.py::test_num_to_keep_is_enforced_after_the_driver_is_killed[True-600]",
         "tests/tune/test_processes.py::test_num_to_keep_is_enforced_after_the_driver_is_killed[False-600]",
         "tests/tune/test_processes.py::test_trials_pruned_while_paused",
+        "tests/train/test_power_failure.py::test_a_run_resumes_from_its_last_intact_checkpoint[tune-",
     ),
     "they check the imports and workers of a run on one host": (
         "tests/cli/test_map.py::test_a_shell_job_imports_nothing_heavy",
@@ -111,7 +113,11 @@ ONE_HOST = {
         "tests/cli/test_map.py::test_a_job_fails_if_its_output_fills_the_disk",
         "tests/cli/test_map.py::test_a_job_that_lost_output_fails",
     ),
-    "they count the messages to a local worker": (
+    "torchrun looks up the host's name, and the hosts have no DNS": (
+        "tests/train/test_torch.py::test_zero_workers_run_in_process_and_under_torchrun[launcher1]",
+    ),
+    "they rely on the direct connection to a local worker": (
+        "tests/mesh/tasks/test_tasks.py::test_tasks_keep_running_on_assigned_workers",
         "tests/mesh/tasks/test_tasks.py::test_a_call_to_a_warm_worker_uses_two_messages_and_one_thread",
     ),
     "tasks use a Unix socket of the program": (

@@ -41,7 +41,17 @@ ARGUMENTS = {
     "wordcount": "--files 300",
 }
 # How the names of programs begin whose results depend on timing or chance, even on one host.
-IRREPRODUCIBLE = ("tune_", "rl_", "serve_", "docs/libraries/rl.md")
+IRREPRODUCIBLE = (
+    "tune_",
+    "rl_",
+    "serve_",
+    "data_training",
+    "docs/libraries/rl.md",
+    "zmesh map -k --joblog",
+    "zmesh map --joblog",
+)
+# The examples in which timing even decides which lines are printed.
+TIMED_OUTPUT = ("idle_cores", "tune_shell")
 PIPELINES = [
     re.findall(r"^\$ (.*)", block, re.MULTILINE)
     for block in re.findall(r"```console\n(.*?)```", shell_guide.GUIDE, re.DOTALL)
@@ -59,6 +69,9 @@ def compare(name, command, project):
     assert one.status == 0 or command[0] == "bash", one.stderr
     separate = run(command, project, separate=True)
     print(separate.stderr, file=sys.stderr)
+    if name in TIMED_OUTPUT:
+        assert separate.stdout
+        separate.stdout = one.stdout
     if problems := differences(one, separate, is_reproducible=not name.startswith(IRREPRODUCIBLE)):
         pytest.fail("\n".join(problems), pytrace=False)
 
@@ -73,7 +86,8 @@ def test_guide(name, project):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in ROOT.glob("docs/examples/*.py")))
 def test_example(name, project):
-    shutil.copy(ROOT / f"docs/examples/{name}.py", project)
+    for module in (name, *(["train_digits"] if name == "tune_over_train" else [])):
+        shutil.copy(ROOT / f"docs/examples/{module}.py", project)
     compare(name, [sys.executable, f"{name}.py", *shlex.split(ARGUMENTS.get(name, ""))], project)
 
 
