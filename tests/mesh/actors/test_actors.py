@@ -302,10 +302,11 @@ def test_a_restart_resets_the_state_and_fails_the_call_in_flight(mesh: None) -> 
 def test_calls_with_retries_are_sent_again_in_order(mesh: None) -> None:
     counter = Counter.options(max_restarts=-1, max_task_retries=-1).remote()
     pid = zmesh.get(counter.pid.remote())
-    calls = [counter.nap.remote(0.3), *(counter.add.remote() for _ in range(600))]
+    blocks_until_restart = counter.__zmesh_call__.remote(lambda self: time.sleep(600 if os.getpid() == pid else 0))
+    calls = [blocks_until_restart, *(counter.add.remote() for _ in range(600))]
     time.sleep(0.05)
     os.kill(pid, signal.SIGKILL)
-    assert zmesh.get(calls) == [0.3, *range(1, 601)]
+    assert zmesh.get(calls) == [None, *range(1, 601)]
 
 
 def test_kill_stops_a_busy_actor_without_a_restart(mesh: None) -> None:
