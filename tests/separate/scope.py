@@ -62,6 +62,8 @@ ONE_HOST = {
         "tests/serve/test_options.py::test_replicas_that_find_no_room",
         "tests/serve/test_options.py::test_what_needs_no_cpu_starts",
         "tests/serve/test_options.py::test_an_update_without_room",
+        "tests/serve/test_redeploying.py::test_a_rollback_replaces_a_replica_even_if_both_do_not_fit",
+        "tests/serve/test_responses.py::test_replicas_that_can_never_fit_into_a_private_node",
         "tests/tune/test_processes.py::test_resources_can_be_a_placement_group_or_a_function_of_the_config",
         "tests/tune/test_processes.py::test_an_unschedulable_config_fails_only_its_trial",
     ),
@@ -74,6 +76,10 @@ ONE_HOST = {
         "tests/mesh/integrations/test_joblib.py::test_joblib_uses_all_cluster_cpus",  # one job would run in the program
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
         "tests/serve/test_options.py::test_http_and_handles_find_a_model",  # a host's port prefers its own replicas
+        "tests/serve/test_http.py::test_updates_lose_no_request",  # and so does a handle
+        "tests/serve/test_options.py::test_a_replicas_placement_group",  # it kills only this host's controller
+        "tests/serve/test_options.py::test_rolling_update_percentage",  # which applies to each host
+        "tests/serve/test_redeploying.py::test_reconfigure_calls_its_own_deployment[-2]",  # by this host's loopback URL
         "tests/serve/test_options.py::test_ranks_have_no_gaps",  # it takes the local ranks for the global ones
         "tests/serve/test_options.py::test_no_host_has_more_replicas_than_it_may",
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
@@ -94,6 +100,7 @@ ONE_HOST = {
         "tests/cli/test_map.py::test_a_shell_job_imports_nothing_heavy",
         "tests/cli/test_map.py::test_a_worker_starts_before_the_first_job",
         "tests/cli/test_map.py::test_jobs_blocked_by_a_slow_reader",
+        "tests/serve/test_memory.py::test_a_private_node_preloads",
     ),
     "they check what each host keeps for itself: its home, search path, shell level, CPU affinity and limits": (
         "tests/cli/test_map.py::test_commands_that_bypass_the_shell_give_the_same_results_as_in_bash[script]",
