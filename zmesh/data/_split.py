@@ -58,7 +58,7 @@ class Epoch:
     def advance(self) -> bool:
         """Distribute the next block, and return whether there was one."""
         block = next(self._source, None)
-        if block is not None and self._hosts:
+        if block is not None and (self._hosts or (self._equal and self._placed is not None)):
             api.wait([block.ref], fetch_local=False)  # this asks the owner of a materialized block where it is
         if self._equal and self._hosts:
             parts = self._equal_parts_by_host(block)

@@ -11,6 +11,7 @@ from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.blocks import compact
 from zmesh.data._engine.pieces import Block, Span, split_blocks
 from zmesh.remote_function import remote
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 BLOCKS_AHEAD_MAX = 3  # a reader is given its host's blocks until it is this many blocks ahead of another
 ACTOR_WAIT_S = 2.0  # how long to wait for the actors in `locality_hints` to start
@@ -70,7 +71,11 @@ def cut_at_source(block: Block, parts: list[list[Block]], placed: Callable[[Any]
     if len(views) < 2 or block.bytes < CUT_BYTES_MIN:
         return parts
     spans = [Span(view.start, view.rows) for view in views]
-    refs = iter(placed(_cut.options(num_returns=len(views))).remote(block.ref, spans))
+    task = _cut.options(num_returns=len(views))
+    # The scheduler would also give the task to an idle host that it hopes to reach quickly, but moving it never pays.
+    if (host := host_of_block(block)) and placed(task) is task:
+        task = task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(host, soft=True))
+    refs = iter(placed(task).remote(block.ref, spans))
     lineage_refs = (*block.lineage_refs, block.ref) if block.is_replicated else block.lineage_refs
     return [
         [
