@@ -96,7 +96,7 @@ def _lines(output, is_reproducible):
     output = output.replace(". No other member can provide it either", "")  # the end of an error, if there are members
     lines = [" ".join(VOLATILE.sub("#", line).split()) for line in output.splitlines()]
     if not is_reproducible:
-        return sorted({re.sub(r"-?\d[\d,.e-]*", "#", line) for line in lines})
+        return sorted({re.sub(r"-?[\d#][\d#,.e-]*", "#", line) for line in lines})
     return [line for line in lines if not WORKER_LINE.match(line)] + sorted(filter(WORKER_LINE.match, lines))
 
 

@@ -62,6 +62,7 @@ ONE_HOST = {
         "tests/serve/test_options.py::test_replicas_that_find_no_room",
         "tests/serve/test_options.py::test_what_needs_no_cpu_starts",
         "tests/serve/test_options.py::test_an_update_without_room",
+        "tests/serve/test_http.py::test_connections_wait_while_the_only_replica_makes_room",
         "tests/serve/test_redeploying.py::test_a_rollback_replaces_a_replica_even_if_both_do_not_fit",
         "tests/serve/test_responses.py::test_replicas_that_can_never_fit_into_a_private_node",
         "tests/tune/test_processes.py::test_resources_can_be_a_placement_group_or_a_function_of_the_config",
@@ -77,6 +78,8 @@ ONE_HOST = {
         "tests/serve/test_handles.py::test_requests_that_come_one_by_one_go_to_all_replicas",
         "tests/serve/test_options.py::test_http_and_handles_find_a_model",  # a host's port prefers its own replicas
         "tests/serve/test_http.py::test_updates_lose_no_request",  # and so does a handle
+        "tests/serve/test_http.py::test_any_asgi_app_runs_in_several_processes",  # it counts the proxies
+        "tests/serve/test_http.py::test_replicas_and_task_workers_are_forked",
         "tests/serve/test_options.py::test_a_replicas_placement_group",  # it kills only this host's controller
         "tests/serve/test_options.py::test_rolling_update_percentage",  # which applies to each host
         "tests/serve/test_redeploying.py::test_reconfigure_calls_its_own_deployment[-2]",  # by this host's loopback URL
@@ -85,6 +88,9 @@ ONE_HOST = {
         "tests/train/test_processes.py::test_ranks_find_each_other_as_under_torchrun",
         "tests/train/test_processes.py::test_ranks_that_cannot_be_spread",
         "tests/train/test_torch.py::test_ranks_on_one_node_share_a_store",
+    ),
+    "replicas print to the program only on a private node": (
+        "tests/serve/test_http.py::test_blocking_the_event_loop_warns",
     ),
     "they inspect the program's child processes": (
         "tests/data/test_processes.py::test_ten_times_the_store_is_mapped",
