@@ -290,8 +290,8 @@ def test_run_many_starts_applications_with_their_logging_config(
     assert [handle.app_name for handle in serve.run_many(targets)] == ["one", "two"]
     assert fetch(client, "/two", x_request_id="7") == (200, "said")
     (file,) = tmp_path.glob("replica_two_*")
-    until(lambda: "GET /two" in file.read_text())
-    lines = [json.loads(line) for line in file.read_text().splitlines() if "blocked the event loop" not in line]
+    until(lambda: len(file.read_text().splitlines()) == 2)
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
     assert [(line["levelname"], line["deployment"], line["request_id"]) for line in lines] == [
         ("DEBUG", "Logs", "7"),
         ("INFO", "Logs", "7"),

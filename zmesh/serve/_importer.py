@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from zmesh._api import internal
 from zmesh._options import environments
 
 
@@ -57,6 +58,6 @@ def is_user_module(name: str) -> bool:
     return (
         path.endswith(".py")
         and os.path.isfile(path)
-        and not path.startswith(libraries)
+        and not (path.startswith(libraries) or internal.is_installed(path))
         and name.partition(".")[0] != "zmesh"
     )
