@@ -203,13 +203,6 @@ def is_pickled_by_value(module: ModuleType) -> bool:
     return is_by_value(module)
 
 
-def is_installed(path: str) -> bool:
-    """Return whether a file belongs to an installed package, even of another environment on `sys.path`."""
-    from zmesh._runtime.program import files
-
-    return files.is_installed(path)
-
-
 def comparable(data: bytes) -> bytes:
     """Return the bytes of `serialize` without the random tokens of sentinels, for comparison with another run."""
     from zmesh._runtime.values import sentinels

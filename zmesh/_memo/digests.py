@@ -9,10 +9,8 @@ import contextlib
 import datetime
 import dis
 import functools
-import os
 import pickle
 import sys
-import sysconfig
 import types
 from collections import OrderedDict
 from collections.abc import Callable
@@ -22,6 +20,7 @@ from typing import Any
 from joblib.hashing import NumpyHasher
 
 from zmesh._base import pickling
+from zmesh._base.user_modules import is_user_module
 from zmesh._memo import released
 from zmesh._memo.keys import (
     ALWAYS_CHANGED,
@@ -48,8 +47,6 @@ from zmesh._runtime.values.code_names import resolve_lazy_imports
 from zmesh._runtime.values.reducers import is_global_generator
 from zmesh.exceptions import LocalProtocolError, MeshError, SerializationError
 
-_PYTHON = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "platstdlib"))
-_PACKAGES = ("/site-packages/", "/dist-packages/")  # also of other environments
 _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
 _RECENT = (Scheme.CURRENT, Scheme.RELEASE_0_3)
@@ -204,7 +201,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             if original is None:
                 return "zmesh", released.path_of(value, format_1=False)[1]  # its code changes between releases
             value = original
-        if isinstance(value, types.FunctionType) or (isinstance(value, type) and _is_user_module(value.__module__)):
+        if isinstance(value, types.FunctionType) or (isinstance(value, type) and is_user_module(value.__module__)):
             if not self._visited:
                 return "root", self._of_root(value)
             for index, one in enumerate(self._visited):
@@ -261,7 +258,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         captured = [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
         code = code_of(function.__code__, function.__doc__)
         given = function.__defaults__, function.__kwdefaults__, captured
-        used = self._attributes(_used(function)) if _is_user_module(function.__module__) else None
+        used = self._attributes(_used(function)) if is_user_module(function.__module__) else None
         return "function", function.__module__, function.__qualname__, code, given, used
 
     def _of_class(self, cls: type[Any]) -> Any:
@@ -306,18 +303,6 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         return _digest(value, self._pass, list(self._visited))
 
 
-def _is_user_module(module: str) -> bool:
-    """Return whether a module belongs to the program, and not to Python or an installed package."""
-    if str(module).partition(".")[0] == "zmesh":
-        return False
-    if module == "__main__" or module not in sys.modules:
-        return True
-    path = getattr(sys.modules[module], "__file__", None)
-    if not path:
-        return False
-    return not path.startswith(_PYTHON) and not any(part in path for part in _PACKAGES)
-
-
 def _used(function: types.FunctionType) -> dict[str, Any]:
     """Return {name: value} of the globals that a function reads, also those of other modules of the program."""
     names, attributes = _names(function.__code__)
@@ -331,7 +316,7 @@ def _used(function: types.FunctionType) -> dict[str, Any]:
             value = space[name]
             if not isinstance(value, types.ModuleType):
                 found[before + name] = value
-            elif _is_user_module(value.__name__) and value not in seen:
+            elif is_user_module(value.__name__) and value not in seen:
                 seen.append(value)
                 todo.append((f"{before}{name}.", vars(value), attributes))
     return found

@@ -129,15 +129,18 @@ class _Writer:
             takes_schema = bool(inspect.signature(self._sink.on_write_start).parameters)  # not in older Ray versions
             self._sink.on_write_start(*([schema] if takes_schema else []))
 
-    def pieces(self, source: Iterable[Block], settings: RunSettings) -> Iterator[Piece]:
+    def _numbered(self, source: Iterable[Block]) -> Iterator[tuple[int, Block]]:
         for number, block in enumerate(block for block in source if block.rows):
             self.start(arrow_schema(block.schema))
+            yield number, block
+
+    def pieces(self, source: Iterable[Block], settings: RunSettings) -> Iterator[Piece]:
+        for number, block in self._numbered(source):
             yield Piece(partial(_write_block, self._sink, number), (block,), 1, block.bytes, is_single_task=True)
 
     def write_here(self, source: Iterable[Block]) -> Iterator[pa.Table]:
         """Write the blocks in this process. Like a task, each call gets a copy of the sink."""
-        for number, block in enumerate(block for block in source if block.rows):
-            self.start(arrow_schema(block.schema))
+        for number, block in self._numbered(source):
             yield from _write_block(internal.cloud_loads(pickling.cloud_dumps(self._sink)), number, block.table())
 
 

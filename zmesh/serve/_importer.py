@@ -3,12 +3,11 @@
 import contextlib
 import os
 import re
-import site
 import sys
 from collections.abc import Iterator
 from typing import Any
 
-from zmesh._api import internal
+from zmesh._base.user_modules import is_user_module
 from zmesh._options import environments
 
 
@@ -48,16 +47,10 @@ class Importer:
             for name in variables:
                 os.environ.pop(name, None)
             os.environ.update(shadowed)
-        self._imported[package] = environment, modules | set(filter(is_user_module, set(sys.modules) - loaded))
+        self._imported[package] = environment, modules | set(filter(is_user_source, set(sys.modules) - loaded))
 
 
-def is_user_module(name: str) -> bool:
+def is_user_source(name: str) -> bool:
     """Return whether a module is the user's Python source. Libraries may not support being imported twice."""
     path = getattr(sys.modules[name], "__dict__", {}).get("__file__") or ""
-    libraries = (os.path.dirname(os.__file__), site.getusersitepackages(), *site.getsitepackages())
-    return (
-        path.endswith(".py")
-        and os.path.isfile(path)
-        and not (path.startswith(libraries) or internal.is_installed(path))
-        and name.partition(".")[0] != "zmesh"
-    )
+    return path.endswith(".py") and os.path.isfile(path) and is_user_module(name)

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from zmesh._api import internal
-from zmesh.serve._importer import is_user_module
+from zmesh.serve._importer import is_user_source
 
 SUMMARY_DEPTH_MAX = 3  # of nested containers
 SUMMARY_ITEMS_MAX = 100  # a larger container is summarized by its length
@@ -40,7 +40,7 @@ def importable_modules() -> Iterator[tuple[str, dict[str, Any]]]:
 
 def user_modules() -> list[tuple[str, dict[str, Any]]]:
     """Return those of the `importable_modules` that are the user's own."""
-    return [(module, values) for module, values in importable_modules() if is_user_module(module)]
+    return [(module, values) for module, values in importable_modules() if is_user_source(module)]
 
 
 def summarize_variables() -> Summaries:
