@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.columns import Schema
@@ -54,6 +55,7 @@ class Epoch:
         self._hosts = hosts
         self._unassigned: list[Block] = []  # rows held back until they can be divided equally
         self._placed = settings.placed if count_live_hosts() > 1 else None
+        self._unusable_hosts: set[str] = set()
 
     def advance(self) -> bool:
         """Distribute the next block, and return whether there was one."""
@@ -72,7 +74,8 @@ class Epoch:
             *parts, self._unassigned = split_blocks(
                 self._unassigned, [rows_per_reader] * len(self.queues) + [remainder]
             )
-            parts = parts if self._placed is None else locality.cut_at_source(block, parts, self._placed)
+            if self._placed is not None:
+                parts = locality.cut_at_source(block, parts, self._placed, self._unusable_hosts)
         else:
             chosen = locality.next_reader(block, self._rows_assigned, self._hosts)
             self._rows_assigned[chosen] += block.rows
@@ -133,6 +136,7 @@ class SplitCoordinator:
 
     async def read(self, reader: int, stream: str) -> AsyncIterator[Block]:
         """Yield the blocks of the next epoch of a reader. `stream` names this call for `leave`."""
+        _allow_blocking()
         number = self._epochs_started[reader]
         self._epochs_started[reader] += 1
         if self._dead_readers.get(reader) == number:  # it died between two epochs, and another process is taking over
@@ -166,6 +170,7 @@ class SplitCoordinator:
 
     async def schema(self) -> Schema | None:
         """Return the columns and their types."""
+        _allow_blocking()
         return self._dataset.schema()
 
     async def stats(self) -> str:
@@ -238,6 +243,12 @@ class SplitCoordinator:
         if sum(size for _, size in queued_bytes) < budget_bytes:
             return ""
         return ", ".join(str(reader) for reader in sorted({reader for reader, size in queued_bytes if size}))
+
+
+def _allow_blocking() -> None:
+    """Suppress the warning about a `get` in the coordinator's event loop, where executions block by design."""
+    if (loop := internal.actor_loop()) is not None:
+        loop.may_wait = True
 
 
 def streaming_split(

@@ -10,12 +10,14 @@ from zmesh.actor import ActorHandle
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.blocks import compact
 from zmesh.data._engine.pieces import Block, Span, split_blocks
+from zmesh.exceptions import MeshError
 from zmesh.remote_function import remote
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 BLOCKS_AHEAD_MAX = 3  # a reader is given its host's blocks until it is this many blocks ahead of another
 ACTOR_WAIT_S = 2.0  # how long to wait for the actors in `locality_hints` to start
 CUT_BYTES_MIN = 1 << 20  # sending a smaller block to every reader costs less than a task that splits it
+CUT_WAIT_S = 5.0  # how long to wait for a block's host to split it
 
 HostOf = Callable[[Block], str]
 
@@ -65,17 +67,31 @@ def next_reader(block: Block, rows: Sequence[int], hosts: Sequence[str], host_of
     return rows.index(fewest) if reader is None or rows[reader] - fewest >= BLOCKS_AHEAD_MAX * block.rows else reader
 
 
-def cut_at_source(block: Block, parts: list[list[Block]], placed: Callable[[Any], Any]) -> list[list[Block]]:
-    """Store each reader's view of a block as a separate object, so that no host has to fetch the whole block."""
+def cut_at_source(
+    block: Block, parts: list[list[Block]], placed: Callable[[Any], Any], unusable_hosts: set[str]
+) -> list[list[Block]]:
+    """Store each reader's view of a block as a separate object, so that no host has to fetch the whole block.
+
+    The task is bound to the block's host, because the scheduler would also give it to an idle host that it hopes to
+    reach quickly, and moving it never pays. But a bound task waits for as long as its host refuses work, as one does
+    that is leaving or short of memory. So if it is late or fails, the scheduler places another, and the host is added
+    to `unusable_hosts`, to which no task is bound.
+    """
     views = [view for part in parts for view in part if view.ref is block.ref]
     if len(views) < 2 or block.bytes < CUT_BYTES_MIN:
         return parts
     spans = [Span(view.start, view.rows) for view in views]
-    task = _cut.options(num_returns=len(views))
-    # The scheduler would also give the task to an idle host that it hopes to reach quickly, but moving it never pays.
-    if (host := host_of_block(block)) and placed(task) is task:
-        task = task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(host, soft=True))
-    refs = iter(placed(task).remote(block.ref, spans))
+    task, host, results = _cut.options(num_returns=1 + len(views)), host_of_block(block), None
+    if host in internal.node_cpus() and host not in unusable_hosts and placed(task) is task:
+        bound = task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(host, soft=True))
+        results = bound.remote(block.ref, spans)
+        try:
+            api.get(results[0], timeout=CUT_WAIT_S)
+        except MeshError:
+            api.cancel(results[0])
+            unusable_hosts.add(host)
+            results = None
+    refs = iter((results or placed(task).remote(block.ref, spans))[1:])
     lineage_refs = (*block.lineage_refs, block.ref) if block.is_replicated else block.lineage_refs
     return [
         [
@@ -88,9 +104,9 @@ def cut_at_source(block: Block, parts: list[list[Block]], placed: Callable[[Any]
     ]
 
 
-def cut(table: Table, spans: list[Span]) -> list[Table]:
-    """Return a copy of each range of rows."""
-    return [compact(span.read(table)) for span in spans]
+def cut(table: Table, spans: list[Span]) -> list[Table | None]:
+    """Return None, which shows success without a transfer, and a copy of each range of rows."""
+    return [None, *(compact(span.read(table)) for span in spans)]
 
 
 _cut: Any = remote(num_cpus=0)(cut)  # the readers may hold all CPUs
