@@ -15,7 +15,10 @@ import pytest
 
 import zmesh
 import zmesh.testing
+from tests.until import HANGS_S, until
 from zmesh._core.records import Specs
+from zmesh._runtime.local import stalls
+from zmesh._runtime.session import session
 from zmesh.exceptions import ActorDiedError, GetTimeoutError, LocalProtocolError, TaskCancelledError
 from zmesh.util.queue import Full, Queue
 
@@ -142,22 +145,50 @@ def test_wait_that_would_deadlock_raises_an_error(monkeypatch: pytest.MonkeyPatc
     assert zmesh.get(gate.nap.remote(0.1)) == 0.1
 
 
-@pytest.mark.parametrize("polls", [9, 20])
-def test_a_task_that_keeps_polling_gets_one_warning(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, polls: int
-) -> None:
-    now_s = [time.monotonic()]
-    monkeypatch.setattr("zmesh._runtime.local.mesh.monotonic", lambda: now_s[0])
-    queue = Queue()
+def test_the_thread_of_local_mode_hides_no_deadlock_and_ends_with_the_mesh() -> None:
+    code = """
+import asyncio, threading, zmesh
+from zmesh._runtime.local import session
+session.STUCK_S = 0.01
+class Gate:
+    async def wait(self):
+        await asyncio.Event().wait()
+with zmesh.init(local=True):
+    try:
+        zmesh.get(zmesh.remote(Gate).remote().wait.remote())
+    except zmesh.exceptions.LocalProtocolError:
+        print(threading.active_count())
+print(threading.active_count())
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=HANGS_S) == "2\n1\n"
 
-    @zmesh.remote
-    def poll() -> None:
-        for _ in range(polls):
-            now_s[0] += 1
-            assert queue.empty()
 
-    zmesh.get([poll.remote(), poll.remote()])
-    assert caplog.text.count("a task has been running for 10 s") == (polls > 10)
+@pytest.mark.parametrize("poller", ["task", "program"])
+def test_a_polling_loop_that_never_calls_zmesh_gets_a_warning(monkeypatch, caplog, poller) -> None:
+    monkeypatch.setattr(stalls, "POLLING_S", 0.3)
+    watch = stalls.StallWatch(session.current().mesh)  # the mesh's own has begun its wait already
+    watch.start()
+    try:
+        if poller == "task":
+            zmesh.get(zmesh.remote(lambda: until(lambda: "a task has been running" in caplog.text)).remote())
+        else:
+            gate = Gate.remote()
+            gate.nap.remote(600)
+            until(lambda: "an async actor has not run" in caplog.text)
+    finally:
+        watch.stop()
+
+
+def test_only_code_that_keeps_other_code_from_running_is_a_stall() -> None:
+    check, queue = stalls.StallWatch(session.current().mesh).check, Queue()
+    assert [check(), check()] == ["", ""]
+    assert zmesh.get([zmesh.remote(lambda: check()).remote() for _ in range(3)]) == [""] * 3
+    first, _, second = zmesh.get(zmesh.remote(lambda: (check(), queue.empty(), check())).remote())
+    assert (first, second.startswith("a task has been running")) == ("", True)
+    gate = Gate.remote()
+    gate.nap.remote(600)
+    assert [zmesh.get(gate.let_in.remote()) or check() for _ in range(3)] == [""] * 3
+    assert check().startswith("an async actor has not run")
 
 
 def test_actors_await_each_other() -> None:

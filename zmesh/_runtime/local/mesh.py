@@ -1,6 +1,6 @@
 """The single-threaded mesh of local mode: runs the state machines of a node and its workers while the driver waits.
 
-There are no other processes, sockets or threads: messages pass through in-memory queues. Tasks run inside the driver's
+There are no other processes and no sockets: messages pass through in-memory queues. Tasks run inside the driver's
 call to zmesh, in the same thread, so breakpoints, prints and profilers work as in any function.
 """
 
@@ -20,6 +20,7 @@ from zmesh._core.records import Executing, Limits
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.timers import Timers
 from zmesh._runtime.host.processes import WallClock
+from zmesh._runtime.local.stalls import StallWatch
 from zmesh._runtime.network.local_sockets import ClientSockets, Deliver
 from zmesh._runtime.node.recordings import Recordings
 from zmesh._runtime.reactor.reactor import Reactor
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from zmesh._runtime.local.worker import LocalWorker
 
 NODE = b"inline\0\0"
-POLLING_S = 10.0  # a task that still calls zmesh after this time gets a warning
 
 _log = logging.getLogger("zmesh.local")
 
@@ -155,8 +155,8 @@ class LocalMesh:
         self.later: deque[Callable[[], None]] = deque()
         self._workers: dict[PeerID, LocalWorker] = {}
         self.may_wait = True  # whether a wait may block when nothing can run; False during shutdown
-        self._step_began_s = 0.0  # when the outermost running step began
-        self._has_warned_of_polling = False
+        self.outer_steps = 0  # how often `step` was called outside of any task
+        self.stalls = StallWatch(self)
         self._boxes = BlackBoxes(Limits().workers_max)
         effects: list[fx.Effect] = []
         timers = Timers()
@@ -209,7 +209,7 @@ class LocalMesh:
     def step(self) -> bool:
         """Run one ready task, actor call, generator step or callback. Return False if nothing was ready."""
         with self.lock:
-            self._watch_for_polling()
+            self.outer_steps += not self.entered
             for worker in self.entered:
                 worker.lend()
             self.run_until_idle()
@@ -219,17 +219,6 @@ class LocalMesh:
             step()
         return step is not None
 
-    def _watch_for_polling(self) -> None:
-        if not self.entered:
-            self._step_began_s = monotonic()
-        elif monotonic() - self._step_began_s >= POLLING_S and not self._has_warned_of_polling:
-            self._has_warned_of_polling = True
-            _log.warning(
-                "a task has been running for %g s. In local mode its caller cannot continue meanwhile, so it never "
-                'finishes if it polls for something that happens later. Test that with zmesh.init("local")',
-                POLLING_S,
-            )
-
     def run(self) -> None:
         """Run tasks, actor calls and callbacks until none is ready."""
         while self.step():
@@ -237,7 +226,12 @@ class LocalMesh:
 
     def is_stuck(self) -> bool:
         """Return whether no progress is possible unless the driver itself acts."""
-        return threading.active_count() == 1 and all(worker.is_stuck() for worker in self._workers.values())
+        return threading.active_count() <= 1 + self.stalls.thread.is_alive() and not self.has_waiting_actor()
+
+    def has_waiting_actor(self) -> bool:
+        """Return whether an async actor waits for a timer or a descriptor. Thread-safe."""
+        with self.lock:
+            return not all(worker.is_stuck() for worker in self._workers.values())
 
     def _add_missing_resources(self) -> bool:
         """Give the node whatever resources pending tasks are waiting for. Return whether a task can now start."""

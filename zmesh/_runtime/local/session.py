@@ -145,6 +145,7 @@ class LocalSession(Session):
         self.mesh.join(me, LocalClient(links, reactor))
         core.effects.append(fx.Send(core.node, Hello("driver", os.getpid(), {"namespace": namespace})))
         self.mesh.run_until_idle()
+        self.mesh.stalls.start()
         set_current(self)
 
     @property
@@ -190,6 +191,7 @@ class LocalSession(Session):
             end_work(self)
             self.mesh.run()
         finally:
+            self.mesh.stalls.stop()
             self.close()
             self.environments.leave()
             unset_current(self)
