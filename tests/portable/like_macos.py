@@ -91,8 +91,17 @@ for _modules, _prefixes in _ABSENT.items():
                 _module.__all__.remove(_name)
 
 
+def _images():
+    with open("/proc/self/maps", "rb") as lines:
+        return sorted({line.split(maxsplit=5)[-1].rstrip() for line in lines if b".so" in line})
+
+
 class _Library(ctypes.CDLL):
     def __getitem__(self, name):
+        if self._name is None and name == "_dyld_image_count":
+            return lambda: len(_images())
+        if self._name is None and name == "_dyld_get_image_name":
+            return lambda index: dict(enumerate(_images())).get(index)
         if self._name is None and name in ("prctl", "fallocate", "memfd_create", "eventfd", "syscall"):
             raise AttributeError(f"dlsym(RTLD_DEFAULT, {name}): symbol not found")
         return super().__getitem__(name)

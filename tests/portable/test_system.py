@@ -45,6 +45,12 @@ def test_a_process_is_described_watched_and_signalled():
     os.close(late)
 
 
+def test_the_loaded_libraries_include_an_extension_module():
+    from numpy.random import mtrand
+
+    assert os.path.realpath(mtrand.__file__) in map(os.path.realpath, _system.loaded_libraries())
+
+
 def test_wakeups_never_block_and_are_cleared_together():
     fd, poller = _system.open_wakeup(), _system.new_poller()
     poller.register(fd, select.POLLIN)

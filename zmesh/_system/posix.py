@@ -545,8 +545,12 @@ def time_slice() -> int:
 
 
 def loaded_libraries() -> set[str]:
-    """They are not listed."""
-    return set()
+    """The dynamic linker lists them. A name is None if another thread has just unloaded a library."""
+    if not hasattr(_libc, "_dyld_image_count"):
+        return set()
+    name_of = _libc._dyld_get_image_name
+    name_of.restype = ctypes.c_char_p
+    return {os.fsdecode(name) for index in range(_libc._dyld_image_count()) if (name := name_of(index))}
 
 
 def thread_names() -> list[str]:

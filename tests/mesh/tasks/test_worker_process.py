@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import sys
 import time
 
 import pytest
@@ -11,7 +12,6 @@ import pytest
 import zmesh
 from tests.mesh.programs import run_program
 from tests.until import HANGS_S, until
-from zmesh import _system
 from zmesh.exceptions import TaskCancelledError
 
 
@@ -100,7 +100,7 @@ zmesh.wait([Solver.remote().solve.remote()])
     assert (tmp_path / "solver.log").read_text() == "42"
 
 
-@pytest.mark.skipif(not _system.IS_LINUX, reason="it needs the GNU runtime libraries")
+@pytest.mark.skipif(sys.platform != "linux", reason="it needs the GNU runtime libraries")
 def test_fortran_units_and_cout_are_flushed_at_exit(tmp_path):
     code = """
 import ctypes, glob, numpy
