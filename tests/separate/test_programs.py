@@ -50,8 +50,13 @@ IRREPRODUCIBLE = (
     "zmesh map -k --joblog",
     "zmesh map --joblog",
 )
-# The examples in which timing even decides which lines are printed.
-TIMED_OUTPUT = ("idle_cores", "tune_shell")
+# {example: (the part of its output in which timing decides more than numbers, what replaces it)}
+TIMED_OUTPUT = {
+    # Why the calls wait at that moment, and whether others still do.
+    "idle_cores": (r"^\d+ calls of fetch (wait for [^:]*): .*|^\d+ calls of refine .*\n", r"\1"),
+    # Which commands were the fastest.
+    "tune_shell": (r"(^ *[\d.]+ s +[\d.]+% +(gzip|bzip2|xz|zstd) -\d+\n)+", "the best commands\n"),
+}
 PIPELINES = [
     re.findall(r"^\$ (.*)", block, re.MULTILINE)
     for block in re.findall(r"```console\n(.*?)```", shell_guide.GUIDE, re.DOTALL)
@@ -70,8 +75,8 @@ def compare(name, command, project):
     separate = run(command, project, separate=True)
     print(separate.stderr, file=sys.stderr)
     if name in TIMED_OUTPUT:
-        assert separate.stdout
-        separate.stdout = one.stdout
+        for outcome in one, separate:
+            outcome.stdout = re.sub(*TIMED_OUTPUT[name], outcome.stdout, flags=re.MULTILINE)
     if problems := differences(one, separate, is_reproducible=not name.startswith(IRREPRODUCIBLE)):
         pytest.fail("\n".join(problems), pytrace=False)
 
