@@ -135,7 +135,7 @@ def test_blocks_and_a_file_that_the_command_names_are_both_required(lab, has_sam
     files = f"mkdir -p {project.path}; cd {project.path}; echo title > head; seq 99 > n; touch -d 2020-01-01 head n"
     project.on(MEMBER, files)
     project.on(1, files if has_same_blocks else f"{files}; seq 99 | tr 1 2 > n")
-    command = f"{PAUSE}; hostname; cat ./head -"
+    command = f"{meeting(lab, 2) if has_same_blocks else PAUSE}; hostname; cat ./head -"
     done = project.run(f"zmesh map -k --pipepart --block 50 '{command}' :::: n")
     words = done.stdout.split()
     assert ([*filter(str.isdigit, words)], done.returncode) == ([str(number) for number in range(1, 100)], 0)
@@ -235,6 +235,21 @@ def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs
     done = project.run(f"echo new > settings.ini; {line}")
     assert done.stdout == "new\nhost-3\n"
     assert "leaving out host-1, where settings.ini is older than here" in done.stderr
+
+
+def test_a_client_retries_failed_jobs_where_their_files_are(lab):
+    project, retry = Project(lab, CLIENT), "zmesh map -k --joblog ../log --retry-failed"
+    for command, hosts in [
+        ("hostname; cat ./{} {}.extra", {"host-3"}),  # only the client has these files
+        (f"hostname; : {{#}}; cat {lab.hosts.config_home}/extra", {"host-0", "host-1", "host-2"}),
+    ]:
+        assert project.run(f"zmesh map --joblog ../log '{command}' ::: settings.ini").returncode == 1
+        extra = "settings.ini.extra" if "host-3" in hosts else f"{lab.hosts.config_home}/extra"
+        done = project.run(f"echo extra > {extra}; {retry}")
+        assert done.returncode == 0, done.stderr
+        host, *words = done.stdout.split()
+        assert (host in hosts, words) == (True, ["rate"] * ("host-3" in hosts) + ["extra"]), done.stdout
+        assert project.run(retry).stdout == ""
 
 
 def test_variables_of_a_host_are_kept(lab):

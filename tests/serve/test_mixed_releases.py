@@ -2,6 +2,7 @@
 
 import pytest
 
+import zmesh
 from tests.releases.history import extract_release
 from tests.releases.host import CURRENT, SHARE_A_MESH, temporary_host
 
@@ -31,4 +32,4 @@ def test_a_controller_starts_the_controller_on_a_host_of_another_release(commit,
         for release, node, other in (CURRENT, "new", "old"), (released, "old", "new"):
             process = host.python(release, "-c", PROGRAM, node, other)
             assert process.returncode == 0, process.stderr
-            assert (process.stdout.strip() == version) == (other == "old"), process.stdout
+            assert process.stdout.strip() == (version if other == "old" else zmesh.__version__)

@@ -12,6 +12,7 @@ import pytest
 
 import zmesh
 from tests.mesh.nodes import Nodes
+from tests.until import until
 from zmesh import lifecycle
 from zmesh._wire.messages import INLINE, STORED
 from zmesh.exceptions import ObjectLostError
@@ -290,7 +291,7 @@ def test_put_warns_about_too_few_replicas_and_replicas_are_freed_with_the_object
 
 
 @pytest.mark.parametrize(("seed", "has_copy"), [(1, False), (None, False), (None, True)])
-def test_a_lost_small_result_keeps_its_value_or_causes_a_warning(nodes, caplog, seed, has_copy):
+def test_a_lost_small_result_keeps_its_value_or_causes_a_warning(nodes, caplog, tmp_path, seed, has_copy):
     hosts = [nodes.start(num_cpus=cpus) for cpus in (0, 1, 1)]
     for node in hosts:
         nodes.await_members(node, 3)
@@ -304,9 +305,11 @@ def test_a_lost_small_result_keeps_its_value_or_causes_a_warning(nodes, caplog, 
         return rng.random(size), rng.bytes(8 * size), zmesh.get_runtime_context().get_node_id()
 
     array, data, where = draw.remote()
-    reader = zmesh.remote(lambda *values: None).remote(array, zmesh.remote(lambda _: time.sleep(1)).remote(where))
+    gate = zmesh.remote(lambda _: until((tmp_path / "cancelled").exists)).remote(where)
+    reader = zmesh.remote(lambda *values: None).remote(array, gate)
     producer, other = sorted(hosts[1:], key=lambda node: node.id != zmesh.get(where))
     zmesh.cancel(reader)
+    (tmp_path / "cancelled").touch()
     assert (array._entry.status, data._entry.status) == (STORED, STORED)
     describe = zmesh.remote(lambda array, data: (array.sum(), data[:9])).options(num_cpus=0)
     first = zmesh.get(describe.options(**on(other if has_copy else producer)).remote(array, data))
