@@ -264,3 +264,54 @@ def test_ranks_get_the_blocks_of_their_hosts_if_the_order_is_free(cluster):
 def test_the_rows_of_a_rank_do_not_depend_on_the_hosts_by_default(cluster):
     ids, _ = cluster.ask(0, PROGRAM + BLOCKS + TRAINING.replace("IS_ORDERED", "True"), seconds=200)
     assert ids == [one for one in range(400_000) if one % 50_000 < 25_000]
+
+
+JOIN = """
+import zmesh.data, pyarrow as pa
+def table(ids, name):
+    return pa.table({"id": ids, name: noise(len(ids) / 125_000)})
+def dataset(name, keys):
+    refs = [zmesh.remote(table).options(**on(1 + n % 2)).remote(ids, name) for n, ids in enumerate(keys)]
+    return zmesh.data.from_arrow_refs(refs).materialize()
+from zmesh.data._engine.execution import settings
+settings.PART_BYTES = 4 << 20  # smaller inputs are joined by one task
+zmesh.data.DataContext.get_current().target_max_block_size = 4 << 20
+meters = [zmesh.remote(through_driver).options(**on(n)) for n in (1, 2)]
+def sent():
+    return (through_driver() + sum(zmesh.get([meter.remote() for meter in meters]))) / 2  # both ends count a byte
+for _ in range(2):  # the first lets the workers import their libraries
+    large = dataset("x", [np.random.default_rng(n).integers(0, 62_500, 250_000) for n in range(8)])
+    small = dataset("y", [np.arange(62_500)])
+    before = sent()
+    rows = large.join(small, "inner").materialize().count()
+print(json.dumps([rows, sent() - before]))
+"""
+
+
+def test_a_join_sends_its_small_side_to_the_blocks_of_its_large_side(cluster):
+    """One host lacks the small side, of 1 MB. An idle host may take one of the other side's eight blocks of 4 MB."""
+    rows, megabytes = cluster.ask(0, PROGRAM + JOIN, seconds=200)
+    assert rows == 2_000_000
+    assert megabytes < 1 + 4
+
+
+WEIGHTS = """
+from zmesh import rl
+config = rl.PPOConfig().environment("CartPole-v1").env_runners(num_env_runners=4, num_envs_per_env_runner=1)
+config = config.training(train_batch_size=64, minibatch_size=64, num_epochs=1)
+algo = config.rl_module(model_config={"fcnet_hiddens": [512, 512]}).build()
+algo.train()
+before = through_driver()
+for _ in range(3):
+    algo.train()
+print(json.dumps([len(pickle.dumps(algo._learner.policy())) / 1e6, (through_driver() - before) / 3]))
+algo.stop()
+"""
+
+
+def test_the_weights_of_an_update_leave_the_learner_once(cluster):
+    """Two hosts have two runners each, and one host passes the weights on to the other."""
+    pytest.importorskip("gymnasium", reason="in the extra `rl`")
+    weights, megabytes = cluster.ask(0, PROGRAM + WEIGHTS, seconds=200)
+    assert weights > 1
+    assert 0.8 * weights < megabytes < 1.5 * weights
