@@ -8,7 +8,7 @@ from tests.sim.simulator import Simulation
 from tests.sim.test_lineage import on
 from zmesh._core.records import Inputs
 from zmesh._core.store.copies import UNUSED_S
-from zmesh._core.tasks import lineage
+from zmesh._core.tasks import backups, lineage
 from zmesh._wire import messages as m
 
 
@@ -32,13 +32,19 @@ def start(seed, hosts):
     return sim, driver
 
 
+@pytest.fixture
+def no_backups(monkeypatch):
+    """Let hosts die before their results are backed up."""
+    monkeypatch.setattr(backups.Backups, "add", lambda self, entry: None)
+
+
 def host_of(sim, entry):
     return sim.hosts[entry.value[2][:8]]
 
 
 @pytest.mark.parametrize("is_dropped", [False, True])
 @pytest.mark.parametrize("seed", range(4))
-def test_a_small_input_of_many_lost_results_is_recomputed_only_once(seed, is_dropped):
+def test_a_small_input_of_many_lost_results_is_recomputed_only_once(seed, is_dropped, no_backups):
     sim, driver = start(seed, 2)
     spec = sim.spec(driver)
     small = call(sim, driver, spec, "small")
@@ -56,7 +62,7 @@ def test_a_small_input_of_many_lost_results_is_recomputed_only_once(seed, is_dro
     check_objects_freed(sim, [(driver, entry) for entry in readers + [small] * (not is_dropped)])
 
 
-def test_a_recomputed_input_that_would_evict_lineage_is_not_kept(monkeypatch):
+def test_a_recomputed_input_that_would_evict_lineage_is_not_kept(monkeypatch, no_backups):
     monkeypatch.setattr(lineage, "LINEAGE_BYTES_MAX", SMALL_BYTES)
     sim, driver = start(0, 2)
     spec = sim.spec(driver)
@@ -106,7 +112,7 @@ def test_a_borrowed_small_result_survives_its_owner_and_its_host(seed):
 
 @pytest.mark.parametrize("has_input", [False, True])
 @pytest.mark.parametrize("seed", range(3))
-def test_a_small_result_with_one_retry_survives_deaths_during_its_rerun(seed, has_input):
+def test_a_small_result_with_one_retry_survives_deaths_during_its_rerun(seed, has_input, no_backups):
     sim, driver = start(seed, 4)
     spec = sim.spec(driver, max_retries=1)
     inputs = [call(sim, driver, spec, "big", seconds=0.5) for _ in range(has_input)]
@@ -125,7 +131,7 @@ def test_a_small_result_with_one_retry_survives_deaths_during_its_rerun(seed, ha
     check_objects_freed(sim, [(driver, small)])
 
 
-def test_extra_retries_are_limited(monkeypatch):
+def test_extra_retries_are_limited(monkeypatch, no_backups):
     monkeypatch.setattr(lineage, "EXTRA_RETRIES", 1)
     sim, driver = start(0, 4)
     spec = sim.spec(driver, max_retries=1)
@@ -142,7 +148,9 @@ def test_extra_retries_are_limited(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_large_result_survives_although_the_lineage_of_its_freed_small_input_was_evicted(seed, monkeypatch):
+def test_a_large_result_survives_although_the_lineage_of_its_freed_small_input_was_evicted(
+    seed, monkeypatch, no_backups
+):
     monkeypatch.setattr(lineage, "LINEAGE_BYTES_MAX", 100_000)
     sim, driver = start(seed, 3)
     spec = sim.spec(driver)
@@ -217,7 +225,7 @@ def test_a_borrower_can_pass_on_a_small_result_after_the_death_of_the_hosts_of_i
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_small_result_keeps_its_value_if_the_host_of_a_reader_has_a_copy(seed):
+def test_a_small_result_keeps_its_value_if_the_host_of_a_reader_has_a_copy(seed, no_backups):
     sim, driver = start(seed, 4)
     spec = sim.spec(driver)
     small = call(sim, driver, spec, "small", varies=True)
@@ -236,9 +244,51 @@ def test_a_small_result_keeps_its_value_if_the_host_of_a_reader_has_a_copy(seed)
     check_objects_freed(sim, [(driver, small)])
 
 
+@pytest.mark.parametrize("holder", ["program", "second reader", "large result"])
+@pytest.mark.parametrize("seed", range(4))
+def test_a_small_result_that_may_be_read_twice_is_not_recomputed(seed, holder):
+    sim, driver = start(seed, 3)
+    spec = sim.spec(driver)
+    small = call(sim, driver, spec, "small", varies=True)
+    readers = [call(sim, driver, spec, "big" if holder == "large result" else "work", small)]
+    if holder == "second reader":
+        readers.append(call(sim, driver, spec, "work", small, call(sim, driver, spec, "work", seconds=2)))
+    if holder != "program":
+        sim.drop(driver, small)
+    sim.run_until(lambda: small.status, 1)
+    host = host_of(sim, small)
+    resolve(sim, readers[:1])
+    sim.run(sim.now + 0.1)
+    sim.warnings = []
+    sim.kill_host(host)
+    resolve(sim, readers)
+    assert get(sim, driver, [small if holder == "program" else readers[-1]])[0][0] in (m.INLINE, m.STORED)
+    assert sim.warnings == []  # a rerun would have given another value
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_backups_have_a_limited_rate_and_leave_out_results_with_one_reader(is_dropped):
+    sim, driver = start(0, 4)
+    spec, smalls, readers = sim.spec(driver), [], []
+    for _ in range(100):
+        smalls.append(call(sim, driver, spec, "small", seconds=0.005))
+        readers.append(call(sim, driver, spec, "work", smalls[-1], seconds=0.005))
+        if is_dropped:
+            sim.drop(driver, smalls[-1])
+    started, copied = sim.now, set()
+    while sim.now < started + 100 * SMALL_BYTES / backups.BYTES_PER_S:
+        sim.run(sim.now + 0.01)
+        copied |= {small for small in smalls if small.share is not None and small.share.copy is not None}
+        assert (len(copied) - 1) * SMALL_BYTES <= backups.BYTES_PER_S * (sim.now - started + backups.BURST_S)
+    assert all(reader.status == m.INLINE for reader in readers)
+    stored = [small for small in smalls if small.status == m.STORED]
+    assert is_dropped or len(stored) > 80
+    assert len(copied) == (0 if is_dropped else len(stored))
+
+
 @pytest.mark.parametrize("is_dropped", [False, True])
 @pytest.mark.parametrize("varies", [False, True])
-def test_the_user_is_warned_once_if_a_rerun_changes_a_small_result(varies, is_dropped):
+def test_the_user_is_warned_once_if_a_rerun_changes_a_small_result(varies, is_dropped, no_backups):
     sim, driver = start(0, 3)
     sim.warnings, spec, smalls, readers = [], sim.spec(driver), [], []
     for _ in range(2):

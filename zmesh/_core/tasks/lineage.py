@@ -12,8 +12,9 @@ ordinary retries share the limit max_retries. _core/objects/locations.py request
 A small result normally travels to its owner, where no other host's death can affect it. It may stay on its host only if
 its lineage is *complete*: it leads back to values that the records themselves contain. Such results are secured, by a
 copy or a rerun, as soon as that could change: when a host is lost, or well before records are evicted. Their lineage
-gets extra retries, and the record of a large result keeps its small inputs alive, as it would keep inline ones. Since a
-rerun may return another value, a surviving copy is preferred, and a checksum reveals a value that has changed.
+gets extra retries, and the record of a large result keeps its small inputs alive, as it would keep inline ones. A rerun
+may return another value, so backups.py copies the results that could be read twice. If a host dies before that, a
+reader's copy is preferred, and a checksum reveals a value that has changed.
 
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
@@ -31,6 +32,7 @@ from zmesh._core.object_values import SMALL_BYTES_MAX, error_text, is_lost, node
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import Entry, Handles, Inputs, Spec, Task
+from zmesh._core.tasks.backups import Backups
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.streams import is_abandoned
 from zmesh._core.timers import Timers
@@ -145,6 +147,7 @@ class Lineage:
         self._references = references
         self._locations = locations
         self._tasks = tasks
+        self._backups = Backups(timers, references, locations)
         self._needed = needed
         self._has_choice_of_hosts = has_choice_of_hosts
         self._recipes: dict[int, LineageRecord] = {}  # lineage records, by task seq
@@ -205,6 +208,7 @@ class Lineage:
             if has_small:
                 self._has_small_results = True
                 self._add_retries(recipe)
+                self._back_up(task, results)
             if self._has_small_results and self._is_crowded:
                 self._timers.set(0.0, lambda now: self.secure_small_results())
             elif has_small and inputs_s == inf:  # its lineage was complete when it was sent
@@ -288,6 +292,18 @@ class Lineage:
         self._runnable[recipe.seq] = recipe
         self._nbytes += recipe.nbytes
 
+    def _back_up(self, task: Task, results: dict[Entry, Location]) -> None:
+        """Queue the small results for a second copy, unless a rerun would be no different from a retry.
+
+        That is the case if the task has one result, and nothing refers to it but one task, which reports all at once.
+        """
+        readers = [*islice(self._tasks.dependents.get(id(task), ()), 1)] if task.refs == 1 else []
+        if task.outputs is None and readers and isinstance(readers[0], Task) and readers[0].spec.num_returns >= 0:
+            return
+        for entry, (_, nbytes, _) in results.items():
+            if nbytes <= SMALL_BYTES_MAX:
+                self._backups.add(entry)
+
     def _add_retries(self, recipe: LineageRecord) -> None:
         todo = [recipe]
         while todo:
@@ -305,6 +321,7 @@ class Lineage:
                 continue
             if isinstance(source, RecipeResult):
                 source.held = entry
+                self._backups.add(entry)
             elif not _is_borrowed(entry):
                 continue
             entry.refs += 1
@@ -383,6 +400,7 @@ class Lineage:
         If the result was shared, other processes may still need it to be reconstructed. Its lineage record is then kept
         until the local node reports, in a Forget message, that no process holds the result.
         """
+        self._backups.freed(entry)
         recipe = self._recipes.get(entry.seq)
         if recipe is None or recipe.entries.get(entry.index) is not entry:
             return
