@@ -511,3 +511,19 @@ def test_member_with_a_new_key_becomes_reachable_once_that_key_is_installed_loca
     a.sockets.set_keys([new, old] if keeps_old_key else [new])
     until(lambda: a.events_of("up"), a, b)
     until(lambda: b.sockets.publish(b"heartbeat") or a.events_of("gossip"), a, b)
+
+
+@pytest.mark.parametrize("is_overdue", [False, True])
+def test_a_slow_first_handshake_is_awaited_for_a_while_without_further_connections(peers, monkeypatch, is_overdue):
+    keys = new_keys()
+    a = peers(A, keys)
+    a.sockets.relay_for = Mock(return_value=b"")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        a.sockets.add_member(B, silent.getsockname(), keys.id)
+        a.sockets.redial(B)
+        first = a.sockets._nodes[B]
+        until(lambda: first.accepted_s is not None, a)
+        monkeypatch.setattr(mesh_sockets, "HANDSHAKE_MS", 0 if is_overdue else 10**9)
+        assert not a.sockets.send(B, b"frame")
+        a.sockets.redial(B)
+        assert a.sockets.relay_for.called == (a.sockets._nodes[B] is not first) == is_overdue

@@ -109,7 +109,7 @@ class Dialled:
         )
         self.connected = False
         self.down_since_s = monotonic()
-        self.handshakes = 0  # successful handshakes that `read_events` has seen
+        self.handshakes = 0  # the number of successful handshakes
         # When the TCP connection was last established. Reset to None when the peer refuses a connection or a handshake.
         self.accepted_s: float | None = None
         self.refused = False  # whether a connection attempt was refused since the last successful handshake
@@ -339,8 +339,18 @@ class MeshSockets:
 
     def redial(self, node: NodeID) -> None:
         """Close the connection to a node, and make a new one."""
-        self._hang_up(self._nodes, node)
-        self._connection_to(node)
+        if node in self._addresses and node != self._me and not self._is_in_first_handshake(node):
+            self._dial(self._nodes, node, node, self._addresses[node])
+
+    def _is_in_first_handshake(self, node: NodeID) -> bool:
+        """Return whether a node has accepted a new connection, and may just be slow to complete it.
+
+        On an overloaded node this takes seconds, and further connections would make it take longer.
+        """
+        dialled = self._nodes.get(node)
+        if dialled is None or dialled.attempt or dialled.handshakes or dialled.accepted_s is None:
+            return False
+        return monotonic() - dialled.down_since_s < HANDSHAKE_MS / 1000
 
     def _connection_to(self, node: NodeID) -> Dialled | None:
         """Return the connection to a node, connecting first if necessary. Return None if no socket can be opened."""
@@ -418,7 +428,7 @@ class MeshSockets:
     def _send_or_detour(self, node: NodeID, frames: tuple[Any, ...]) -> bool:
         if self._send_directly(node, frames):
             return True
-        relay = b"" if self.connected(node) else self.relay_for(node)
+        relay = b"" if self.connected(node) or self._is_in_first_handshake(node) else self.relay_for(node)
         return bool(relay) and self._send_directly(relay, (envelope(self._me, node), *frames))
 
     def _forward(self, to: NodeID, frames: tuple[Any, ...], *, allow_remote: bool = True) -> bool:
@@ -569,6 +579,7 @@ class MeshSockets:
             event, _ = read_event(dialled.monitor, DONTWAIT)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 dialled.connected, dialled.refused, dialled.failures = True, False, 0
+                dialled.handshakes += 1
                 process_events(dialled.socket)
                 # `process_events` may have consumed the edge-triggered event for a subscription's messages.
                 self._touched[dialled.fd] = True
