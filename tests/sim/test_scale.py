@@ -12,7 +12,9 @@ import pytest
 
 from tests.sim.large import LargeMesh
 from tests.sim.programs import program
+from zmesh._core.members.gossip_sender import GossipSender
 from zmesh._core.members.loads import Loads
+from zmesh._core.scheduling.offers import BACKLOG_EXPIRY_S
 from zmesh._wire import messages as m
 
 SMALL, SEEDS = 40, range(6)
@@ -110,6 +112,20 @@ def test_nested_tasks_add_little_gossip_beyond_the_heartbeats():
     sim.finish(tasks, 7.0)
     heartbeats = sum(map(len, sim.gossip.subscribers.values())) * (sim.now - started)
     assert sim.gossip.frames - before < 3.5 * heartbeats
+
+
+def test_a_lasting_backlog_is_repeated_along_with_heartbeats(monkeypatch):
+    sim, beats, news = LargeMesh(0, SMALL, cpus=2, loss=0.0), set(), set()
+    second_program(sim, 1, 1.0)
+    sim.wait(4.0)
+    beat, publish = GossipSender.beat, GossipSender.publish
+    monkeypatch.setattr(GossipSender, "beat", lambda self, *load: beats.add(sim.now) or beat(self, *load))
+    monkeypatch.setattr(GossipSender, "publish", lambda self, rumours: news.add(sim.now) or publish(self, rumours))
+    sim.wait(BACKLOG_EXPIRY_S + 1)
+    assert news
+    assert news <= beats
+    expiries = [backlog.expiry_s for host in sim.hosts.values() for backlog in host.core.offers._backlogs.values()]
+    assert sum(expiry_s > sim.now for expiry_s in expiries) == 2 * (SMALL - 1)
 
 
 def second_program(sim, host, seconds, **options):

@@ -29,6 +29,11 @@ def plain_type(kind: Any) -> type[Any]:
     return tuple if origin is list else origin or kind
 
 
+def encoded_bytes(value: Any) -> int:
+    """Return how much space a valid value takes in a frame."""
+    return len(_pack(value))
+
+
 class Codec:
     """Encodes and decodes one set of messages. `classes` maps message codes to message classes.
 

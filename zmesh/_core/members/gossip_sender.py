@@ -7,7 +7,8 @@ from zmesh._core.members.broadcast_queue import BroadcastQueue, Urgency
 from zmesh._core.members.limits import GossipLimits
 from zmesh._core.members.member_table import Members
 from zmesh._core.timers import Timers
-from zmesh._wire.gossip import DEPTH_MAX, ROW, Heartbeat, News, Row, packed_bytes
+from zmesh._wire.codec import encoded_bytes
+from zmesh._wire.gossip import ROW, Heartbeat, News, Row
 from zmesh._wire.ids import NodeID
 
 
@@ -47,8 +48,7 @@ class GossipSender:
 
     def spread(self, urgency: Urgency, key: Any, rumour: Any, now: float) -> None:
         """Queue a gossip update. Updates queued within `coalesce_s` are published together."""
-        # The update wraps a member row or load report, so allow one more level of nesting.
-        self._rumours.add(urgency, key, rumour, packed_bytes(rumour, DEPTH_MAX + 1))
+        self._rumours.add(urgency, key, rumour, encoded_bytes(rumour))
         if not self._timer:
             self._timer = self._timers.set(now + self._limits.coalesce_s, self.flush)
 

@@ -8,7 +8,7 @@ changes, on which no decision depends, wait much longer.
 When a job has nested tasks, most members have a backlog. A node forwards only a few backlogs at a time for each job and
 resource shape. An idle node still learns of enough backlogs, and a node's traffic does not grow with the mesh. For each
 job and resource shape, only the start of the first backlog and the end of the last backlog are forwarded at once. All
-other announcements wait for the next heartbeat.
+other announcements, including repeats, wait for the next heartbeat.
 """
 
 import random
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._core.members.limits import GossipLimits
-from zmesh._core.members.member_table import Members
+from zmesh._core.members.member_table import Member, Members
 from zmesh._core.shapes import shape_key
 from zmesh._core.timers import Timers
 from zmesh._wire.gossip import packed_bytes, parse_load
@@ -87,7 +87,21 @@ class Loads:
         self._turn = 0
 
     def set(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
-        """Set this node's load. If it exceeds `load_bytes_max`, drop the least important fields."""
+        """Set this node's load, and publish it promptly if `urgent` is true."""
+        limits = self._limits
+        if load != self.own and packed_bytes(load) > limits.load_bytes_max:
+            load = self._trimmed(load)
+        if load != self.own:
+            self._has_changed = True
+            if _major_part(load) != _major_part(self.own):
+                self._floods_due = limits.load_floods
+        self.own = load
+        if urgent and not self._timer:
+            at = max(now + limits.coalesce_s / 2, self._published_s + limits.load_news_s / 5)
+            self._timer = self._timers.set(at, self._fire)
+
+    def _trimmed(self, load: dict[str, Any]) -> dict[str, Any]:
+        """Return a load without its least important fields, so that it fits into `load_bytes_max`."""
         limits = self._limits
         backlog = list(load.get("backlog", ()))
         for dropped in (("kept",), ("work", "groups"), ("stalled",), ("problem",)):
@@ -101,16 +115,7 @@ class Loads:
         while backlog and packed_bytes(load) > limits.load_bytes_max:
             backlog.pop()
             load = load | {"backlog": list(backlog)}
-        if packed_bytes(load) > limits.load_bytes_max:
-            load = {}
-        if load != self.own:
-            self._has_changed = True
-            if _major_part(load) != _major_part(self.own):
-                self._floods_due = limits.load_floods
-        self.own = load
-        if urgent and not self._timer:
-            at = max(now + limits.coalesce_s / 2, self._published_s + limits.load_news_s / 5)
-            self._timer = self._timers.set(at, self._fire)
+        return load if packed_bytes(load) <= limits.load_bytes_max else {}
 
     def _fire(self, now: float) -> None:
         self._timer = 0
@@ -149,7 +154,7 @@ class Loads:
         member = self._members.get(node)
         if member is None or not member.alive or member.load_seq >= seq:
             return False
-        parsed = member.load if load == member.load else parse_load(load, self._limits.load_bytes_max)
+        parsed = self._parse(member, load)
         if parsed is None:
             self._warn("load")
             return False
@@ -157,15 +162,22 @@ class Loads:
         self._heard(node, parsed, now)
         return True
 
+    def _parse(self, member: Member, load: dict[str, Any]) -> dict[str, Any] | None:
+        return member.load if load == member.load else parse_load(load, self._limits.load_bytes_max)
+
+    def has_seen(self, node: NodeID, seq: int) -> bool:
+        """Return whether a flooded load report, or a later one, has been handled."""
+        return self._seen.get(node, -1) >= seq
+
     def news(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
         """Handle a load report that is being flooded through the mesh, and forward it at most once."""
-        if self._seen.get(node, -1) >= seq or node not in self._members:
+        if self.has_seen(node, seq) or node not in self._members:
             return
         self._seen[node] = seq
         if self.take(node, load, seq, now):
             parsed: dict[str, Any] | None = self._members[node].load
         else:  # this node already has the load from a heartbeat, but must still forward the report
-            parsed = parse_load(load, self._limits.load_bytes_max) if self._members[node].alive else None
+            parsed = self._parse(self._members[node], load) if self._members[node].alive else None
         if parsed is None or self._forward_backlog(node, seq, parsed, now):
             return
         if not (urgent or parsed.get("backlog")):
@@ -196,7 +208,8 @@ class Loads:
         if kinds:
             self._backlogs[node] = (now, kinds)
         self._batch[node] = (seq, load, True)
-        if not others:
+        is_repeat = bool(kinds) and all(kind in before for kind in kinds)
+        if not (others or is_repeat):
             self._forward(node, *self._batch.pop(node), now)
         return True
 

@@ -343,6 +343,8 @@ class Membership:
             if not is_valid_rumour(rumour):
                 self._warn("rumour")
                 continue
+            if rumour[0] == LOAD and self.loads.has_seen(rumour[1], rumour[2]):
+                continue  # most updates are of this kind, because every publisher forwards each one
             kind, *fields = rumour[:5]  # a newer release may append fields
             if kind == ROW:
                 packed_row, accuser, seq, refused = fields
