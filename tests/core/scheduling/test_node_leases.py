@@ -1,9 +1,11 @@
 """A node offers its resources to only a few nodes at once, but always to those that need its bundles."""
 
+import pytest
+
 from tests.core.roles.node_harness import CPU, Host
 from zmesh._core.effects import Send
 from zmesh._core.roles.status import NAMES_MAX, ending, labels
-from zmesh._core.scheduling.offers import PARKED_AT_MAX
+from zmesh._core.scheduling.offers import OFFER_ROUND_TRIPS, OFFER_TIMEOUT_S, PARKED_AT_MAX
 from zmesh._wire import messages as m
 
 VICTIMS = [bytes([65 + index]) * 8 for index in range(6)]
@@ -53,6 +55,22 @@ def test_unanswered_offers_move_to_other_nodes_until_the_backlog_is_announced_ag
     assert not thief.offers(), "every node has had an offer"
     thief.receive_backlog(withdrawn[0], CPU)
     assert thief.offers()[withdrawn[0]]
+
+
+@pytest.mark.parametrize("round_trip_s", [0.0, 0.5])
+def test_many_nodes_with_the_backlog_of_one_program_get_the_offer_in_turn(round_trip_s):
+    thief, offered = Thief(), {}
+    thief.core.links.round_trip_s = round_trip_s
+    for victim in VICTIMS:
+        thief.core.remote_work.load_changed(victim, {"backlog": [(CPU, 3, VICTIMS[0] + b"program.")]}, thief.now)
+    for _ in VICTIMS:
+        (victim,) = [victim for victim, free in thief.offers().items() if free]
+        offered[victim] = True
+        timeout_s = max(OFFER_TIMEOUT_S, OFFER_ROUND_TRIPS * round_trip_s)
+        thief.pass_time(0.9 * timeout_s)
+        assert not thief.offers()
+        thief.pass_time(0.11 * timeout_s)
+    assert sorted(offered) == VICTIMS
 
 
 def test_bundle_resources_are_offered_only_for_group_tasks_and_bypass_the_offer_limit():

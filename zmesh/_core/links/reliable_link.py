@@ -112,7 +112,7 @@ class Links:
         self.resends = 0  # number of retransmission timeouts
         # The smoothed round-trip time. All links share it, because most links carry too little traffic for a separate
         # estimate.
-        self._round_trip_s = 0.0
+        self.round_trip_s = 0.0
         self._links: dict[NodeID, Link] = {}
         self._closed: dict[NodeID, bool] = {}  # the set of nodes whose links have ended, oldest first
         self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose frames were dropped, oldest first
@@ -162,7 +162,7 @@ class Links:
             )
 
     def _timeout_s(self, link: Link) -> float:
-        return min(max(RESEND_S, RESEND_ROUND_TRIPS * self._round_trip_s, link.backoff_s), RESEND_MAX_S)
+        return min(max(RESEND_S, RESEND_ROUND_TRIPS * self.round_trip_s, link.backoff_s), RESEND_MAX_S)
 
     def _post(self, link: Link, parcel: Parcel) -> None:
         link.last_ack_sent = link.delivered
@@ -278,7 +278,7 @@ class Links:
             # Measure the round trip from the first transmission. A retransmission has reset `progress_s`, so add the
             # timeout that expired before it. That timeout is half of `backoff_s`, which was set to twice its value.
             waited_s = min(now - link.progress_s + link.backoff_s / 2, RESEND_MAX_S)
-            self._round_trip_s += ROUND_TRIP_GAIN * (waited_s - self._round_trip_s)
+            self.round_trip_s += ROUND_TRIP_GAIN * (waited_s - self.round_trip_s)
             link.progress_s = now
             link.resends = 0
             if not link.backoff_s:

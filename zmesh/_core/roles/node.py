@@ -208,7 +208,7 @@ class NodeCore:
             config_of=clients.config_of,
             members=remote_nodes.totals,
         )
-        self.offers = Offers(rng, effects, self.matchmaking)
+        self.offers = Offers(rng, effects, self.matchmaking, lambda: self.links.round_trip_s)
         self.groups = NodeGroups(
             self.node, rng, effects, self._timers, self.resources, self.matchmaking, remote_nodes, self
         )

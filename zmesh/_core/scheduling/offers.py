@@ -8,7 +8,7 @@ Sources: lifelines, Saraswat et al., PPoPP 2011; random victims are hard to beat
 """
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import takewhile
 from math import inf
 from typing import Any
@@ -30,6 +30,8 @@ BACKLOG_EXPIRY_S = 10.0
 # many seconds, the backlog has probably ended, which gossip can take seconds to report, and other nodes get the offer
 # first. On a slower network, a late lease is still served if the resources are free.
 OFFER_TIMEOUT_S = 0.05
+# The timeout is at least this many round trips. Otherwise an overloaded mesh would add offers and connections.
+OFFER_ROUND_TRIPS = 2
 # When a node announces an unchanged backlog again, offers are recomputed at most once in this interval.
 REVIEW_S = 1.0
 # Seconds between checks for surplus workers that have become idle. The node has to poll, because workers report
@@ -51,9 +53,16 @@ class Backlog:
 
 
 class Offers:
-    """Offers this node's spare resources to nodes that have unmet resource demand."""
+    """Offers this node's spare resources to nodes that have unmet resource demand.
 
-    def __init__(self, rng: random.Random, effects: list[Effect], matchmaking: Matchmaking) -> None:
+    Args:
+        round_trip_s: Returns how long other nodes take to reply.
+    """
+
+    def __init__(
+        self, rng: random.Random, effects: list[Effect], matchmaking: Matchmaking, round_trip_s: Callable[[], float]
+    ) -> None:
+        self._round_trip_s = round_trip_s
         self._rng = rng
         self._effects = effects
         self._matchmaking = matchmaking
@@ -101,7 +110,7 @@ class Offers:
     def update(self, now: float) -> None:
         """Send offers to the backlogged nodes whose jobs use the fewest CPUs here. Nodes that ignored one come last.
 
-        Earlier offers to other nodes stay open, as long as there are at most PARKED_AT_MAX offers in total.
+        Earlier offers to other nodes stay open, as long as there are at most PARKED_AT_MAX offers and backlogs.
         """
         if not self._backlogs and not self._parked:
             return
@@ -115,7 +124,7 @@ class Offers:
         for victim in list(self._parked):
             if victim not in offers and (backlog := self._backlogs.get(victim)) and now < backlog.lease_due_s:
                 backlog.lease_due_s = inf  # an offer that is withdrawn or no longer fits needs no reply
-            if victim not in offers and len(offers) < PARKED_AT_MAX:
+            if victim not in offers and len(offers) < PARKED_AT_MAX and not self._has_many_backlogs:
                 offers[victim] = FreeResources(plain, [])
             elif victim not in offers:
                 self._send(victim, NOTHING)
@@ -123,10 +132,15 @@ class Offers:
         for victim, offer in offers.items():
             self._send(victim, offer)
 
+    @property
+    def _has_many_backlogs(self) -> bool:
+        return len(self._backlogs) > PARKED_AT_MAX
+
     def _choose(self, spare: Shape, plain: Shape, now: float) -> dict[NodeID, FreeResources]:
         """Return the offers for nodes with a backlog.
 
-        A node whose tasks need a bundle on this node gets an offer even if that exceeds the PARKED_AT_MAX limit.
+        A node whose tasks need a bundle on this node gets an offer even if that exceeds the PARKED_AT_MAX limit. Among
+        many nodes, those with equal backlogs get one in turn, because each may need a new connection.
         """
         shares = self._matchmaking.fair_shares
         usage = shares.usage()
@@ -149,7 +163,8 @@ class Offers:
         offers: dict[NodeID, FreeResources] = {}
         for victim in sorted(self._backlogs, key=standing):
             backlog = self._backlogs[victim]
-            if len(offers) >= PARKED_AT_MAX and not backlog.needs_bundles:
+            is_repeat = self._has_many_backlogs and any(self._backlogs[n].entries == backlog.entries for n in offers)
+            if (len(offers) >= PARKED_AT_MAX or is_repeat) and not backlog.needs_bundles:
                 continue
             free = spare if backlog.needs_bundles else plain
             fitting = [shape for _, shape in backlog.entries if free and Resources.count(shape, free)]
@@ -157,13 +172,14 @@ class Offers:
             bound = any(in_group(name) for shape in fitting for name in shape)
             if bound or ((fitting or fair) and len(offers) < PARKED_AT_MAX):
                 offers[victim] = FreeResources(free, fair)
-                if fitting and len(self._backlogs) > PARKED_AT_MAX:
+                if fitting and self._has_many_backlogs:
                     self._expect_lease(backlog, now)
         return offers
 
     def _expect_lease(self, backlog: Backlog, now: float) -> None:
         """Start the timeout of an offer, unless it has already started, and update the offers when it expires."""
-        backlog.lease_due_s = min(backlog.lease_due_s, now + OFFER_TIMEOUT_S)
+        timeout_s = max(OFFER_TIMEOUT_S, OFFER_ROUND_TRIPS * self._round_trip_s())
+        backlog.lease_due_s = min(backlog.lease_due_s, now + timeout_s)
         if now < backlog.lease_due_s:
             self._matchmaking.match_at(backlog.lease_due_s)
 
