@@ -9,6 +9,7 @@ pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
+from zmesh.data._engine import sorting  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
 
@@ -18,6 +19,18 @@ def test_sort_boundaries_are_ascending_values_of_the_first_key() -> None:
     assert [list(batch["id"]) for batch in descending] == [[9, 8, 7], [6, 5, 4, 3], [2, 1, 0]]
     by_two_keys = source.sort(["id", "other"], boundaries=[3]).iter_batches(batch_size=None)
     assert [len(batch["id"]) for batch in by_two_keys] == [3, 7]
+
+
+@pytest.mark.parametrize("descending", [False, True])
+@pytest.mark.parametrize("dtype", ["i1", "i8", "u1", "u8", "f4", "f8"])
+def test_numpy_and_polars_agree_on_the_order_of_numbers(monkeypatch, dtype, descending):
+    limits = np.finfo(dtype) if dtype[0] == "f" else np.iinfo(dtype)
+    special = [np.nan, -np.nan, np.inf, -np.inf, -0.0, 0.5] * (dtype[0] == "f")
+    values = np.random.default_rng(0).choice(np.array([limits.min, limits.max, 0, 1, *special], dtype), 200)
+    table, order = pa.table({"x": pa.chunked_array([values[:70], values[70:]])}), sorting.Order(["x"], [descending])
+    by_numpy = order._sorted_indexes(table)
+    monkeypatch.setattr(sorting, "NUMPY_ROWS_MAX", 0)
+    np.testing.assert_array_equal(by_numpy, order._sorted_indexes(table))
 
 
 def test_python_objects_cannot_be_sorted_grouped_or_aggregated() -> None:

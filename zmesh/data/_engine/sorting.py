@@ -1,4 +1,4 @@
-"""Sorts one table, and partitions it by ranges of keys. All comparisons go through `_sort_keys`, so they agree."""
+"""Sorts one table, and partitions it by ranges of keys. All comparisons use `_sorted_indexes`, so they agree."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +15,7 @@ from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.data._engine.schemas import concat_tables
 
 SCAN_ROWS_PER_TOP_ROW = 100  # if a limit keeps a larger fraction of a scan, reading the key twice does not pay
+NUMPY_ROWS_MAX = 20_000  # NumPy sorts this many numbers in a hundredth of the time that importing polars takes
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,13 @@ class Order:
         ]
 
     def _sorted_indexes(self, table: Table) -> Any:
+        if len(self.keys) == 1 and isinstance(table, pa.Table) and len(table) <= NUMPY_ROWS_MAX:
+            key = kernels.column(table, self.keys[0])
+            if not key.null_count and (pa.types.is_integer(key.type) or key.type in (pa.float32(), pa.float64())):
+                values = arrow_numpy.to_numpy(key.combine_chunks())
+                if self.descending[0]:
+                    values = -values if values.dtype.kind == "f" else ~values
+                return np.argsort(values, kind="stable")
         keys, descending = self._sort_keys(table)
         order = pl.arg_sort_by([key.name for key in keys], descending=descending, nulls_last=True, maintain_order=True)
         return pl.DataFrame(keys).select(order).to_series().to_numpy()
