@@ -56,6 +56,7 @@ REMOTE_STALL_MAX_S = 5.0
 # After that time, the node may already have given the worker's resources to another worker.
 RUN_FIRST_S = 0.5
 PREFETCHED_S = 2.0  # a task whose arguments were prefetched waits at least this long behind a running task
+KEEP_POLL_AFTER_S = 0.001  # for a shorter task, looking for a late Work.keep would cost too much
 LINKS_MAX = 64  # the limit on open connections to task owners; a worker usually serves only a few
 
 
@@ -364,6 +365,12 @@ class Attachment:
     def keep_bytes(self, running: Running) -> int | None:
         """Return the size above which a task's results should stay on this host, if its owner has said so."""
         return self._keep_bytes.get(running.seq) if running is self.running else None
+
+    def may_have_missed_keep(self, running: Running, now: float) -> bool:
+        """Return whether the owner may have submitted a reader of a task's result while the task was running."""
+        if now - running.started < KEEP_POLL_AFTER_S or running is not self.running or running.seq in self._keep_bytes:
+            return False
+        return self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
 
     def report_checksums(self, checksums: list[tuple[int, int]]) -> None:
         """Tell the owner (segment, checksum) of the running task's results that were stored because of `keep_bytes`."""

@@ -350,9 +350,10 @@ class Worker:
             self._check_host()
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
-            if plain is not None and (len(plain) <= SMALL_BYTES_MIN or self.core.thief.keep_bytes(running) is None):
+            keep_bytes = None if plain is not None and len(plain) <= SMALL_BYTES_MIN else self._keep_bytes(running)
+            if plain is not None and keep_bytes is None:
                 return INLINE, plain, [], len(plain)
-            known, keep_bytes = pool_globals.known_to_caller(), self.core.thief.keep_bytes(running)
+            known = pool_globals.known_to_caller()
             checksums: list[tuple[int, int]] = []
             status, packed, nested_refs, size = self.session.values.pack(
                 value, f"result of {spec.name}", known=known, keep_bytes=keep_bytes, checksums=checksums
@@ -492,7 +493,7 @@ class Worker:
         if isinstance(values, Exception):
             return self.failure(values, spec)
         results = []
-        total, keep_bytes = 0, self.core.thief.keep_bytes(running)
+        total, keep_bytes = 0, self._keep_bytes(running)
         checksums: list[tuple[int, int]] = []
         for index, item in enumerate(values):
             status, packed, nested_refs, size = self.session.values.pack(
@@ -503,6 +504,13 @@ class Worker:
         if checksums:
             self._report_checksums(checksums)
         return MANY, results, [], total
+
+    def _keep_bytes(self, running: Running) -> int | None:
+        """Return the size above which results stay on this host, after reading any messages that may say so."""
+        if self.core.thief.may_have_missed_keep(running, monotonic()):
+            with self.reactor.turn(poll=True):
+                pass
+        return self.core.thief.keep_bytes(running)
 
     def _report_checksums(self, checksums: list[tuple[int, int]]) -> None:
         with self.reactor.lock:  # the message leaves together with the result
