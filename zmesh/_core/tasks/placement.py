@@ -213,17 +213,28 @@ class Placement:
         """Return whether a task waits behind another in a worker, so that it may become worth recalling."""
         return not all(map(_is_alone, islice(reversed(queue.fetching), LOOK_AHEAD_MAX)))
 
-    def task_to_recall(self, thief: Thief, now: float) -> Task | None:
-        """Return a task that was sent to another worker, but that this idle worker could probably start sooner."""
-        examined_max = self.examined + INPUTS_EXAMINED_MAX
-        for task, sent_s in islice(reversed(thief.queue.fetching.items()), LOOK_AHEAD_MAX):
+    @staticmethod
+    def delayed_tasks(queue: TaskQueue, now: float) -> list[Task]:
+        """Return the tasks last sent to workers that may be waiting there, for a transfer or for another task."""
+        delayed = []
+        for task in islice(reversed(queue.fetching), LOOK_AHEAD_MAX):
             assert isinstance(task.thief, Thief)
+            if not _is_alone(task) or not all(is_on(entry, task.thief.host, now) for entry in stored_inputs(task)):
+                delayed.append(task)
+        return delayed
+
+    def task_to_recall(self, thief: Thief, delayed: Sequence[Task], now: float) -> Task | None:
+        """Return one of the `delayed_tasks` that this idle worker could probably start sooner."""
+        examined_max = self.examined + INPUTS_EXAMINED_MAX
+        for task in delayed:
+            waited_s = now - thief.queue.fetching.get(task, inf)  # negative if it has just been recalled
+            if waited_s < (0.0 if _is_alone(task) else thief.credit_s):
+                continue
             inputs = stored_inputs(task)
             if _is_alone(task):  # only the transfer can be in its way
-                here, there = (all(is_on(entry, one.host, now) for entry in inputs) for one in (thief, task.thief))
-                is_sooner = here and not there
+                is_sooner = all(is_on(entry, thief.host, now) for entry in inputs)
             else:  # it is expected to wait for as long again as it has waited
-                is_sooner = self.transfers.delay_s(inputs, thief.host, now) + thief.credit_s < now - sent_s
+                is_sooner = self.transfers.delay_s(inputs, thief.host, now) + thief.credit_s < waited_s
             if is_sooner and thief.host not in self._excluded(task):
                 return task
             self.examined += 1 + len(inputs)

@@ -559,10 +559,11 @@ class Victim:
                 self.fill(thief, now)
         declined: dict[NodeID, None] = {}
         self.placement.examined = 0
-        for thief in idle:
+        delayed = self.placement.delayed_tasks(queue, now) if idle else []
+        for thief in idle if queue.count or delayed else ():
             if thief.state is IDLE and thief.host not in declined and self.placement.examined < STEAL_INPUTS_MAX:
                 self.fill(thief, now)
-                if thief.state is IDLE and not self._recall_for(thief, now):
+                if thief.state is IDLE and not self._recall_for(thief, delayed, now):
                     declined[thief.host] = None
         may_prefetch, queue.may_prefetch = queue.may_prefetch, False
         if may_prefetch and queue.busy_workers >= queue.request.workers_max:
@@ -578,9 +579,9 @@ class Victim:
         if (queue.idle or queue.idle_remote) and (queue.homes or self.placement.has_tasks_to_recall(queue)):
             self._schedule_stealing(queue, now, STEAL_INTERVAL_S + STEAL_INTERVAL_PER_INPUT_S * self.placement.examined)
 
-    def _recall_for(self, thief: Thief, now: float) -> bool:
+    def _recall_for(self, thief: Thief, delayed: list[Task], now: float) -> bool:
         """Ask another worker to give back a task that this idle one could start sooner. Return whether there is one."""
-        task = self.placement.task_to_recall(thief, now)
+        task = self.placement.task_to_recall(thief, delayed, now)
         if task is not None and task.thief is not None:
             del thief.queue.fetching[task]
             self._recalled[task] = thief.host
