@@ -102,12 +102,14 @@ def _flush_native_runtimes() -> None:
 def _warn_of_native_files() -> None:
     """Name the files that a C++ stream may still have output for. Only its destructor could flush that.
 
-    Unlike Python and most libraries, `std::ofstream` opens an inheritable descriptor.
+    Unlike Python and most libraries, `std::ofstream` and `std::fstream` open an inheritable descriptor. A deleted file,
+    such as one from `tmpfile`, has no reader to miss its output.
     """
     for fd, path in _system.open_descriptors().items():
         with contextlib.suppress(OSError):
-            is_candidate = fd > 2 and os.get_inheritable(fd) and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_WRONLY
-            if is_candidate and stat.S_ISREG(os.fstat(fd).st_mode) and sys.__stderr__ is not None:
+            is_writable, status = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR), os.fstat(fd)
+            is_candidate = fd > 2 and os.get_inheritable(fd) and is_writable
+            if is_candidate and stat.S_ISREG(status.st_mode) and status.st_nlink and sys.__stderr__ is not None:
                 print(
                     f"zmesh worker: native code has not closed {path or 'a file'}. If a C++ stream writes it, what "
                     "that has not flushed is lost. Close the file before the task or actor ends",
