@@ -292,7 +292,7 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
         if key in named:
             named[key] = [package[0] for package in packages_of({key: named[key]})]
     name = archives.digest_of(json.dumps(named, sort_keys=True).encode())
-    at_start = {key: value for key, value in merged.get("env_vars", {}).items() if re.fullmatch(_READ_AT_START, key)}
+    at_start = read_at_start(merged.get("env_vars", {}))
     if "py_executable" in merged:
         at_start = {LAUNCHER: json.dumps(_launcher(merged, at_start), sort_keys=True)} | _FOR_OLDER_NODES
     if at_start:
@@ -303,6 +303,11 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
             f"got {len(name):,}"
         )
     return merged | {"id": name}
+
+
+def read_at_start(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return those of the variables that a process reads only when it starts."""
+    return {name: value for name, value in variables.items() if re.fullmatch(_READ_AT_START, name)}
 
 
 def _launcher(merged: Mapping[str, Any], at_start: dict[str, str]) -> Launcher:

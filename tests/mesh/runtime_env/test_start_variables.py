@@ -83,6 +83,19 @@ def test_env_vars_for_the_import_path_and_time_zone_take_effect(tmp_path, local)
         assert in_task(lambda: time.localtime(0).tm_hour, {"TZ": "XYZ-9"}) == 9
 
 
+@pytest.mark.parametrize("is_in_init", [False, True])
+def test_local_mode_warns_once_of_variables_that_it_cannot_apply(monkeypatch, caplog, is_in_init):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    monkeypatch.setenv("PYTHONNOUSERSITE", "1")
+    variables = SEED | {"PYTHONNOUSERSITE": "1", "PYTHONPATH": "plugins", "TZ": "XYZ-9", "MODE": "test"}
+    with zmesh.init(local=True, runtime_env={"env_vars": variables} if is_in_init else None):
+        assert len(caplog.messages) == is_in_init
+        for attempt in "12":
+            assert in_task(hashed, variables | {"ATTEMPT": attempt}) == hashed()
+    (message,) = caplog.messages
+    assert "only subprocesses: PYTHONHASHSEED. " in message
+
+
 def test_ld_library_path_and_ld_preload_in_env_vars_take_effect(mesh, tmp_path):
     def mapped():
         return pathlib.Path("/proc/self/maps").read_text()

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.log import Log
 from zmesh._options import environments as envs
 from zmesh._runtime.session.environments import Environments
 from zmesh.exceptions import ConfigError
@@ -16,9 +17,12 @@ from zmesh.exceptions import ConfigError
 class LocalEnvironments(Environments):
     """`Environments` for local mode. Directories are not zipped, because tasks run in this process."""
 
+    _reported: frozenset[str] = frozenset()  # the variables that `_warn_of_start_variables` has named
+
     def enter(self, runtime_env: dict[str, Any]) -> None:
         """Apply the runtime_env that was passed to `init()`, until `leave` is called."""
         self._refuse_pip(runtime_env)
+        self._warn_of_start_variables(runtime_env)
         self._until_left = contextlib.ExitStack()
         self._until_left.enter_context(self.inside(runtime_env))
 
@@ -32,6 +36,7 @@ class LocalEnvironments(Environments):
         if not runtime_env:
             return None
         self._refuse_pip(runtime_env)
+        self._warn_of_start_variables(runtime_env)
         return envs.merge(self.here, runtime_env) | {"id": repr(runtime_env)}
 
     def packed(self, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
@@ -45,6 +50,17 @@ class LocalEnvironments(Environments):
         if isinstance(runtime_env.get("pip"), list):  # a uv project's packages are those of this process
             text = "pip does not work with init(local=True), as tasks run in this process: install them first"
             raise ConfigError(f"runtime_env: {text}")
+
+    def _warn_of_start_variables(self, runtime_env: Mapping[str, Any]) -> None:
+        at_start = envs.read_at_start(runtime_env.get("env_vars", {}))
+        changed = {name for name, value in at_start.items() if name != "PYTHONPATH" and os.environ.get(name) != value}
+        if names := changed - self._reported:
+            self._reported |= names
+            Log("zmesh").warning(
+                "runtime_env: with init(local=True), tasks run in this process, which has already started, so these "
+                'env_vars affect only subprocesses: %s. Set them before Python starts, or use zmesh.init("local")',
+                ", ".join(sorted(names)),
+            )
 
     @contextlib.contextmanager
     def inside(self, runtime_env: Mapping[str, Any]) -> Iterator[None]:
