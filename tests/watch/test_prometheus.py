@@ -138,6 +138,30 @@ def test_a_node_keeps_the_counts_of_drivers_that_exited_before_any_scrape(tmp_pa
     assert "level" not in scraped
 
 
+REMOTE_CLIENT = """
+import contextlib, sys, zmesh
+from zmesh.util.metrics import Counter, Gauge, Histogram
+from zmesh.watch.watch import Watch
+scraped, late, sizes = Counter("scraped"), Counter("late"), Histogram("sizes")
+zmesh.init(sys.argv[1])
+scraped.inc(), late.inc()
+assert "scraped_total" in [family["name"] for family in Watch().metrics()]
+late.inc(), sizes.observe(3), Gauge("level").set(1)
+"""
+
+
+@pytest.mark.slow
+def test_only_a_remote_client_warns_of_counts_that_were_not_scraped(tmp_path):
+    with nodes_in(tmp_path) as nodes:
+        node = nodes.start()
+        member, client = (
+            subprocess.run([sys.executable, "-c", REMOTE_CLIENT, to], capture_output=True, text=True, timeout=120)
+            for to in (node.name, node.address)
+        )
+    assert (member.returncode, member.stderr) == (0, "")
+    assert "since the last scrape is lost: late, sizes. " in client.stderr
+
+
 @pytest.fixture(scope="module")
 def text():
     with zmesh.init("local", num_cpus=1):

@@ -54,6 +54,17 @@ def _take_counts() -> list[list[Any]]:
     return [] if series is None else series.take_counts()
 
 
+def _warn_of_unreported_counts() -> None:
+    """Name the counts that a remote client takes with it. Its node, which would keep them, stops too."""
+    series = sys.modules.get("zmesh._runtime.monitoring.series")
+    if series is not None and (names := series.unreported_counts()):
+        _log.warning(
+            "zmesh: this program is a remote client, so what it has recorded since the last scrape is lost: %s. "
+            "Record these metrics in a task or actor, or run the program on a member of the mesh",
+            ", ".join(names),
+        )
+
+
 def _open_store(link: NodeLink) -> "Store":
     from zmesh._runtime.store.client import Store
 
@@ -178,6 +189,8 @@ class DriverSession(Session):
             else:
                 end_work(self)
             self._differences.finish()
+            if self._kind == "driver" and self._node is not None and self.information.get("relay"):
+                _warn_of_unreported_counts()
         finally:
             self._disconnect()
 
