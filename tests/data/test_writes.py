@@ -73,6 +73,18 @@ def test_nulls_in_a_single_column_round_trip_through_csv(tmp_path: pathlib.Path)
     assert data.read_csv(tmp_path).take_all() == rows
 
 
+@pytest.mark.parametrize("blocks", [1, 2])
+@pytest.mark.parametrize("value", ["x", b"x", 1.5, True])
+def test_a_null_that_csv_cannot_tell_from_an_empty_string_is_reported(tmp_path, caplog, value, blocks):
+    rows = data.from_arrow(pa.table({"a": [value, None], "b": [1, 2]})).repartition(blocks)
+    rows.write_csv(tmp_path / "both")
+    rows.select_columns(["a"]).filter(lambda row: row["a"]).write_csv(tmp_path / "no nulls")
+    assert not caplog.messages
+    rows.select_columns(["a"]).write_csv(tmp_path / "single")
+    is_kept = None in [row["a"] for row in data.read_csv(tmp_path / "single").take_all()]
+    assert caplog.text.count("nulls of the only column, 'a'") == (not is_kept)
+
+
 def test_equal_partition_values_share_a_directory_and_an_empty_path_is_rejected(tmp_path: pathlib.Path) -> None:
     integers, floats = (data.from_items([{"k": k, "b": True, "v": 0}]) for k in (1, 1.0))
     integers.union(floats).write_parquet(tmp_path, partition_cols=["k", "b"])

@@ -25,7 +25,7 @@ from zmesh.data._engine.formats.paths import HIVE_NULL, resolve_path
 from zmesh.data._engine.grouping import split_by_key
 from zmesh.data._engine.lazy_modules import fs, pc, pq
 from zmesh.data._engine.schemas import concat_tables, conform, rebatch, unify_schemas
-from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._engine.task_context import TaskContext, warn
 from zmesh.exceptions import SchemaError
 
 SAMPLE_VALUES = 1000  # sampled per column to decide on dictionary encoding
@@ -265,17 +265,25 @@ def encode_csv(options: dict[str, Any], table: Table, stream: Any) -> None:
     if options.pop("escape_formulas", False):
         table = pa.table([*map(_without_formulas, table.columns)], [*map(escape_formula, table.column_names)])
     if table.num_columns == 1 and table[0].null_count:  # a null would be an empty line, which readers skip
+        if _is_text(table[0].type) or pa.types.is_null(table[0].type):  # other blocks may have the text
+            warn(
+                "single column",
+                f'write_csv writes the nulls of the only column, {table.column_names[0]!r}, as "", which is read back '
+                "as an empty string if the column is text. Add another column, or use Parquet or JSON",
+            )
         table = pa.table([table[0].cast(pa.string()).fill_null("")], table.column_names)
     write_csv(table, stream, **options)
+
+
+def _is_text(kind: pa.DataType) -> bool:
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    return kind in blocks.CANONICAL_TYPES or kind in (pa.string(), pa.binary()) or pa.types.is_fixed_size_binary(kind)
 
 
 def _without_formulas(column: Any) -> Any:
     if pa.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
-    kind = column.type
-    is_text = (
-        kind in blocks.CANONICAL_TYPES or kind in (pa.string(), pa.binary()) or pa.types.is_fixed_size_binary(kind)
-    )
+    is_text = _is_text(column.type)
     return pc.replace_substring_regex(column.cast(pa.large_string()), FORMULA, ESCAPED) if is_text else column
 
 
