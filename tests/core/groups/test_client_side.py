@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from zmesh._core.effects import Resolved, Send
+from zmesh._core.effects import Resolved, Send, Warn
 from zmesh._core.groups.client_side import GRACE_S
 from zmesh._core.records import Entry, Inputs, Task
 from zmesh._core.roles.client import ClientCore
@@ -114,6 +114,19 @@ def test_removal_fails_pending_and_later_tasks_of_the_group(client: Client) -> N
     again = client.task()
     client.pass_time(0.0)
     assert again.value[0] == "TaskPlacementGroupRemovedError"
+
+
+def test_a_lost_bundle_that_other_groups_keep_from_being_replaced_is_reported_once(client: Client) -> None:
+    def warnings(state: str, text: str) -> list[str]:
+        client.core.effects.clear()
+        client.state(state, text)
+        return [effect.text for effect in client.core.effects if isinstance(effect, Warn)]
+
+    client.task()
+    assert not warnings("PENDING", g.HELD_BY_GROUPS) + warnings("CREATED", "") + warnings("RESCHEDULING", "it is gone")
+    (text,) = warnings("RESCHEDULING", g.HELD_BY_GROUPS)
+    assert f"{GROUP.hex()} has lost a bundle and cannot replace it" in text
+    assert not warnings("RESCHEDULING", g.HELD_BY_GROUPS)
 
 
 def test_pending_waits_succeed_if_an_infeasible_group_becomes_feasible_within_the_grace_period(client: Client) -> None:

@@ -18,7 +18,15 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, is_durable, node_peer
 from zmesh._wire.messages import ERROR, INLINE, PENDING, Failure, Shape
 from zmesh._wire.messages.actors import SUPERSEDED
-from zmesh._wire.messages.groups import CreateGroup, GroupReply, GroupState, GroupStatus, RemoveGroup, WatchGroup
+from zmesh._wire.messages.groups import (
+    HELD_BY_GROUPS,
+    CreateGroup,
+    GroupReply,
+    GroupState,
+    GroupStatus,
+    RemoveGroup,
+    WatchGroup,
+)
 
 # A wait for a group that is already infeasible fails after this delay, unless a suitable node joins first.
 GRACE_S = 1.0
@@ -202,6 +210,10 @@ class ClientGroups:
         is_pending = m.state == GroupStatus.INFEASIBLE and self.stays_pending()
         if is_pending and m.text != watched.text:
             self._effects.append(Warn(f"placement group {m.group.hex()} is pending until more nodes join: {m.text}"))
+        if m.state == GroupStatus.RESCHEDULING and m.text == HELD_BY_GROUPS != watched.text:
+            # The work in its other bundles may wait for the lost one, and a wait for running work is never reported.
+            text = f"placement group {m.group.hex()} has lost a bundle and cannot replace it: {m.text}"
+            self._effects.append(Warn(f"{text}. Remove one of the groups, or add a node"))
         watched.state, watched.text = GroupStatus.PENDING if is_pending else m.state, m.text
         watched.bundles = [dict(shape) for shape in m.bundles if is_bundle(shape)]
         self._totals[m.group] = _totals(m.group, m.bundles)
