@@ -68,9 +68,13 @@ def nodes_in(folder: pathlib.Path) -> Iterator[Nodes]:
             directory.mkdir(mode=0o700)
             patch.setenv(name, str(directory))
         mesh = Nodes()
-        yield mesh
-        zmesh.shutdown()
-        mesh.close()
+        try:
+            yield mesh
+        finally:
+            try:
+                zmesh.shutdown()
+            finally:
+                mesh.close()
 
 
 @pytest.fixture

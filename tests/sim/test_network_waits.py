@@ -4,7 +4,6 @@ from tests.sim.graphs import MB, LinkedMesh
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, node_id
 from zmesh._core.records import StoredBlob
-from zmesh._wire import messages as m
 
 
 def explain(sim, entry):
@@ -74,11 +73,19 @@ def test_the_fetch_of_a_large_function():
     assert not worker.core.pulls._copies
 
 
-def test_a_function_that_cannot_be_fetched_is_left_for_its_task_to_report():
-    sim = LinkedMesh(0, 2)
-    sim.links.fetch = lambda host, oid, nbytes, origin: sim.hosts[host].core.copies.fetched(oid, None, "gone", sim.now)
+def test_a_task_starts_although_the_prefetch_of_its_function_has_failed():
+    """A real worker then raises the error; see test_hosts.py. A simulated one loads no function."""
+
+    def fail(host, oid, nbytes, origin):
+        failed.append(oid)
+        sim.hosts[host].core.copies.fetched(oid, None, "gone", sim.now)
+
+    sim, failed = LinkedMesh(0, 2), []
+    sim.links.fetch = fail
     spec, blob = sim.spec(sim.main), sim.put(MB)
     spec.stored_blob = StoredBlob(sim.main.core.references.oid(blob), blob.value, blob)
     task = sim.submit(sim.main, spec, program("work"))
     sim.finish([task])
-    assert task.status == m.INLINE
+    assert failed == [spec.stored_blob.oid]
+    [(*_, worker)] = sim.starts
+    assert not sim.processes[worker].core.pulls._copies

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from zmesh._core.effects import DropCopies, Effect, FetchCopy, Send
-from zmesh._core.objects.replicas import ASK_MAX, ORPHAN_S, Replicas
+from zmesh._core.objects.replicas import ASK_MAX, CANDIDATES, ORPHAN_S, Replicas
 from zmesh._core.store.copies import Copies
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NodeID, node_peer, object_id
@@ -83,9 +83,11 @@ def test_replicas_avoid_hosts_without_cpus_and_can_still_be_found(host: Host, wi
         host.known[oid] = PLACE
         host.replicas.replicate(D, 5, oid, 2)
         [node] = host.asked()
-        assert "CPU" in host.members[node] or without_cpus > 3
         host.replicas.seek(E, [oid])
-        assert node in host.asked()
+        searched = host.asked()  # best first
+        with_cpus = [member for member in searched[:CANDIDATES] if "CPU" in host.members[member]]
+        assert with_cpus or without_cpus >= CANDIDATES
+        assert node == (with_cpus or searched)[0]
 
 
 def test_failed_replication_is_retried_on_another_node(host: Host) -> None:

@@ -26,6 +26,7 @@ from tests.processes import family, listening
 from tests.relay import Relay
 from tests.until import HANGS_S, until
 from zmesh import keys, lifecycle
+from zmesh._core.records import StoredBlob
 from zmesh._core.tasks import spreading
 from zmesh._runtime.network.keyring import Keyring, keyring_path
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, NodeLabelSchedulingStrategy
@@ -58,6 +59,17 @@ def test_kept_arrays_stay_intact_while_the_copies_of_other_calls_are_reused(thre
         results += [array] * (number % 5 == 0)
     assert zmesh.get(keeper.means.remote()) == list(range(0, 60, 3))
     assert [array.mean() for array in results] == list(range(0, 60, 5))
+
+
+def test_a_function_that_cannot_be_fetched_fails_its_task(three, monkeypatch):
+    def misplaced(oid, location, holder):
+        segment, nbytes, producer = location
+        return StoredBlob(oid, (segment + 10**6, nbytes, producer), holder)
+
+    monkeypatch.setattr("zmesh._runtime.session.tasks.StoredBlob", misplaced)
+    table = os.urandom(100_000).hex()
+    with pytest.raises(zmesh.exceptions.ObjectLostError):
+        zmesh.get(zmesh.remote(lambda: len(table)).options(**on(three[1])).remote(), timeout=HANGS_S)
 
 
 @pytest.mark.slow
