@@ -143,6 +143,9 @@ def test_extra_retries_are_limited(monkeypatch, no_backups):
         sim.kill_host(host, 0.1)
         sim.run(sim.now + 1.5)
         host = sim.hosts[sim.starts[-1][-1][:8]]
+    [(status, error)] = get(sim, driver, [small])
+    assert status == m.ERROR
+    assert error[1].endswith("f was started 3 times, the most that max_retries=1 allows")
     assert len(sim.started) == 3
     assert driver.core.tasks.open == 0
 
