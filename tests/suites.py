@@ -105,16 +105,19 @@ SAMPLES = {
     "libraries-sample": (
         *(prefix for prefixes in LIBRARIES.values() for prefix in prefixes if prefix.startswith("tests/")),
         *(f"{GUIDE}[{prefix}]" for prefixes in LIBRARIES.values() for prefix in prefixes if prefix.endswith(".md")),
-        "tests/access/test_matrix.py::",
+        *(
+            f"tests/access/test_matrix.py::test_a_feature_opens_only_what_is_documented_and_leaks_no_secret[{feature}]"
+            for feature in ("cluster", "serve")
+        ),
         "tests/as_ray/test_core_names.py::",
         "tests/cli/test_shell_guide.py::",
         "tests/data/test_datasink.py::",
         "tests/jobs/test_jobs.py::test_run_follows_its_command",
-        "tests/memo/test_calls.py::",
+        "tests/memo/test_calls.py::test_a_program_that_runs_again",
         "tests/mesh/integrations/test_joblib.py::",
         "tests/options/test_catalog.py::",
-        "tests/releases/test_memo_keys.py::test_the_results_of_a_release_are_found",
-        "tests/releases/test_upgrades.py::test_a_mesh_is_upgraded",
+        "tests/releases/test_memo_keys.py::test_the_results_of_a_release_are_found[c5f72b68]",
+        "tests/releases/test_upgrades.py::test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs[c5f72b68-0.3.0-c",
         "tests/rl/test_bad_inputs.py::",
         "tests/serve/test_handles.py::",
         "tests/serve/test_responses.py::",
