@@ -57,7 +57,10 @@ def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
         ("import numpy; numpy.save(os.path.expanduser('~/array'), [1])", "/home/array.npy"),
         ("os.system('echo > /tmp/shell')", "/tmp/shell"),
         ("os.close((pair := tempfile.mkstemp())[0]); os.rename(pair[1], '/tmp/renamed')", "/tmp/renamed"),
-        ("import ctypes; os.makedirs('/tmp/made'); ctypes.CDLL(None).creat(b'/tmp/made/a', 0o600)", "/tmp/made/a"),
+        (
+            "import ctypes; os.makedirs('/tmp/made'); os.close(ctypes.CDLL(None).creat(b'/tmp/made/a', 0o600))",
+            "/tmp/made/a",
+        ),
         ("import sqlite3; sqlite3.connect('/tmp/a.db').execute('create table t (a)')", "/tmp/a.db"),
     ],
 )
@@ -89,7 +92,7 @@ save('/tmp/scratch'), os.unlink('/tmp/scratch'), save(os.devnull)
 save(os.path.expanduser('~/.hidden'))
 save({cluster.hosts.config_home!r} + '/shared'), os.listdir({cluster.hosts.config_home!r})
 sys.path.append({str(library)!r}); import cacher; cacher.load('model')
-import ctypes; ctypes.CDLL(None).creat(os.path.expanduser(b'~/of-another-program.csv'), 0o600)
+import ctypes; os.close(ctypes.CDLL(None).creat(os.path.expanduser(b'~/of-another-program.csv'), 0o600))
 os.path.exists('nowhere'), os.path.exists('/no/where'), os.path.exists('.git')
 subprocess.run(['/bin/cat', '/etc/passwd'], capture_output=True)
 glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.walk('.')), glob.glob('/data/*')
