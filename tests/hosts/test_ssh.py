@@ -72,7 +72,7 @@ def test_an_autoscaling_pool_starts_and_stops_nodes_over_ssh(three: pathlib.Path
     until(lambda: [host["state"] for host in pools.list_pools()[0]["members"]] == ["up", "up"])
     assert command("pool", "remove", "lab").returncode == 0
     until(lambda: sum(row["state"] != "left" for row in lifecycle.status("default")["members"]) == 1)
-    assert "there are no pools" in command("pool", "list").stdout
+    until(lambda: "there are no pools" in command("pool", "list").stdout)  # after its stop commands have ended
     assert command("down").returncode == 0
 
 
