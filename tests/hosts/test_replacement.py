@@ -139,9 +139,9 @@ def test_one_instance_of_a_detached_actor_remains_after_a_partition():
         assert (add(2), instances()) == (3, original)
         isolate(0, [1, 2])
         until(lambda: len(instances()) == 2)
-        assert add(1) == 4
         user = cluster.program(0, f"FOLDER = {cluster.hosts.config_home!r}{USER}")
         assert user.stdout.readline() == "used\n"
+        assert add(1) == 4  # last, because the newer instance may restart from the latest checkpoint
         heal()
         until(lambda: len(remaining := instances()) == 1 and remaining != original)
         assert [add(host) for host in range(3)] == [5, 6, 7]
