@@ -63,7 +63,9 @@ def test_the_result_of_a_task_without_retries_is_not_kept():
 
 
 def with_small_result():
+    """Return an owner with a small result that has not been backed up yet."""
     owner = two_hosts()
+    owner.core.lineage._backups.add = lambda entry: None
     large, task = owner.result(), owner.submit()
     owner.done(task, value=SMALL)
     owner.tick()
