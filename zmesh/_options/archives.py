@@ -152,6 +152,8 @@ def select_beside(
     try:
         if root in (os.sep, os.path.expanduser("~")) or os.stat(root).st_mode & stat.S_IWOTH:
             selection.omitted[""] = NOT_A_PROJECT
+        elif not as_ray and (plain := _select_unless_rayignore(walk)):
+            selection = plain
         elif not as_ray and (files := _despite_rayignore(walk_all, BESIDE_BYTES_MAX, BESIDE_FILES_MAX)):
             selection.files = files
         else:
@@ -178,10 +180,20 @@ def select_beside(
     return selection
 
 
+def _select_unless_rayignore(walk: Callable[[list[str], Selection], Iterator[File]]) -> Selection | None:
+    """Select in a single walk, or return None at the first `.rayignore` file or error."""
+    selection, rayignores = Selection(), list[str]()
+    try:
+        _select_small_groups(itertools.takewhile(lambda _: not rayignores, walk(rayignores, selection)), selection)
+    except (OSError, ConfigError):
+        return None
+    return None if rayignores else selection
+
+
 def _group_of(name: str) -> str:
     top, separator, _ = name.partition(os.sep)
-    suffix = os.path.splitext(name)[1]
-    return top if separator or not suffix else f"*{suffix}"
+    suffix = "" if separator else os.path.splitext(name)[1]
+    return f"*{suffix}" if suffix else top
 
 
 def _select_small_groups(files: Iterator[File], selection: Selection) -> None:
@@ -304,11 +316,12 @@ def _despite_rayignore(
 
 def _is_readable(file: File) -> bool:
     """Return whether a file can be packed."""
-    return os.access(file.path, os.R_OK) and not any("\ud800" <= character <= "\udfff" for character in file.name)
+    is_text = file.name.isascii() or not any("\ud800" <= character <= "\udfff" for character in file.name)
+    return is_text and os.access(file.path, os.R_OK)
 
 
-def _file(name: str, path: str) -> File:
-    found = os.stat(path)
+def _file(name: str, path: str, status: os.stat_result | None = None) -> File:
+    found = status or os.stat(path)
     return File(name, path, found.st_size, found.st_mtime_ns, found.st_mode)
 
 
@@ -342,9 +355,9 @@ def _walk(
         is_repository = is_directory and os.path.basename(name) == ".git"  # as in git, `!*/` does not bring it back
         if is_repository or rules.matches(name, is_directory=is_directory):
             return False
-        path = os.path.join(root, name)
-        if not (is_linked or os.path.islink(path)):
+        if not is_linked:
             return True
+        path = os.path.join(root, name)
         target = os.path.relpath(os.path.realpath(path), real_root)  # a link must not reveal what is excluded
         return target.split(os.sep)[0] in (os.curdir, os.pardir) or not own_rules.excludes(target)
 
@@ -360,14 +373,24 @@ def _walk(
         if rayignores is not None and RAYIGNORE in names:
             rayignores.append(os.path.join(here, RAYIGNORE))
         is_linked = real != os.path.normpath(os.path.join(real_root, inside))
-        directories[:] = [one for one in directories if is_kept(inside + one, is_directory=True, is_linked=is_linked)]
+        folder, packed_folder = os.path.join(here, ""), os.path.join(prefix, inside)
+        directories[:] = [
+            name
+            for name in directories
+            if is_kept(inside + name, is_directory=True, is_linked=is_linked or os.path.islink(folder + name))
+        ]
         for name in names:
             if is_skipped(inside + name):
                 continue
-            path = os.path.join(here, name)
-            if os.path.isfile(path) and is_kept(inside + name, is_directory=False, is_linked=is_linked):
-                with contextlib.suppress(FileNotFoundError):  # it was deleted since it was listed
-                    yield _file(os.path.join(prefix, inside + name), path)
+            try:
+                status = os.lstat(folder + name)
+                if is_link := stat.S_ISLNK(status.st_mode):
+                    status = os.stat(folder + name)
+            except OSError:  # it is a broken link, or was deleted since it was listed
+                continue
+            is_file = stat.S_ISREG(status.st_mode)
+            if is_file and is_kept(inside + name, is_directory=False, is_linked=is_linked or is_link):
+                yield _file(packed_folder + name, folder + name, status)
 
 
 def _raise(error: OSError) -> None:

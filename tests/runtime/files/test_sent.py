@@ -3,6 +3,7 @@
 import os
 import random
 import shutil
+import sys
 from unittest import mock
 
 import pytest
@@ -45,8 +46,6 @@ def test_every_change_is_sent_and_nothing_is_selected_without_one(tmp_path, monk
         options, expected = directories.options(str(root), pack), archives.select_beside(str(root), ())
         assert options["program"][0] == pack(root, expected.files).digest
         assert set(layout.decode(options["layout"]).directories) >= set(expected.directories)
-        for _ in range(2):
-            directories.options(str(root), pack)
         assert directories.options(str(root), mock.Mock(side_effect=AssertionError))["program"] == options["program"]
 
 
@@ -56,6 +55,30 @@ def test_a_directory_that_has_just_changed_is_selected_again(tmp_path, monkeypat
     for _ in range(5):
         directories.options(str(tmp_path), counted)
     assert counted.call_count == 5
+
+
+def test_an_edit_during_the_selection_is_sent_next_although_the_disks_clock_is_behind(tmp_path, monkeypatch):
+    monkeypatch.setattr(sent, "SETTLED_NS", -(10**12))
+    write(tmp_path / "a", "old")
+
+    def pack_and_edit(root, files):
+        package = pack(root, files)
+        write(tmp_path / "a", "edited")
+        return package
+
+    directories = sent.SentDirectories()
+    first = directories.options(str(tmp_path), pack_and_edit)
+    assert directories.options(str(tmp_path), pack)["program"] != first["program"]
+
+
+def test_a_module_of_an_omitted_group_is_sent_once_it_is_imported(tmp_path, monkeypatch):
+    monkeypatch.setattr(sent, "SETTLED_NS", 0)
+    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 1)
+    write(tmp_path / "late.py", "x = 1")
+    directories = sent.SentDirectories()
+    assert not layout.decode(directories.options(str(tmp_path), pack)["layout"]).modified_ns
+    monkeypatch.setitem(sys.modules, "late", mock.Mock(__file__=str(tmp_path / "late.py")))
+    assert [*layout.decode(directories.options(str(tmp_path), pack)["layout"]).modified_ns] == ["late.py"]
 
 
 def test_only_an_equal_stamp_leaves_no_doubt_that_a_directory_is_shared(tmp_path):
