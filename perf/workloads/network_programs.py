@@ -239,6 +239,20 @@ def shards_inside_lists() -> Steps:
         check([read([shard]) for shard in data], len(data))
 
 
+@program(3 * 2 * 0.25, WITH_ACTORS)
+def pool_over_shards() -> Steps:
+    """The items of `multiprocessing.Pool.map` are refs."""
+    data, name = shards(2 * WORKERS, 8), system
+
+    def read(ref: Any) -> int:
+        return labels(0.25, importlib.import_module(name).get(ref))
+
+    with importlib.import_module(f"{system}.util.multiprocessing").Pool(WORKERS) as pool:
+        pool.starmap(labels, [(0.2,)] * WORKERS, chunksize=1)
+        yield
+        assert sum(pool.map(read, 3 * data, chunksize=1)) == 3 * len(data)
+
+
 @program(10 * 0.15)
 def shards_on_one_host() -> Steps:
     """Most workers should stay idle."""

@@ -29,6 +29,7 @@ from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
 from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import WorkerExit
@@ -114,6 +115,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._calls: deque[Call] = deque()  # submitted, not sent
         self._idle: list[WorkerProxy] = []
         self._active: list[WorkerProxy] = []  # workers that a thread is serving
+        self._assignments = Assignments()
         self._busy = 0  # number of threads that serve a worker
         self._broken: Any = ""  # why no worker can start
         self._closed = False
@@ -303,18 +305,63 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 if worker is None:
                     worker = self._idle.pop() if self._idle else self._new_worker(cpus)
                     self._active.append(worker)
+                if self._assignments.open:
+                    worker = self._assignments.offer(worker)
                 share = -(-len(self._calls) // self._max_workers)  # leave some for the other workers
                 count = min(len(self._calls), share, max(1, worker.batch_size))
                 if not count:
                     self._release_worker(worker)
                     return
+                inputs = self._assignments.inputs_of(self._calls[0]) if len(self._cpus) > 1 else []
+                count = 1 if inputs else count
                 calls = [self._calls.popleft() for _ in range(count)]
+            if inputs and calls[0].begin():
+                worker = self._nearest_worker(calls[0], Assignment(inputs, worker))
             is_alive = self._run_batch(worker, calls)
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
                 with self._dispatch_lock:
                     self._active.remove(worker)
                 worker = None  # the actor exits when its handle is deleted
+
+    def _nearest_worker(self, call: Call, assignment: Assignment) -> WorkerProxy:
+        """Swap this thread's worker for one on the host of a call's inputs, if one is free soon enough."""
+        with self._dispatch_lock:
+            self._assignments.open.append(assignment)
+        with contextlib.suppress(Exception):  # a ref or its session is unusable, which the call will report
+            assignment.find_home(call, lambda: self._killed)
+            is_new = assignment.home and self._placement.is_automatic and not assignment.worker.started
+            if assignment.home and self._look_for_worker(assignment, usable_cpus() if is_new else {}):
+                assignment.wait(lambda: self._killed)
+            assignment.record_transfers()
+        with self._dispatch_lock:
+            self._assignments.open.remove(assignment)
+        assignment.worker.is_pinned = True
+        return assignment.worker
+
+    def _look_for_worker(self, assignment: Assignment, cpus: dict[str, float]) -> bool:
+        """Give a call a free worker of its home, if there is one. Return whether there is a busy one to wait for.
+
+        Args:
+            cpus: Those of the nodes on which a worker may be started for the call.
+        """
+        with self._dispatch_lock:
+            home = assignment.home
+            if assignment.worker.host != home:
+                self._assignments.take_from_another(assignment)
+            if assignment.worker.host == home:
+                return False
+            if idle := next((worker for worker in reversed(self._idle) if worker.host == home), None):
+                self._idle.remove(idle)
+                self._active.append(idle)
+                self._set_aside(assignment.swap(idle))
+                return False
+            present = sum(worker.host == home for worker in self._active)
+            has_room = present * sum(cpus.values()) < self._max_workers * cpus.get(home, 0)
+            if has_room and not assignment.worker.started:
+                assignment.worker.node = assignment.worker.host = home
+                return False
+            return present > 0
 
     def _await_cpus(self) -> dict[str, float]:
         """Return the CPUs of the nodes that may get a worker. If there are none, wait for a host of a pool."""
@@ -335,20 +382,23 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         cpus = cpus or self._cpus
         others = [worker.node for worker in (*self._idle, *self._active) if worker.batch_size]
         node = self._placement.choose(cpus, others)
-        # Among equal hosts, SPREAD has the same effect, and also avoids those that fail to start workers.
-        is_uneven = self._has_grown or len(set(self._cpus.values())) > 1
-        start = partial(self._placement.start, node if is_uneven else "", *self._initial)
+        start = partial(self._placement.start, self._initial)
         worker = WorkerProxy(start, self._max_tasks_per_child, node, others.count(node) / (cpus.get(node) or 1))
+        # Among equal hosts, SPREAD has the same effect, and also avoids those that fail to start workers.
+        worker.is_pinned = self._has_grown or len(set(self._cpus.values())) > 1
         if self._killed:  # calls withdrawn from another worker must not run either
             worker.kill()
         return worker
 
-    def _release_worker(self, worker: WorkerProxy) -> None:
-        """Finish this thread's work and mark its worker as idle. The caller holds the lock."""
-        self._busy -= 1
+    def _set_aside(self, worker: WorkerProxy) -> None:
         self._active.remove(worker)
         if worker.started and worker.batch_size and not self._closed:
             self._idle.append(worker)
+
+    def _release_worker(self, worker: WorkerProxy) -> None:
+        """Finish this thread's work and mark its worker as idle. The caller holds the lock."""
+        self._busy -= 1
+        self._set_aside(worker)
         if self._closed and not self._busy:
             self._threads_finished.set()
             self._threads.shutdown(wait=False)

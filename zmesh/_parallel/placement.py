@@ -47,7 +47,7 @@ class Placement:
         nodes = [node for node in cpus if cpus[node]] if self.is_automatic else []
         return min(nodes, key=lambda node: ((workers[node] + 0.5) / cpus[node], hash(f"{id(self)}{node}")), default="")
 
-    def start(self, node: str, *arguments: Any) -> Any:
+    def start(self, arguments: tuple[Any, ...], node: str) -> Any:
         """Create a worker, on another node if this one has died."""
         if node not in self._classes:
             self._classes[node] = self._classes[""].options(

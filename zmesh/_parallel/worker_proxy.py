@@ -1,12 +1,15 @@
 """An Executor's view of one worker: which callable it has cached, and how many calls to send it at once."""
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._api.internal import node_of_actor
 from zmesh._parallel.callables import Captured, Pickled
 from zmesh._parallel.chunks import AnyFuture
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
+from zmesh.exceptions import MeshError
 
 BATCH_MAX = 256  # maximum number of calls sent to a worker at once
 STALL_S = 0.05  # if a batch takes longer, its unstarted calls are withdrawn and the next batch is smaller
@@ -30,6 +33,11 @@ class Call:
         self.future = future
         self.is_running = False  # its future is marked as running, even if the call was withdrawn and requeued
 
+    @property
+    def arguments(self) -> tuple[Any, ...]:
+        """The positional arguments and the values of the keywords."""
+        return (*self.args, *self.kwargs.values())
+
     def begin(self) -> bool:
         """Mark the call as running, and return whether to send it: False if it was cancelled."""
         self.is_running = self.is_running or self.future.set_running_or_notify_cancel()
@@ -40,14 +48,19 @@ class WorkerProxy:
     """Sends calls to one worker, and tracks what the worker has cached. Used by one thread at a time.
 
     Args:
-        start: Creates the worker actor.
+        start: Creates the worker actor on a node, or for "" wherever the scheduler likes.
         calls_max: Number of calls after which the worker is replaced, or None for no limit.
         node: The node that was chosen for the worker, or "".
         rank: How many workers per CPU that node had before.
+
+    Attributes:
+        host: The node on which the worker runs or, until it has replied, the chosen one.
+        is_pinned: Whether the worker must start on the chosen node.
     """
 
-    def __init__(self, start: Callable[[], Any], calls_max: int | None, node: str = "", rank: float = 0.0) -> None:
+    def __init__(self, start: Callable[[str], Any], calls_max: int | None, node: str = "", rank: float = 0.0) -> None:
         self._start, self.node, self.rank = start, node, rank
+        self.host, self.is_pinned = node, False
         self._actor: Any = None
         self._call: Callable[..., ObjectRef[Any]]  # of the actor
         self._call_with: Callable[..., ObjectRef[Any]]
@@ -68,7 +81,7 @@ class WorkerProxy:
     def send(self, call: Call) -> "ObjectRef[Any]":
         """Send a call, and return the ref of its result."""
         if self._actor is None:
-            self._actor = self._start()
+            self._actor = self._start(self.node if self.is_pinned else "")
             self._call, self._call_with = self._actor.call.remote, self._actor.call_with.remote
         if self._killed:
             kill(self._actor)
@@ -119,6 +132,9 @@ class WorkerProxy:
 
     def record_batch(self, calls: int, seconds: float) -> None:
         """Adjust the batch size, given the size and duration of the last batch."""
+        if not self.has_replied and self.started:
+            with contextlib.suppress(MeshError):  # zmesh was shut down
+                self.host = node_of_actor(self._actor)
         self.has_replied = True
         if self._limited:
             self._calls_left -= calls

@@ -98,6 +98,9 @@ class RemoteWork:
         for demand in self._matchmaking.demands.values():
             if demand.grant is None:
                 self.tell_bandwidth(demand.client)
+        for worker in self._matchmaking.workers.values():  # an Executor's workers are actors
+            if worker.hosts_actor and self._clients.alive(worker.job):
+                self.tell_bandwidth(worker.job)
 
     def tell_bandwidth(self, client: PeerID) -> None:
         """Send this node's bandwidth to a client that does not know it."""

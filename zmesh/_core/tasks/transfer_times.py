@@ -131,7 +131,12 @@ class TransferTimes:
         if task.inputs is None:
             return False
         arguments = [entry for entry in _arguments(task) if not entry.value[2].startswith(host)]
-        missing = [entry for entry in arguments if _arrival_s(entry, host, now) == inf]
+        self.requested(arguments, host, now)
+        return bool(arguments)
+
+    def requested(self, objects: Sequence[Entry], host: NodeID, now: float) -> None:
+        """Record that a host is about to fetch those of these objects that it lacks."""
+        missing = [entry for entry in objects if _arrival_s(entry, host, now) == inf]
         arrival_s = now
         if missing:
             sending: dict[NodeID, float] = {}
@@ -143,7 +148,6 @@ class TransferTimes:
                 self._trial_until_s = now + TRIAL_S
         for entry in missing:
             _need_copies(entry).arriving[host] = arrival_s
-        return bool(arguments)
 
     @staticmethod
     def finished(task: Task, host: NodeID, now: float) -> None:
