@@ -7,7 +7,6 @@ Each runs in a network namespace that has only a loopback interface, because Ray
 """
 
 import argparse
-import datetime
 import hashlib
 import importlib.metadata
 import os
@@ -29,7 +28,7 @@ README = ROOT / "README.md"
 CHART = ROOT / "docs/pictures/performance.png"
 OUTPUTS = ROOT / "build/benchmarks"
 BENCHMARK = re.compile(r"^```console\n(?P<commands>(?:\$ .*\n)+)```\n(?:\n(?:\|.*\n)+)?", re.MULTILINE)
-SECTION = re.compile(r"^### (?P<title>.*)\n(?:\nMeasured on (?:.+\n)+)?(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)
+SECTION = re.compile(r"^### (?P<title>.*)\n(?P<note>\nMeasured on (?:.+\n)+)?(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)
 ROUNDS = re.compile(r"(?:(?<=--rounds )|(?<=--seeds ))\d+")
 ISOLATED = ["unshare", "--net", "sh", "-c", 'ip link set lo up && eval "$0"']
 PACKAGES = ("zmesh", "ray", "distributed", "joblib", "polars", "duckdb", "optuna", "torch", "uvicorn")
@@ -118,7 +117,11 @@ def rows_of(command: str, resume: bool) -> list[Row]:
 
 
 def measured(page: str, titles: list[str], description: str, resume: bool) -> str:
-    """Return the page with new tables in these sections, or in all if none is named."""
+    """Return the page with new tables in these sections, or in all if none is named.
+
+    The page describes the machine once. If that description changes, the other sections keep the former one.
+    """
+    former = page.split("<!-- machine -->")[1].split("<!-- /machine -->")[0].strip()
 
     def table(match: re.Match[str]) -> str:
         commands = ROUNDS.sub(lambda rounds: str(max(int(rounds[0]), ROUNDS_MIN)), match["commands"])
@@ -127,11 +130,11 @@ def measured(page: str, titles: list[str], description: str, resume: bool) -> st
 
     def section(match: re.Match[str]) -> str:
         if titles and match["title"] not in titles:
-            return match[0]
-        note = f"\n{description}\n" if titles else ""
-        return f"### {match['title']}\n{note}{BENCHMARK.sub(table, match['text'])}"
+            note = match["note"] or ("" if former == description else f"\n{former}\n")
+            return f"### {match['title']}\n{note}{match['text']}"
+        return f"### {match['title']}\n{BENCHMARK.sub(table, match['text'])}"
 
-    return SECTION.sub(section, page if titles else with_section(page, "machine", description))
+    return SECTION.sub(section, with_section(page, "machine", description))
 
 
 def machine() -> str:
@@ -140,7 +143,7 @@ def machine() -> str:
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in PACKAGES)
     memory = psutil.virtual_memory().total / 2**30
     return textwrap.fill(
-        f"Measured on {datetime.date.today()} with {len(os.sched_getaffinity(0))} cores of an "
+        f"Measured on {len(os.sched_getaffinity(0))} cores of an "
         f"{model[1] if model else platform.machine()} and {memory:.0f} GiB of memory, under "
         f"Linux {platform.release().partition('-')[0]} and Python {platform.python_version()}. Packages: {versions}.",
         120,
@@ -164,7 +167,7 @@ def draw(page: str) -> None:
     from matplotlib.figure import Figure
 
     leads = {}
-    for title, text in SECTION.findall(page):
+    for title, _, text in SECTION.findall(page):
         if values := [float(row[LEAD].partition("x")[0].replace(",", "")) for row in parse(text) if row.get(LEAD)]:
             leads[title] = values
     figure = Figure(figsize=(8, 1 + 0.32 * len(leads)), layout="constrained")
@@ -188,7 +191,7 @@ def main() -> None:
     """Measure, and rewrite the page, the chart and the README."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--resume", action="store_true", help="keep the results of an interrupted run")
-    titles = [title for title, _ in SECTION.findall(PAGE.read_text())]
+    titles = [title for title, *_ in SECTION.findall(PAGE.read_text())]
     parser.add_argument("--section", nargs="+", default=[], choices=titles, help="measure only these")
     options = parser.parse_args()
     description = machine()  # a missing package fails now, not after an hour

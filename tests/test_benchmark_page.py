@@ -45,9 +45,11 @@ def test_one_section_is_measured_in_three_rounds_with_the_spread(monkeypatch):
     monkeypatch.setattr(
         report, "output_of", lambda command, _, run: f"|  | zmesh |\n|-|-|\n| {command} | {9 + run} |\n"
     )
-    page = other = "### Other\n\n```console\n$ c\n```\n\n"
+    page = "<!-- machine -->\nMeasured on a laptop.\n<!-- /machine -->\n### Other\n\n```console\n$ c\n```\n\n"
     page += "### One\n\n```console\n$ a\n$ b --rounds 1\n```\n"
-    for day in ("Monday", "Friday"):
-        page = report.measured(page, ["One"], f"Measured on {day}.", resume=False)
-    assert page.startswith(f"{other}### One\n\nMeasured on Friday.\n\n```")
+    for machine in ("a desktop", "a server"):
+        page = report.measured(page, ["One"], f"Measured on {machine}.", resume=False)
+    assert "### Other\n\nMeasured on a laptop.\n\n```console\n$ c\n```\n\n### One\n\n```" in page
     assert report.parse(page) == [{"": "a", "zmesh": "10.0 ±10%"}, {"": "b --rounds 3", "zmesh": "9"}]
+    page = report.measured(page, ["Other"], "Measured on a server.", resume=False)
+    assert page.count("Measured on") == page.count("a server") == 1

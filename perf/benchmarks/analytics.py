@@ -1,8 +1,8 @@
 """Runs analytic queries other than TPC-H with zmesh and polars, and checks the rows of zmesh against DuckDB.
 
-    python -m perf.benchmarks.analytics DIR --rows 3000000
+    python -m perf.benchmarks.analytics [DIR] --rows 3000000 [--growth]
 
-The tables are generated if DIR does not exist. CPU time is summed over this process and its descendants. For
+The tables are generated unless DIR exists. CPU time is summed over this process and its descendants. For
 `map_groups`, the peer calls the same Python function on slices of sorted arrays, which is far quicker than polars' own
 `map_groups`. Its preprocessing is written with its own expressions.
 """
@@ -11,7 +11,8 @@ import argparse
 import itertools
 import math
 import statistics
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,6 +24,7 @@ import polars as pl
 
 import zmesh
 from perf.benchmarks.tpch import AGGREGATES, _PolarsDataset, measure
+from perf.support.table import OURS, Round, markdown, print_table, rotated, with_spread
 from perf.workloads import analytic_queries
 from zmesh.data import Dataset, aggregate, preprocessors
 from zmesh.data.expressions import col
@@ -101,31 +103,56 @@ def check(folder: Path, query: Callable[..., Any], rows: list[dict[str, Any]]) -
             raise SystemExit(f"{query.__name__}: got {row}, but DuckDB has {wanted}")
 
 
+def compare(folder: Path, queries: Sequence[Callable[..., Any]], rounds: int, *, checks: bool) -> None:
+    """Print the CPU times of both engines, after a run of each that is not counted."""
+    engines = {OURS: partial(zmesh_namespace, folder), "polars": partial(polars_namespace, folder)}
+    figures: list[Round] = [{name: {} for name in engines} for _ in range(rounds)]
+    for query in queries:
+        rows, _ = (query(engine()).take_all() for engine in engines.values())
+        if checks:
+            check(folder, query, rows)
+        for number, times in enumerate(figures):
+            for name in rotated(engines, number):
+                _, times[name][f"`{query.__name__}`, CPU s"], _ = measure(query, engines[name], 1)
+    for times in (times for by_engine in figures for times in by_engine.values()):
+        times["Geometric mean, CPU s"] = statistics.geometric_mean(times.values())
+    print_table(figures)
+
+
+def growth(small: Path, large: Path, queries: Sequence[Callable[..., Any]], rounds: int) -> None:
+    """Print how many times as long zmesh takes for the large tables: on average, and for the worst query."""
+    ratios: list[list[float]] = [[] for _ in range(rounds)]
+    for query in queries:
+        query(zmesh_namespace(small)).take_all()
+        for of_round in ratios:
+            (*_, small_s), (*_, large_s) = (measure(query, partial(zmesh_namespace, at), 1) for at in (small, large))
+            of_round.append(large_s / small_s)
+    summaries = {"Geometric mean": statistics.geometric_mean, "Worst query": max}
+    rows = [[title, with_spread([*map(summary, ratios)], "x")] for title, summary in summaries.items()]
+    print(markdown([["", "Elapsed time for ten times the rows"], *rows]))
+
+
 def main() -> None:
-    """Print a line for each query, and the geometric mean."""
+    """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("folder", type=Path, nargs="?", help="where to keep the tables")
     parser.add_argument("--rows", type=int, default=3_000_000)
     parser.add_argument("--queries", nargs="+", choices=[query.__name__ for query in analytic_queries.QUERIES])
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--rounds", "--runs", type=int, default=3)
+    parser.add_argument("--growth", action="store_true", help="compare with a tenth of the rows instead of with polars")
     parser.add_argument("--no-check", action="store_true", help="omit the comparison with DuckDB")
     args = parser.parse_args()
-    if not args.folder.exists():
-        analytic_queries.generate(args.folder, args.rows)
-    own, other = partial(zmesh_namespace, args.folder), partial(polars_namespace, args.folder)
-    zmesh.init("local")
-    measure(analytic_queries.time_range, own, 2)  # starts the workers
-    print(f"{'query':22}zmesh: CPU s  wall s   polars: CPU s  wall s   ratio of CPU")
-    ratios = []
-    for query in analytic_queries.QUERIES:
-        if args.queries is None or query.__name__ in args.queries:
-            (rows, cpu, wall), (_, other_cpu, other_wall) = (measure(query, one, args.runs) for one in (own, other))
-            if not args.no_check:
-                check(args.folder, query, rows)
-            ratios.append(cpu / other_cpu)
-            figures = f"{cpu:12.2f}{wall:8.2f}{other_cpu:16.2f}{other_wall:8.2f}{ratios[-1]:15.1f}"
-            print(f"{query.__name__:22}{figures}", flush=True)
-    print(f"geometric mean{statistics.geometric_mean(ratios):67.2f}")
+    queries = [query for query in analytic_queries.QUERIES if args.queries is None or query.__name__ in args.queries]
+    with tempfile.TemporaryDirectory() as scratch:
+        folder = args.folder or Path(scratch, "tables")
+        if not folder.exists():
+            analytic_queries.generate(folder, args.rows)
+        zmesh.init("local")
+        if args.growth:
+            analytic_queries.generate(small := Path(scratch, "small"), args.rows // 10)
+            growth(small, folder, queries, args.rounds)
+        else:
+            compare(folder, queries, args.rounds, checks=not args.no_check)
 
 
 if __name__ == "__main__":
