@@ -46,6 +46,8 @@ def test_every_change_is_sent_and_nothing_is_selected_without_one(tmp_path, monk
         options, expected = directories.options(str(root), pack), archives.select_beside(str(root), ())
         assert options["program"][0] == pack(root, expected.files).digest
         assert set(layout.decode(options["layout"]).directories) >= set(expected.directories)
+        for _ in range(2):
+            directories.options(str(root), pack)
         assert directories.options(str(root), mock.Mock(side_effect=AssertionError))["program"] == options["program"]
 
 
