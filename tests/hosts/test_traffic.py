@@ -325,16 +325,16 @@ def test_the_weights_of_an_update_leave_the_learner_once(cluster):
     assert 0.8 * weights < megabytes < 1.5 * weights
 
 
-SHARDS = """
+POOL_INPUTS = """
 import zmesh.util.multiprocessing
-make = zmesh.remote(lambda seconds: time.sleep(seconds) or (os.uname().nodename, noise(20)))
+make = zmesh.remote(lambda: (os.uname().nodename, noise(20)))
 def is_near(shard, seconds=0.02):
     time.sleep(seconds)
     return (zmesh.get(shard) if isinstance(shard, zmesh.ObjectRef) else shard)[0] == os.uname().nodename
 zmesh.get([zmesh.remote(len).options(**on(n)).remote(zmesh.put(noise(3))) for n in (1, 2)])  # measures the links
-def shards(*hosts, seconds=0):
-    refs = [make.options(**on(host)).remote(seconds) for host in hosts]
-    zmesh.wait(refs, num_returns=len(refs), timeout=0 if seconds else None, fetch_local=False)
+def shards(*hosts):
+    refs = [make.options(**on(host)).remote() for host in hosts]
+    zmesh.wait(refs, num_returns=len(refs), fetch_local=False)
     return refs
 """
 
@@ -343,14 +343,13 @@ def shards(*hosts, seconds=0):
     "call",
     [
         "zmesh.Executor().map(is_near, shards(1, 1, 1, 2, 1, 2, 2, 2))",
-        "zmesh.Executor().map(is_near, shards(1, 1, 1, 2, 1, 2, 2, 2, seconds=0.2))",
         "zmesh.util.multiprocessing.Pool().starmap(is_near, zip(shards(2, 2, 2, 1, 2, 1, 1, 1)), 1)",
         "zmesh.Executor().submit(is_near, shard=shard).result() for shard in shards(1, 1, 1, 2, 1, 2, 2, 2)",
     ],
-    ids=["Executor", "unfinished inputs", "Pool", "single calls"],
+    ids=["Executor", "Pool", "single calls"],
 )
 def test_the_calls_of_a_pool_run_where_their_inputs_are(cluster, call):
-    assert cluster.ask(0, f"{PROGRAM}{SHARDS}print(sum({call}))", seconds=120) == 8
+    assert cluster.ask(0, f"{PROGRAM}{POOL_INPUTS}print(sum({call}))", seconds=120) == 8
 
 
 def test_calls_of_a_pool_that_wait_for_each_other_run_together_although_one_host_has_their_inputs(cluster):
@@ -364,17 +363,26 @@ with zmesh.Executor() as executor:
     calls = [executor.submit(meet, *pair) for pair in zip(shards(1, 1, 1, 2, 2, 2, 1, 2), barriers)]
 print(sum(call.result() for call in calls))
 """
-    assert cluster.ask(0, PROGRAM + SHARDS + code, seconds=120) <= 6
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + code, seconds=120) <= 6
 
 
-def test_a_call_that_waits_for_its_input_fails_with_that_input_or_with_its_pool(cluster):
+def test_a_pool_continues_after_a_call_with_a_remote_input_is_cancelled(cluster):
+    code = """
+(shard,), executor = shards(1), zmesh.Executor(1)
+executor.submit(time.sleep, 1)
+assert executor.submit(is_near, shard).cancel()
+print(executor.submit(abs, -1).result())
+"""
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + code) == 1
+
+
+def test_a_call_that_waits_for_a_worker_near_its_input_ends_with_its_pool(cluster):
     code = """
 executor = zmesh.Executor()
-failed = executor.submit(is_near, zmesh.remote(lambda: time.sleep(0.5) or 1 / 0).remote())
-waiting = executor.submit(is_near, *shards(1, seconds=1000))
-failed.exception()
+calls = [executor.submit(is_near, shard, 1000) for shard in shards(1, 1, 1, 1)]
+while executor._calls:
+    time.sleep(0.01)
 executor.kill_workers()
-print(json.dumps([type(call.exception()).__name__ for call in (failed, waiting)]), flush=True)
-os._exit(0)
+print(json.dumps([type(call.exception()).__name__ for call in calls]))
 """
-    assert cluster.ask(0, PROGRAM + SHARDS + code) == ["ZeroDivisionError", "BrokenProcessPool"]
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + code) == ["BrokenProcessPool"] * 4

@@ -315,8 +315,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 inputs = self._assignments.inputs_of(self._calls[0]) if len(self._cpus) > 1 else []
                 count = 1 if inputs else count
                 calls = [self._calls.popleft() for _ in range(count)]
-            if inputs and calls[0].begin():
-                worker = self._nearest_worker(calls[0], Assignment(inputs, worker))
+            if inputs and not calls[0].future.cancelled():
+                worker = self._nearest_worker(Assignment(inputs, worker))
             is_alive = self._run_batch(worker, calls)
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
@@ -324,12 +324,12 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                     self._active.remove(worker)
                 worker = None  # the actor exits when its handle is deleted
 
-    def _nearest_worker(self, call: Call, assignment: Assignment) -> WorkerProxy:
+    def _nearest_worker(self, assignment: Assignment) -> WorkerProxy:
         """Swap this thread's worker for one on the host of a call's inputs, if one is free soon enough."""
         with self._dispatch_lock:
             self._assignments.open.append(assignment)
         with contextlib.suppress(Exception):  # a ref or its session is unusable, which the call will report
-            assignment.find_home(call, lambda: self._killed)
+            assignment.find_home()
             is_new = assignment.home and self._placement.is_automatic and not assignment.worker.started
             if assignment.home and self._look_for_worker(assignment, usable_cpus() if is_new else {}):
                 assignment.wait(lambda: self._killed)

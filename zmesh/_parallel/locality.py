@@ -11,24 +11,23 @@ from threading import Event
 from time import monotonic
 from typing import Any
 
-from zmesh._api import functions as api
 from zmesh._api.internal import node_of_object
 from zmesh._core.records import Entry, Task
 from zmesh._core.tasks.placement import WAIT_MAX_S
 from zmesh._parallel.worker_proxy import Call, WorkerProxy
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._wire.messages import PENDING, STORED
+from zmesh._wire.messages import STORED
 
 DEPTH_MAX, ITEMS_MAX = 2, 8  # how far lists and tuples are searched for refs; `starmap` nests its arguments twice
 POLL_S = 0.1  # the interval at which a waiting call checks for a new estimate, and for the end of its pool
 
 
 def results_in(values: Iterable[Any], depth: int = DEPTH_MAX) -> Iterator[ObjectRef[Any]]:
-    """Yield the refs of task results that are, or may turn out to be, too large for a message."""
+    """Yield the refs of stored task results. Waiting for unfinished ones would delay the start of workers."""
     for value in islice(values, ITEMS_MAX):
         if type(value) is ObjectRef:
             entry = value._entry
-            if entry.status in (PENDING, STORED) and (isinstance(entry, Task) or entry.index):
+            if entry.status == STORED and (isinstance(entry, Task) or entry.index):
                 yield value
         elif depth and (type(value) is list or type(value) is tuple):
             yield from results_in(value, depth - 1)
@@ -49,11 +48,8 @@ class Assignment:
         self.worker = worker
         self.home = ""
 
-    def find_home(self, call: Call, is_stopped: Callable[[], bool]) -> None:
-        """Set `home`, after waiting for the inputs without which the call cannot start."""
-        for ref in results_in(call.arguments, depth=0):
-            while not (is_stopped() or api.wait([ref], timeout=POLL_S, fetch_local=False)[0]):
-                pass
+    def find_home(self) -> None:
+        """Set `home`."""
         self.home = min(filter(None, dict.fromkeys(map(node_of_object, self._inputs))), key=self._delay_s, default="")
 
     def swap(self, worker: WorkerProxy) -> WorkerProxy:
@@ -94,7 +90,7 @@ class Assignments:
 
     def inputs_of(self, call: Call) -> list[ObjectRef[Any]]:
         """Return the next call's large inputs, except those of the previous call, which every host will need."""
-        refs = {(ref._entry.seq, ref._entry.index): ref for ref in results_in(call.arguments)}
+        refs = {(ref._entry.seq, ref._entry.index): ref for ref in results_in((*call.args, *call.kwargs.values()))}
         previous, self._previous = self._previous, set(refs)
         return [ref for key, ref in refs.items() if key not in previous]
 

@@ -33,11 +33,6 @@ class Call:
         self.future = future
         self.is_running = False  # its future is marked as running, even if the call was withdrawn and requeued
 
-    @property
-    def arguments(self) -> tuple[Any, ...]:
-        """The positional arguments and the values of the keywords."""
-        return (*self.args, *self.kwargs.values())
-
     def begin(self) -> bool:
         """Mark the call as running, and return whether to send it: False if it was cancelled."""
         self.is_running = self.is_running or self.future.set_running_or_notify_cancel()
