@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from zmesh.exceptions import AlreadyRunningError, ConfigError, MeshError
+from zmesh.exceptions import AlreadyRunningError, ConfigError, MeshError, TaskError
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
 
@@ -47,7 +47,10 @@ def describe(error: MeshError) -> tuple[str, int]:
         return f"zmesh: {error}", 3
     if isinstance(error, ConfigError):
         return f"zmesh: {error}", 2
-    return "\n".join([f"zmesh: {error}", *getattr(error, "__notes__", ())]), 1
+    text = str(error)
+    if isinstance(error, TaskError) and error.traceback_text and not isinstance(error.cause, MeshError):
+        text = error.traceback_text.strip()  # of user code, whose message alone may be a bare key
+    return "\n".join([f"zmesh: {text}", *getattr(error, "__notes__", ())]), 1
 
 
 def _flushed(command: Callable[[], Any]) -> Any:
