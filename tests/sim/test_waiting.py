@@ -57,6 +57,23 @@ def test_warning_names_the_actors_that_hold_all_cpus_and_a_remedy(sim: Simulatio
     assert "num_cpus=0" in reported
 
 
+def test_a_later_wait_for_the_same_resources_is_reported_if_other_work_holds_them(sim):
+    driver = sim.driver("d")
+    spec = named(driver, "short", {"CPU": m.UNIT})
+    for _ in range(2):
+        sim.submit(driver, sim.spec(driver), program("work", seconds=200.0))
+    sim.run_until(lambda: len(sim.starts) == 2, 5.0)
+    wait(sim, driver, task := sim.submit(driver, spec, program("work")))
+    sim.run_until(lambda: task.status, 300.0)
+    group = Group(sim, driver, [1, 1], "STRICT_SPREAD")
+    sim.run_until(lambda: group.entry.status == m.INLINE, sim.now + 15.0)
+    wait(sim, driver, sim.submit(driver, spec, program("work")))
+    sim.run(sim.now + 5 * LONG_S)
+    first, second = sim.warnings
+    assert "held by tasks" in first
+    assert "placement group" in second
+
+
 def test_wait_explanation_in_a_large_mesh_says_that_it_covers_only_some_nodes():
     sim = Simulation(0, hosts=10, cpus=1)
     sim.warnings = []

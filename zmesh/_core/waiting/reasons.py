@@ -17,7 +17,7 @@ from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Entry, Handles, MethodCall, Task
 from zmesh._core.scheduling.labels import amount_of
-from zmesh._core.scheduling.resource_users import Row, describe, is_progressing
+from zmesh._core.scheduling.resource_users import ResourceUser, Row, describe, is_progressing
 from zmesh._core.shapes import group_of, host_of, shape_key, without_environment
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.lifecycle import OwnedTasks
@@ -455,6 +455,7 @@ class _Survey:
         text = self._why or (users and self._sample + users) or self._busy
         if text:
             soon = not self._why and is_progressing(self._needs, self._totals, self._rows)
-            self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, self._cause), now)
+            kinds = sorted({ResourceUser(*row).kind for row in self._rows})  # each has another remedy
+            self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, (*self._cause, *kinds)), now)
         else:
             self._then(Reason(f"{self._what}: {self._fallback}"), now)
