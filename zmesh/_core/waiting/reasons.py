@@ -455,7 +455,7 @@ class _Survey:
         text = self._why or (users and self._sample + users) or self._busy
         if text:
             soon = not self._why and is_progressing(self._needs, self._totals, self._rows)
-            kinds = sorted({ResourceUser(*row).kind for row in self._rows})  # each has another remedy
+            kinds = sorted(dict.fromkeys(ResourceUser(*row).kind for row in self._rows))  # each has another remedy
             self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, (*self._cause, *kinds)), now)
         else:
             self._then(Reason(f"{self._what}: {self._fallback}"), now)
