@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.links import Links
 from tests.sim.mesh import Mesh
+from zmesh._core.store.object_transfer import Receiver
 
 RATE, MB = 10e6, 1_000_000
 
@@ -49,6 +50,14 @@ def test_a_slow_host_delays_only_itself(seed):
 def test_several_slow_hosts_in_a_row_are_bypassed(positions):
     slow = {b"host%04d" % position: RATE / 20 for position in positions}
     assert Broadcast(8, 40 * MB, slow).transfers(without=slow) < 2
+
+
+def test_many_small_objects_are_not_split_before_the_link_is_measured():
+    receiver, sizes = Receiver([], reachable=lambda node: True), []
+    for number in range(100):
+        sizes.append(receiver.chunk_bytes(200_000))
+        receiver.start(b"%028d" % number, 1, 200_000, b"host0000", 0.0, sizes[-1])
+    assert sizes[0] < 200_000 <= min(sizes[50:])
 
 
 def test_trials_take_little_of_a_slow_link():

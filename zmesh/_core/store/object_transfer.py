@@ -169,7 +169,8 @@ class Receiver:
 
     def chunk_bytes(self, nbytes: int) -> int:
         """Return the best chunk size for an object, a power of two. One of two chunks or less is not split."""
-        wanted = int(self._meter.rate * CHUNK_S) or min(nbytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
+        batch_bytes = nbytes * (1 + len(self.transfers))  # many objects fill a chain without being split
+        wanted = int(self._meter.rate * CHUNK_S) or min(batch_bytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
         wanted = max(wanted, nbytes // CHUNKS_MAX, CHUNK_BYTES_MIN)
         size = 1 << (wanted.bit_length() - 1)
         return min(CHUNK_BYTES, size if nbytes > 2 * size else 2 * size)
