@@ -376,13 +376,50 @@ print(executor.submit(abs, -1).result())
     assert cluster.ask(0, PROGRAM + POOL_INPUTS + code) == 1
 
 
-def test_a_call_that_waits_for_a_worker_near_its_input_ends_with_its_pool(cluster):
-    code = """
-executor = zmesh.Executor()
-calls = [executor.submit(is_near, shard, 1000) for shard in shards(1, 1, 1, 1)]
-while executor._calls:
+# Both workers of the host with the shard are busy, and moving the shard seems to take very long.
+BUSY_HOME = """
+from zmesh._parallel import locality
+locality.Assignment._delay_s = lambda self, node: 0 if node == self.home else 1000
+locality.WAIT_MAX_S = 1000
+executor, (shard, *others) = zmesh.Executor(), shards(1, 1, 1)
+blockers = [executor.submit(is_near, other, 1000) for other in others]
+while not all(call.running() for call in blockers):
     time.sleep(0.01)
-executor.kill_workers()
-print(json.dumps([type(call.exception()).__name__ for call in calls]))
 """
-    assert cluster.ask(0, PROGRAM + POOL_INPUTS + code) == ["BrokenProcessPool"] * 4
+
+
+@pytest.mark.parametrize("stop", ["kill_workers()", "shutdown(wait=False, cancel_futures=True)"])
+def test_a_call_that_waits_for_a_worker_near_its_input_is_cancelled_with_its_pool(cluster, stop):
+    code = f"""
+import concurrent.futures
+call = executor.submit(is_near, shard)
+while not executor._assignments.open:
+    time.sleep(0.01)
+executor.{stop}
+concurrent.futures.wait([call])
+executor.kill_workers()
+print(json.dumps([call.cancelled(), *(type(blocker.exception()).__name__ for blocker in blockers)]))
+"""
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + BUSY_HOME + code) == [True, *["BrokenProcessPool"] * 2]
+
+
+@pytest.mark.parametrize(
+    ("argument", "limit_s"), [("[]", 1000), ("()", 0.3)], ids=["with a mutable argument", "after the longest wait"]
+)
+def test_a_call_takes_a_free_worker_far_from_its_input(cluster, argument, limit_s):
+    code = f"""
+locality.WAIT_MAX_S = {limit_s}
+print(json.dumps(executor.submit(lambda shard, _: is_near(shard), shard, {argument}).result()))
+executor.kill_workers()
+"""
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + BUSY_HOME + code) is False
+
+
+def test_a_ref_beyond_the_search_for_a_calls_inputs_is_still_readable(cluster):
+    code = """
+late, deep = (None,) * locality.ITEMS_MAX + (shard,), (((shard,),),)
+calls = [executor.submit(lambda x: is_near(x[-1]), late), executor.submit(lambda x: is_near(*x[0][0]), deep)]
+print(json.dumps([call.result() for call in calls]))
+executor.kill_workers()
+"""
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + BUSY_HOME + code) == [False, False]

@@ -71,13 +71,13 @@ class ItemFuture(Generic[R]):
 AnyFuture = futures.Future[R] | ItemFuture[R]
 
 
-def chunks_of(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    """Yield lists of `size` items. The last may be shorter."""
+def chunks_of(items: Iterable[Any], size: int) -> Iterator[tuple[Any, ...]]:
+    """Yield tuples of `size` items. The last may be shorter."""
     iterator = iter(items)
-    return iter(lambda: list(islice(iterator, size)), [])
+    return iter(lambda: tuple(islice(iterator, size)), ())
 
 
-def call_each(function: Callable[..., R], items: list[Any]) -> list[R]:
+def call_each(function: Callable[..., R], items: Iterable[Any]) -> list[R]:
     """Call a function once for each tuple of arguments. Runs in a worker."""
     return [function(*item) for item in items]
 

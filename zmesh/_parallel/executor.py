@@ -150,6 +150,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 raise standard.BrokenProcessPool(self._broken)
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
+            call.was_queued = self._busy >= self._max_workers
             self._add_thread()
             self._calls.append(call)
             if not self._is_watched:
@@ -266,6 +267,9 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             dropped = [call for call in self._calls if not call.is_running] if cancel_futures else []
             if cancel_futures:
                 self._calls = deque(call for call in self._calls if call.is_running)
+            assignments = list(self._assignments.open) if cancel_futures else []
+        for assignment in assignments:
+            assignment.call.future.cancel()
         for call in dropped:
             call.future.cancel()
             call.begin()  # notifies the threads that wait for it
@@ -316,7 +320,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 count = 1 if inputs else count
                 calls = [self._calls.popleft() for _ in range(count)]
             if inputs and not calls[0].future.cancelled():
-                worker = self._nearest_worker(Assignment(inputs, worker))
+                worker = self._nearest_worker(Assignment(calls[0], inputs, worker))
             is_alive = self._run_batch(worker, calls)
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
@@ -333,7 +337,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             is_new = assignment.home and self._placement.is_automatic and not assignment.worker.started
             if assignment.home and self._look_for_worker(assignment, usable_cpus() if is_new else {}):
                 assignment.wait(lambda: self._killed)
-            assignment.record_transfers()
+            if not assignment.call.future.cancelled():
+                assignment.record_transfers()
         with self._dispatch_lock:
             self._assignments.open.remove(assignment)
         assignment.worker.is_pinned = True

@@ -16,6 +16,7 @@ from zmesh._core.records import Entry, Task
 from zmesh._core.tasks.placement import WAIT_MAX_S
 from zmesh._parallel.worker_proxy import Call, WorkerProxy
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values.snapshots import is_constant
 from zmesh._wire.messages import STORED
 
 DEPTH_MAX, ITEMS_MAX = 2, 8  # how far lists and tuples are searched for refs; `starmap` nests its arguments twice
@@ -40,12 +41,12 @@ class Assignment:
         home: The node that can have all inputs soonest, or "" if it is unknown.
     """
 
-    def __init__(self, inputs: list[ObjectRef[Any]], worker: WorkerProxy) -> None:
+    def __init__(self, call: Call, inputs: list[ObjectRef[Any]], worker: WorkerProxy) -> None:
         session = inputs[0]._session
         self._reactor, self._transfers = session.reactor, session.core.victim.placement.transfers
         self._inputs = inputs
         self._is_home = Event()
-        self.worker = worker
+        self.call, self.worker = call, worker
         self.home = ""
 
     def find_home(self) -> None:
@@ -60,9 +61,14 @@ class Assignment:
         return former
 
     def wait(self, is_stopped: Callable[[], bool]) -> None:
-        """Wait until the call has a worker of its home, or has waited for as long as that would save."""
-        began_s = monotonic()
-        while not is_stopped():
+        """Wait until the call has a worker of its home, or has waited for as long as that would save.
+
+        Arguments are pickled only afterwards. A program may rely on that happening at once if a worker was free, so
+        such a call waits only if its arguments are immutable.
+        """
+        call, began_s = self.call, monotonic()
+        may_wait = call.was_queued or is_constant((*call.args, *call.kwargs.values()))
+        while may_wait and not (is_stopped() or call.future.cancelled()):
             saved_s = min(WAIT_MAX_S, self._delay_s(self.worker.host) - self._delay_s(self.home))
             left_s = began_s + saved_s - monotonic()
             if left_s <= 0 or self._is_home.wait(min(left_s, POLL_S)):

@@ -322,7 +322,7 @@ class Pool(SentAsStub, standard.Pool):
 
     def _map_async(
         self,
-        each: Callable[[list[Any]], list[Any]],
+        each: Callable[[Iterable[Any]], list[Any]],
         iterable: Iterable[Any],
         chunksize: int | None,
         callback: Callable[[Any], object] | None,
@@ -381,5 +381,5 @@ def _chained(chunks: list[list[Any]]) -> list[Any]:
     return list(itertools.chain.from_iterable(chunks))
 
 
-def _each(function: Callable[[Any], Any], items: list[Any]) -> list[Any]:
+def _each(function: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
     return [function(item) for item in items]
