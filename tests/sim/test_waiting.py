@@ -74,6 +74,18 @@ def test_a_later_wait_for_the_same_resources_is_reported_if_other_work_holds_the
     assert "placement group" in second
 
 
+def test_a_cause_is_reported_again_only_for_a_far_longer_wait(sim):
+    driver, counts = sim.driver("d"), []
+    spec = named(driver, "short", {"CPU": m.UNIT})
+    for seconds in (100.0, 100.0, 150.0, 500.0):
+        blockers = [sim.submit(driver, sim.spec(driver), program("work", seconds=seconds)) for _ in range(2)]
+        sim.run(sim.now + 5.0)
+        wait(sim, driver, task := sim.submit(driver, spec, program("work")))
+        sim.run_until(lambda tasks=(task, *blockers): all(one.status for one in tasks), sim.now + 2 * seconds)
+        counts.append(len(sim.warnings))
+    assert counts == [1, 1, 1, 2]
+
+
 def test_wait_explanation_in_a_large_mesh_says_that_it_covers_only_some_nodes():
     sim = Simulation(0, hosts=10, cpus=1)
     sim.warnings = []

@@ -1,4 +1,7 @@
-"""Warns the user about long waits for results, once per cause. A wait whose tasks are running causes no warning.
+"""Warns the user about long waits for results. A wait whose tasks are running causes no warning.
+
+A cause is reported again only for a later wait that lasts far longer than the reported ones. A loop of similar waits
+thus gets one warning, and a wait that never ends is never silent.
 
 Each waiting thread or future registers itself in a table. After CHECK_INTERVAL_S seconds, a timer records a start time
 for each waiter that is still in the table. The awaited tasks are inspected only once a wait has become long.
@@ -17,6 +20,7 @@ from zmesh._wire.messages.waiting import DEADLOCK, STUCK, Notice
 CHECK_INTERVAL_S = 2.0
 # A wait is first diagnosed after this many check intervals, and again each time that its duration has doubled.
 CHECKS_BEFORE_INSPECTION = 3
+REPEAT_FACTOR = 3  # what "far longer" means; more than 2, because inspections know a duration only to that factor
 ENTRIES_MAX = 1000  # how many of a waiter's tasks are checked for progress
 
 
@@ -46,7 +50,8 @@ class Stalls:
         self.waits: dict[Any, list[float]] = {}
         self.watching = False  # whether a timer is set that will pick up new waits
         self._timer = 0
-        self._reported: dict[Any, bool] = {}  # the causes that the user has already been warned about
+        # For each cause, the time of the last warning, and the longest duration of the waits that had begun by then.
+        self._reported: dict[Any, tuple[float, float]] = {}
 
     def watch(self, now: float) -> None:
         """Schedule a check for long waits, because a thread or future has begun to wait."""
@@ -65,16 +70,16 @@ class Stalls:
             if now >= due_at:
                 due_at = now + (now - started_at)
                 times[:] = started_at, due_at
-                self._inspect(waiter, now)
+                self._inspect(waiter, started_at, now)
             next_s = min(next_s, due_at)
         # A wait is next inspected when its duration has doubled, so even a wait of hours causes few wake-ups.
         if next_s < inf:
             self._timer = self._timers.set(next_s, self._check_waits)
 
-    def _inspect(self, waiter: Any, now: float) -> None:
+    def _inspect(self, waiter: Any, started_at: float, now: float) -> None:
         awaited = self._awaited(waiter)
         if awaited is not None:
-            self._reasons.explain(awaited, self._warn_once, now)
+            self._reasons.explain(awaited, lambda reason, at: self._warn(reason, started_at, at), now)
 
     def _awaited(self, waiter: Any) -> Entry | None:
         """Return one of the objects that the waiter is blocked on, or None if any of them is making progress."""
@@ -89,13 +94,17 @@ class Stalls:
         awaited += [entry for entry in self._others() if _waits(waiter, entry)]
         return awaited[0] if awaited else None
 
-    def _warn_once(self, reason: Reason, now: float) -> None:
-        del now
-        if reason.how in (STUCK, DEADLOCK) and reason.cause not in self._reported:
-            self._reported[reason.cause] = True
+    def _warn(self, reason: Reason, started_at: float, now: float) -> None:
+        if reason.how not in (STUCK, DEADLOCK):
+            return
+        warned_at, longest_s = self._reported.get(reason.cause, (-inf, -inf))
+        if started_at <= warned_at:
+            self._reported[reason.cause] = warned_at, max(longest_s, now - started_at)
+        elif now - started_at > REPEAT_FACTOR * longest_s:
+            self._reported[reason.cause] = now, now - started_at
             self._effects.append(Warn(f"still waiting: {reason.text}"))
 
-    handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._warn_once(Reason(m.text, STUCK, m.text), now)}
+    handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._warn(Reason(m.text, STUCK, m.text), now, now)}
 
 
 def _waits(waiter: Any, entry: Entry) -> bool:

@@ -268,7 +268,7 @@ class Session:
         if late:
             ask = timeout is not None and timeout >= EXPLAIN_TIMEOUT_MIN_S
             more = "" if ask else "; zmesh.explain(ref) may say more"
-            text += f". {'The first waits' if len(late) > 1 else 'It waits'}: {self.waits_for(late[0], ask=ask)}{more}"
+            text += f". Reason{' for the first' * (len(late) > 1)}: {self.waits_for(late[0], ask=ask)}{more}"
         return GetTimeoutError(text)
 
     def _wait_one(self, entry: Entry) -> None:
