@@ -60,12 +60,16 @@ class Selection:
         directories: The directories without selected files, into which tasks may expect to write.
         emptied: The topmost directories whose files are all left out, whether or not they are created.
         omitted: Why each name or group of files is left out, except for hidden ones. The key "" stands for all others.
+        oversized: The files that were found in the groups that exceed the limits.
+        unreadable: The paths of broken links and unreadable files.
     """
 
     files: list[File] = field(default_factory=list)
     directories: list[str] = field(default_factory=list)
     emptied: set[str] = field(default_factory=set)
     omitted: dict[str, str] = field(default_factory=dict)
+    oversized: list[File] = field(default_factory=list)
+    unreadable: list[str] = field(default_factory=list)
 
     def omit(self, name: str, reason: str) -> None:
         """Record that a name is left out."""
@@ -145,6 +149,7 @@ def select_beside(
                 yield file
             else:
                 noted.omit(file.name, UNREADABLE)
+                noted.unreadable.append(file.path)
 
     def walk_all(rayignores: list[str] | None) -> Iterator[File]:
         return walk(rayignores, Selection() if rayignores is None else selection)
@@ -216,6 +221,7 @@ def _select_small_groups(files: Iterator[File], selection: Selection) -> None:
             room -= sizes[group]
         else:
             selection.omitted[group] = TOO_LARGE
+            selection.oversized += groups[group]
 
 
 def why_omitted(name: str, omitted: Mapping[str, str]) -> tuple[str, str]:
@@ -387,6 +393,8 @@ def _walk(
                 if is_link := stat.S_ISLNK(status.st_mode):
                     status = os.stat(folder + name)
             except OSError:  # it is a broken link, or was deleted since it was listed
+                if selection is not None:
+                    selection.unreadable.append(folder + name)
                 continue
             is_file = stat.S_ISREG(status.st_mode)
             if is_file and is_kept(inside + name, is_directory=False, is_linked=is_linked or is_link):
