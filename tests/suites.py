@@ -222,7 +222,8 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    if set(config.option.suite or ()) & set(SAMPLES):
+    config.option.quick_only = config.option.markexpr == "not slow"
+    if set(config.option.suite or ()) & set(SAMPLES):  # a sample may name slow tests
         config.option.markexpr = ""
     if config.option.allowed_skips != "any":
         config.pluginmanager.register(SkipCheck(config.option.allowed_skips == "missing-packages"))
@@ -252,9 +253,11 @@ def pytest_collection_modifyitems(config, items):
     def is_wanted(item):
         if item.nodeid.startswith(unsupported):
             return False
-        if not wanted or item.nodeid.startswith(named) or suite_of_item(item) in wanted:
+        if not wanted or item.nodeid.startswith(named):
             return True
-        return item.nodeid.startswith(tuple(sampled)) and not item.get_closest_marker("slow")
+        if item.get_closest_marker("slow"):
+            return not config.option.quick_only and suite_of_item(item) in wanted
+        return item.nodeid.startswith(tuple(sampled)) or suite_of_item(item) in wanted
 
     kept = {item: None for item in items if item.nodeid not in passed and is_wanted(item)}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
