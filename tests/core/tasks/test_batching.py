@@ -117,3 +117,19 @@ def test_a_dead_workers_segments_are_listed_completely_or_not_at_all(monkeypatch
     driver.receive(NODE, m.WorkerDied(W, 1, 9, b"", 0, 0, "", "", has_segments=True))
     driver.pass_time(DRAIN_S)
     assert [sent.segments for sent in driver.take_sent(NODE) if type(sent) is m.SegmentsInUse] == lists
+
+
+@pytest.mark.parametrize(
+    ("host", "seconds", "at_once"),
+    [(b"far away", 0.02, 1), (b"far away", 0.04, 10), (b"far away", 0.004, 10), (W[:8], 0.02, 10)],
+)
+def test_only_short_tasks_for_many_remote_workers_are_sent_in_a_burst(host, seconds, at_once):
+    driver = Driver()
+    first = driver.submit()
+    for number in range(30):
+        driver.steal(host + b"worker%02d" % number)
+    driver.receive(first.thief.peer, m.Done([(first.seq, 0, m.INLINE, b"r")], [(driver.spec.index, seconds)], []))
+    tasks = [driver.core.submission.submit(driver.spec, b"", None, 0, driver.now) for _ in range(10)]
+    assert sum(task.thief is not None for task in tasks) == at_once
+    driver.core.timers.tick(driver.now)
+    assert len({task.thief.peer for task in tasks}) == 10

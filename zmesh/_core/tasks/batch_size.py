@@ -18,6 +18,9 @@ from zmesh._core.tasks.queues import TaskQueue, Thief
 # work.
 LEASED_TASKS_MAX = 512
 MESSAGE_S = 0.0001  # the approximate time that this process spends on sending one batch and receiving its results
+# If the workers together finish tasks at a shorter interval than this, those for remote workers are sent in bursts.
+# One wake-up of the network thread then serves many messages.
+GATHER_INTERVAL_S = 0.001
 BATCH_MIN_S = 0.005  # a batch with less work than this is not worth its own message
 # The minimum batch size is capped at the number of recent results (`TaskQueue.streak`) divided by this value. Batches
 # thus grow gradually, in case the next tasks turn out to be long.
@@ -46,6 +49,8 @@ def batch_limits(thief: Thief, head: Task) -> tuple[int, float]:
 
 def should_wait_for_batch(queue: TaskQueue, task: Task) -> bool:
     """Return whether a newly queued task should wait for more tasks, although a worker is idle."""
+    if BATCH_MIN_S < task.spec.least_s <= len(queue.thieves) * GATHER_INTERVAL_S:
+        return not (queue.idle or _is_dependent(task))
     return queue.count < _batch_min(queue, task.spec)
 
 
