@@ -584,6 +584,7 @@ class Victim:
         task = self.placement.task_to_recall(thief, delayed, now)
         if task is not None and task.thief is not None:
             del thief.queue.fetching[task]
+            delayed[:] = [other for other in delayed if other.thief is not task.thief]  # those no longer wait for it
             self._recalled[task] = thief.host
             self._effects.append(Send(task.thief.peer, Work([], [], recall=[task.seq])))
         return task is not None
