@@ -193,8 +193,9 @@ class Bulk:
                     self._authenticator.serve()
                 if router in ready:
                     server.read_requests()
-                for node, lane in {connections[socket] for socket in ready if socket in connections}:
-                    receiver.read(node, lane)
+                for socket in ready:
+                    if socket in connections:
+                        receiver.read(*connections[socket], socket)
                 now = monotonic()
                 if now - checked_s >= interval_s:
                     checked_s = now

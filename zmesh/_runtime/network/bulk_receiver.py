@@ -138,7 +138,7 @@ class BulkReceiver:
     def sockets(self) -> dict[Any, tuple[NodeID, int]]:
         """Return the sockets to poll, as a dict of {socket: (node, connection index)}.
 
-        When a socket is readable, pass its node and connection index to `read`.
+        When a socket is readable, pass it to `read`.
         """
         self.sockets_changed = False
         return {socket: key for key, link in self._links.items() for socket in (link.socket, link.monitor)}
@@ -185,7 +185,7 @@ class BulkReceiver:
         The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
         local segment's memory.
         """
-        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
+        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes, len(self._addresses))
         try:
             self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
         except OSError as error:
@@ -255,13 +255,13 @@ class BulkReceiver:
 
     # Replies.
 
-    def read(self, node: NodeID, lane: int) -> None:
-        """Handle the replies and events of one connection, unless it has been closed."""
+    def read(self, node: NodeID, lane: int, socket: Any) -> None:
+        """Handle the replies or the events of one connection, unless it has been closed."""
         link = self._links.get((node, lane))
         if link is None:
             return
         self._receive(node, link.socket)
-        if link.read_events():
+        if socket is link.monitor and link.read_events():
             self._blocked.pop(node, None)
             # Repeat requests only after a reconnection. Requests made before the first handshake were queued in the
             # socket, not lost.

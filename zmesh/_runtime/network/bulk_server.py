@@ -15,7 +15,7 @@ from zmesh._runtime.network.bulk_owner import BulkOwner
 from zmesh._runtime.network.bulk_segments import Mapped, Segments
 from zmesh._runtime.network.curve import CurveKeys, ZapAuthenticator, secure_server
 from zmesh._runtime.network.mesh_sockets import ROUTING_ID
-from zmesh._runtime.network.tcp import DONTWAIT, cannot_listen, listen, rebind, tune
+from zmesh._runtime.network.tcp import DONTWAIT, cannot_listen, listen, rebind, receive, tune
 from zmesh._runtime.store.extents import Extent
 from zmesh._runtime.store.server import Unavailable
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
@@ -120,12 +120,12 @@ class BulkServer:
         """Read and handle up to MESSAGES_MAX chunk requests from the socket."""
         for _ in range(wire.MESSAGES_MAX):
             try:
-                frames = self.router.recv_multipart(DONTWAIT, copy=False)
+                frames, last = receive(self.router)
             except zmq.ZMQError:
                 return
-            if not self._authenticator.admits(frames[-1]):
+            if not self._authenticator.admits(last):
                 continue
-            client, frame = frames[0].bytes, frames[-1].bytes
+            client, frame = frames[0], frames[-1]
             # A valid routing ID consists of the prefix, a NodeID and one byte for the connection index.
             if len(frames) == 2 and len(client) == len(ROUTING_ID) + NODE_ID_BYTES + 1:
                 self._on_request(client, frame)
