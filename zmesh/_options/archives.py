@@ -149,7 +149,7 @@ def select_beside(
                 yield file
             else:
                 noted.omit(file.name, UNREADABLE)
-                noted.unreadable.append(file.path)
+                noted.unreadable += [] if os.access(file.path, os.R_OK) else [file.path]
 
     def walk_all(rayignores: list[str] | None) -> Iterator[File]:
         return walk(rayignores, Selection() if rayignores is None else selection)
@@ -208,6 +208,7 @@ def _select_small_groups(files: Iterator[File], selection: Selection) -> None:
     for count, file in enumerate(files):
         if count == _WALKS_MAX * BESIDE_FILES_MAX:
             selection.omitted[""] = TOO_LARGE
+            selection.oversized = [*itertools.chain.from_iterable(groups.values())]
             return
         group = _group_of(file.name)
         groups.setdefault(group, []).append(file)

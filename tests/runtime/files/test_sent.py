@@ -46,6 +46,8 @@ def test_every_change_is_sent_and_nothing_is_selected_without_one(tmp_path, monk
         options, expected = directories.options(str(root), pack), archives.select_beside(str(root), ())
         assert options["program"][0] == pack(root, expected.files).digest
         assert set(layout.decode(options["layout"]).directories) >= set(expected.directories)
+        for _ in range(2):
+            directories.options(str(root), pack)
         assert directories.options(str(root), mock.Mock(side_effect=AssertionError))["program"] == options["program"]
 
 
@@ -60,11 +62,13 @@ def test_a_file_that_was_left_out_is_sent_once_it_can_be(tmp_path, monkeypatch, 
     *_, before = (directories.options(str(root), pack) for _ in range(3))
     write(root / "data/deep/a", "x" * 70)
     assert directories.options(str(root), mock.Mock(side_effect=AssertionError)) == before
+    assert not directories.is_outdated(before)
     {
         "shrinks": lambda: write(root / "data/deep/a", "x"),
         "loses a neighbour": (root / "data/deep/b").unlink,
         "gains its target": lambda: write(tmp_path / "target", "x"),
     }[change]()
+    assert directories.is_outdated(before)
     expected = pack(root, archives.files_beside(str(root), ())).digest
     assert directories.options(str(root), pack)["program"][0] == expected != before["program"][0]
 

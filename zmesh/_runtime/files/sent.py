@@ -1,7 +1,6 @@
 """What a driver has sent of its directories, which it needs to send later revisions and to take files back."""
 
 import contextlib
-import functools
 import os
 import pathlib
 import sys
@@ -39,7 +38,7 @@ class SentDirectories:
         self._revisions: dict[str, int] = {}
         self._stamps: dict[str, stamps.Stamp] = {}
         self._inputs: list[str] = []  # the paths on which the last selection depends
-        self._last: tuple[Any, dict[str, Any]] = None, {}  # the state of those, and the options of that selection
+        self._last: tuple[Any, dict[str, Any]] = None, {}  # the state of those before it was made, and its options
 
     def directories(self) -> set[str]:
         """Return the directories to which the files of tasks may return: those sent, and the working directories."""
@@ -50,32 +49,29 @@ class SentDirectories:
 
         Selecting the files is far slower than checking that nothing has changed since the last time.
         """
-        context = root, current_directory(), ray_mode.has_semantics(), _modules_in(root, len(sys.modules))
+        changed_ns = [_changed_ns(path) for path in self._inputs]
+        state = root, current_directory(), len(sys.modules), ray_mode.has_semantics(), changed_ns
         last_state, options = self._last
-        is_same = last_state is not None and last_state == (context, [*map(_times_ns, self._inputs)])
-        if not is_same or any(map(_has_shrunk, self._selections[root].oversized)):
-            began_ns = time_ns()
+        if state != last_state or _may_grow(self._selections[root]):
+            is_settled = max(changed_ns, default=0) < time_ns() - SETTLED_NS
             options = self._select(root, pack)
-            self._inputs = _inputs_of(root, self._selections[root])
-            times_ns = [*map(_times_ns, self._inputs)]
-            latest_ns = max(
-                modified_ns if os.path.normpath(path) in self._stamps else changed_ns  # a stamp renews the ctime
-                for path, (changed_ns, modified_ns) in zip(self._inputs, times_ns, strict=True)
-            )
-            # The second test finds an edit during the selection even if a file server's clock is behind.
-            is_settled = latest_ns < began_ns - SETTLED_NS and not self.edits.is_outdated(options["program"][0])
-            self._last = (context, times_ns) if is_settled else None, options
+            before, self._inputs = self._inputs, _inputs_of(root, self._selections[root])
+            self._last = state if is_settled and before == self._inputs else None, options
         return options
 
     def is_outdated(self, options: Mapping[str, Any]) -> bool:
         """Return whether the files have changed since `options` was returned, even if they have changed back."""
         _, latest = self._last
-        return options.get("layout") != latest.get("layout") or self.edits.is_outdated(options["program"][0])
+        if options.get("layout") != latest.get("layout"):
+            return True
+        digest, *_, root = options["program"]
+        return self.edits.is_outdated(digest) or _may_grow(self._selections[root])
 
     def _select(self, root: str, pack: Callable[[str, list[archives.File]], Package]) -> dict[str, Any]:
+        modules = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         previous, cwd = self._selections.get(root), current_directory()
         selection = archives.select_beside(
-            root, _modules_in(root, len(sys.modules)), as_ray=ray_mode.has_semantics(), previous=previous
+            root, filter(None, modules), as_ray=ray_mode.has_semantics(), previous=previous
         )
         if cwd != root and is_below(cwd, root):  # tasks start there, even if none of its files are sent
             selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
@@ -108,14 +104,6 @@ class SentDirectories:
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
 
 
-@functools.lru_cache(1)
-def _modules_in(root: str, _module_count: int) -> list[str]:
-    """Return the files of the imported modules in a directory."""
-    prefix = os.path.join(root, "")
-    paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
-    return [path for path in paths if isinstance(path, str) and path.startswith(prefix)]
-
-
 def links_of(root: str, selection: archives.Selection) -> dict[str, str]:
     """Return the selected links that lead to a file or directory inside `root`, without passing through another."""
     real_root, links = os.path.realpath(root), {}
@@ -138,23 +126,23 @@ def _folders_of(root: str, selection: archives.Selection) -> list[str]:
 
 
 def _inputs_of(root: str, selection: archives.Selection) -> list[str]:
-    """Return the selected and the unreadable files, their directories, and the ignore files in those."""
+    """Return the selected files, their directories, and the ignore files in those."""
     paths = _folders_of(root, selection)
     rules = (os.path.join(path, name) for path in paths for name in (*IGNORE_FILES, RAYIGNORE))
-    return [*paths, *filter(os.path.exists, rules), *(file.path for file in selection.files), *selection.unreadable]
+    return [*paths, *filter(os.path.exists, rules), *(file.path for file in selection.files)]
 
 
-def _has_shrunk(file: archives.File) -> bool:
+def _may_grow(selection: archives.Selection) -> bool:
+    """Return whether a file that was left out has become readable or smaller, or is gone."""
     try:
-        return os.stat(file.path).st_size < file.nbytes
+        has_shrunk = any(os.stat(file.path).st_size < file.nbytes for file in selection.oversized)
     except OSError:
         return True
+    return has_shrunk or any(os.access(path, os.R_OK) for path in selection.unreadable)
 
 
-def _times_ns(path: str) -> tuple[int, int]:
-    """Return the ctime and the mtime."""
+def _changed_ns(path: str) -> int:
     try:
-        status = os.stat(path)
+        return os.stat(path).st_ctime_ns
     except OSError:
-        return 0, 0
-    return status.st_ctime_ns, status.st_mtime_ns
+        return 0
