@@ -355,15 +355,16 @@ def test_the_calls_of_a_pool_run_where_their_inputs_are(cluster, call):
 def test_calls_of_a_pool_that_wait_for_each_other_run_together_although_one_host_has_their_inputs(cluster):
     code = """
 from zmesh.util.barrier import Barrier
+from zmesh._parallel import locality
+locality.is_constant = lambda arguments: True  # so that these calls wait for a nearer worker
 def meet(shard, barrier):
-    barrier.wait()
-    return is_near(shard)
+    return barrier.wait()
 barriers = [Barrier(4)] * 4 + [Barrier(4)] * 4
 with zmesh.Executor() as executor:
     calls = [executor.submit(meet, *pair) for pair in zip(shards(1, 1, 1, 2, 2, 2, 1, 2), barriers)]
-print(sum(call.result() for call in calls))
+print(json.dumps([sorted(call.result() for call in calls[at : at + 4]) for at in (0, 4)]))
 """
-    assert cluster.ask(0, PROGRAM + POOL_INPUTS + code, seconds=120) <= 6
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + code, seconds=120) == [[0, 1, 2, 3]] * 2
 
 
 def test_a_pool_continues_after_a_call_with_a_remote_input_is_cancelled(cluster):

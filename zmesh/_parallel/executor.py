@@ -150,7 +150,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 raise standard.BrokenProcessPool(self._broken)
             if self._closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            call.was_queued = self._busy >= self._max_workers
             self._add_thread()
             self._calls.append(call)
             if not self._is_watched:
@@ -319,8 +318,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 inputs = self._assignments.inputs_of(self._calls[0]) if len(self._cpus) > 1 else []
                 count = 1 if inputs else count
                 calls = [self._calls.popleft() for _ in range(count)]
-            if inputs and not calls[0].future.cancelled():
-                worker = self._nearest_worker(Assignment(calls[0], inputs, worker))
+                assignment = self._assignments.begin(calls[0], inputs, worker) if inputs else None
+            if assignment is not None:
+                worker = self._nearest_worker(assignment)
+                del assignment  # it would keep the call's arguments alive
             is_alive = self._run_batch(worker, calls)
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
@@ -330,8 +331,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     def _nearest_worker(self, assignment: Assignment) -> WorkerProxy:
         """Swap this thread's worker for one on the host of a call's inputs, if one is free soon enough."""
-        with self._dispatch_lock:
-            self._assignments.open.append(assignment)
         with contextlib.suppress(Exception):  # a ref or its session is unusable, which the call will report
             assignment.find_home()
             is_new = assignment.home and self._placement.is_automatic and not assignment.worker.started

@@ -63,11 +63,11 @@ class Assignment:
     def wait(self, is_stopped: Callable[[], bool]) -> None:
         """Wait until the call has a worker of its home, or has waited for as long as that would save.
 
-        Arguments are pickled only afterwards. A program may rely on that happening at once if a worker was free, so
-        such a call waits only if its arguments are immutable.
+        Arguments are pickled only afterwards. A program may rely on that happening as soon as a worker is free, so a
+        call waits only if its arguments are immutable.
         """
         call, began_s = self.call, monotonic()
-        may_wait = call.was_queued or is_constant((*call.args, *call.kwargs.values()))
+        may_wait = is_constant((*call.args, *call.kwargs.values()))
         while may_wait and not (is_stopped() or call.future.cancelled()):
             saved_s = min(WAIT_MAX_S, self._delay_s(self.worker.host) - self._delay_s(self.home))
             left_s = began_s + saved_s - monotonic()
@@ -99,6 +99,13 @@ class Assignments:
         refs = {(ref._entry.seq, ref._entry.index): ref for ref in results_in((*call.args, *call.kwargs.values()))}
         previous, self._previous = self._previous, set(refs)
         return [ref for key, ref in refs.items() if key not in previous]
+
+    def begin(self, call: Call, inputs: list[ObjectRef[Any]], worker: WorkerProxy) -> Assignment | None:
+        """Open the assignment of a call that leaves the queue, unless it was cancelled."""
+        if call.future.cancelled():
+            return None
+        self.open.append(Assignment(call, inputs, worker))
+        return self.open[-1]
 
     def offer(self, worker: WorkerProxy) -> WorkerProxy:
         """Give a free worker to the first call that waits for its host, and return the worker that is then free."""

@@ -18,7 +18,7 @@ STALL_S = 0.05  # if a batch takes longer, its unstarted calls are withdrawn and
 class Call:
     """A submitted call and its future."""
 
-    __slots__ = ("args", "function", "future", "is_running", "kwargs", "was_queued")
+    __slots__ = ("args", "function", "future", "is_running", "kwargs")
 
     def __init__(
         self,
@@ -32,7 +32,6 @@ class Call:
         self.kwargs = kwargs
         self.future = future
         self.is_running = False  # its future is marked as running, even if the call was withdrawn and requeued
-        self.was_queued = False  # all workers were busy when it was submitted
 
     def begin(self) -> bool:
         """Mark the call as running, and return whether to send it: False if it was cancelled."""
