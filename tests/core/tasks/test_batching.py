@@ -133,3 +133,17 @@ def test_only_short_tasks_for_many_remote_workers_are_sent_in_a_burst(host, seco
     assert sum(task.thief is not None for task in tasks) == at_once
     driver.core.timers.tick(driver.now)
     assert len({task.thief.peer for task in tasks}) == 10
+
+
+def test_two_idle_workers_recall_only_one_of_a_workers_two_tasks():
+    driver = Driver()
+    driver.core.victim.set_totals([CPU, CPU], driver.now)
+    tasks = [driver.submit(inputs=Inputs([driver.core.references.put(m.STORED, (n, 1000, D), [])])) for n in (1, 2)]
+    driver.steal(far := b"far awayworker01")
+    driver.core.victim.fill(tasks[0].thief, driver.now)  # which prefetches
+    assert [task.thief.peer for task in tasks] == [far, far]
+    driver.now += 1.0
+    driver.steal(b"distant.worker01")
+    driver.steal(b"distant.worker02")
+    driver.core.timers.tick(driver.now)
+    assert [seq for work in driver.take_sent(far) for seq in work.recall] == [tasks[1].seq]
