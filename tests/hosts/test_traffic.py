@@ -356,7 +356,7 @@ def test_calls_of_a_pool_that_wait_for_each_other_run_together_although_one_host
     code = """
 from zmesh.util.barrier import Barrier
 from zmesh._parallel import locality
-locality.is_constant = lambda arguments: True  # so that these calls wait for a nearer worker
+locality.is_immutable = lambda arguments: True  # so that these calls wait for a nearer worker
 def meet(shard, barrier):
     return barrier.wait()
 barriers = [Barrier(4)] * 4 + [Barrier(4)] * 4
@@ -404,8 +404,26 @@ print(json.dumps([call.cancelled(), *(type(blocker.exception()).__name__ for blo
     assert cluster.ask(0, PROGRAM + POOL_INPUTS + BUSY_HOME + code) == [True, *["BrokenProcessPool"] * 2]
 
 
+def test_shutdown_spares_a_requeued_call_that_waits_for_a_worker_near_its_input(cluster):
+    code = """
+results = executor.map(is_near, [shard])
+while not executor._assignments.open:
+    time.sleep(0.01)
+executor._assignments.open[0].call.begin()  # as before it was withdrawn from a batch
+executor.shutdown(wait=False, cancel_futures=True)
+locality.WAIT_MAX_S = 0
+try:
+    print(json.dumps(list(results)))
+finally:
+    executor.kill_workers()
+"""
+    assert cluster.ask(0, PROGRAM + POOL_INPUTS + BUSY_HOME + code) == [False]
+
+
 @pytest.mark.parametrize(
-    ("argument", "limit_s"), [("[]", 1000), ("()", 0.3)], ids=["with a mutable argument", "after the longest wait"]
+    ("argument", "limit_s"),
+    [("[]", 1000), ("(is_near,)", 1000), ("()", 0.3)],
+    ids=["with a mutable argument", "with a function as argument", "after the longest wait"],
 )
 def test_a_call_takes_a_free_worker_far_from_its_input(cluster, argument, limit_s):
     code = f"""

@@ -266,9 +266,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             dropped = [call for call in self._calls if not call.is_running] if cancel_futures else []
             if cancel_futures:
                 self._calls = deque(call for call in self._calls if call.is_running)
-            assignments = list(self._assignments.open) if cancel_futures else []
-        for assignment in assignments:
-            assignment.call.future.cancel()
+            assigned = [assignment.call for assignment in self._assignments.open] if cancel_futures else []
+        for call in assigned:
+            if not call.is_running:
+                call.future.cancel()
         for call in dropped:
             call.future.cancel()
             call.begin()  # notifies the threads that wait for it

@@ -16,11 +16,16 @@ from zmesh._core.records import Entry, Task
 from zmesh._core.tasks.placement import WAIT_MAX_S
 from zmesh._parallel.worker_proxy import Call, WorkerProxy
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values.snapshots import is_constant
 from zmesh._wire.messages import STORED
 
 DEPTH_MAX, ITEMS_MAX = 2, 8  # how far lists and tuples are searched for refs; `starmap` nests its arguments twice
 POLL_S = 0.1  # the interval at which a waiting call checks for a new estimate, and for the end of its pool
+_IMMUTABLE = frozenset((bool, int, float, complex, str, bytes, range, type(None), ObjectRef))
+
+
+def is_immutable(value: Any) -> bool:
+    """Return whether a value's pickle cannot change. That of a function or class can, with the variables it uses."""
+    return all(map(is_immutable, value)) if type(value) is tuple else type(value) in _IMMUTABLE
 
 
 def results_in(values: Iterable[Any], depth: int = DEPTH_MAX) -> Iterator[ObjectRef[Any]]:
@@ -67,7 +72,7 @@ class Assignment:
         call waits only if its arguments are immutable.
         """
         call, began_s = self.call, monotonic()
-        may_wait = is_constant((*call.args, *call.kwargs.values()))
+        may_wait = is_immutable((*call.args, *call.kwargs.values()))
         while may_wait and not (is_stopped() or call.future.cancelled()):
             saved_s = min(WAIT_MAX_S, self._delay_s(self.worker.host) - self._delay_s(self.home))
             left_s = began_s + saved_s - monotonic()
