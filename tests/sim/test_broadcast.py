@@ -55,19 +55,9 @@ def test_several_slow_hosts_in_a_row_are_bypassed(positions):
 def test_many_small_objects_are_not_split_before_the_link_is_measured():
     receiver, sizes = Receiver([], reachable=lambda node: True), []
     for number in range(100):
-        sizes.append(receiver.chunk_bytes(200_000, hosts=63))
+        sizes.append(receiver.chunk_bytes(200_000))
         receiver.start(b"%028d" % number, 1, 200_000, b"host0000", 0.0, sizes[-1])
     assert sizes[0] < 200_000 <= min(sizes[50:])
-
-
-@pytest.mark.parametrize(
-    ("rate", "megabytes", "hosts", "kibibytes"),
-    [(50e6, 1, 6, 128), (50e6, 40, 6, 512), (50e6, 40, 200, 128), (1e6, 40, 6, 32), (125e6, 400, 6, 512)],
-)
-def test_chunks_are_larger_if_a_chain_can_afford_that(rate, megabytes, hosts, kibibytes):
-    receiver = Receiver([], reachable=lambda node: True)
-    receiver._meter.rate = rate
-    assert receiver.chunk_bytes(megabytes * MB, hosts) == kibibytes * 1024
 
 
 def test_trials_take_little_of_a_slow_link():

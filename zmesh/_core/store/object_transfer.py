@@ -30,9 +30,6 @@ CHUNK_BYTES = 1024 * 1024
 CHUNK_BYTES_MIN, CHUNK_S, CHUNKS_MAX = 32 * 1024, 0.005, 8192
 # Until the link is measured, an object is split into this many chunks of at most this size, which suits any link.
 FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX = 64, 128 * 1024
-# Larger chunks cost less CPU time. They may grow to LARGE_CHUNK_S and LARGE_CHUNK_BYTES if there are still
-# CHUNKS_PER_HOP for each hop of a chain. Beyond those limits, trials would be too rare to bypass a slow host soon.
-LARGE_CHUNK_S, LARGE_CHUNK_BYTES, CHUNKS_PER_HOP = 0.0125, 512 * 1024, 8
 CHAIN_CHUNKS_PER_HOST = 2  # with fewer chunks than this for each host of the mesh, a binary tree is faster
 # The bytes in flight from a node are what it has delivered in the last one or two WINDOW_S, within these limits. The
 # upper one is enough for 800 MB/s at a round trip of 80 ms.
@@ -170,17 +167,11 @@ class Receiver:
         # When the latest chunk from each source was requested, and when it arrived.
         self._last_chunk: dict[NodeID, tuple[float, float]] = {}
 
-    def chunk_bytes(self, nbytes: int, hosts: int) -> int:
-        """Return the best chunk size for an object, a power of two. One of two chunks or less is not split.
-
-        Args:
-            hosts: The number of other hosts, which is the length of the longest possible chain.
-        """
+    def chunk_bytes(self, nbytes: int) -> int:
+        """Return the best chunk size for an object, a power of two. One of two chunks or less is not split."""
         batch_bytes = nbytes * (1 + len(self.transfers))  # many objects fill a chain without being split
         wanted = int(self._meter.rate * CHUNK_S) or min(batch_bytes // FIRST_CHUNKS, FIRST_CHUNK_BYTES_MAX)
-        count = CHUNKS_PER_HOP * max(1, hosts - 1)
-        large = min(batch_bytes // count, int(self._meter.rate * LARGE_CHUNK_S), LARGE_CHUNK_BYTES)
-        wanted = max(wanted, large, nbytes // CHUNKS_MAX, CHUNK_BYTES_MIN)
+        wanted = max(wanted, nbytes // CHUNKS_MAX, CHUNK_BYTES_MIN)
         size = 1 << (wanted.bit_length() - 1)
         return min(CHUNK_BYTES, size if nbytes > 2 * size else 2 * size)
 

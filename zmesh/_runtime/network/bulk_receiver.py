@@ -185,7 +185,7 @@ class BulkReceiver:
         The data is copied from `segment` on that node to `local_segment` on this node. `extent` is the location of the
         local segment's memory.
         """
-        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes, len(self._addresses))
+        chunk_bytes = CHUNK_BYTES if self._old else self._receiver.chunk_bytes(nbytes)
         try:
             self._segments.expect(oid, nbytes, chunk_bytes, extent, local_segment)
         except OSError as error:
@@ -256,7 +256,7 @@ class BulkReceiver:
     # Replies.
 
     def read(self, node: NodeID, lane: int, socket: Any) -> None:
-        """Handle the replies or the events of one connection, unless it has been closed."""
+        """Handle the replies of one connection unless it has been closed, and its events if `socket` is its monitor."""
         link = self._links.get((node, lane))
         if link is None:
             return
