@@ -111,8 +111,10 @@ def combine_rows(rows: tuple[Row, ...]) -> Row:
 
 
 def rows_of(command: str, resume: bool) -> list[Row]:
-    """Run a benchmark. One that has no rounds of its own is repeated."""
-    runs = [parse(output_of(command, resume, number)) for number in range(1 if ROUNDS.search(command) else ROUNDS_MIN)]
+    """Run a benchmark. A comparison that has no rounds of its own is repeated."""
+    runs = [parse(output_of(command, resume, 0))]
+    if not ROUNDS.search(command) and any(row.get(LEAD) for row in runs[0]):
+        runs += [parse(output_of(command, resume, number)) for number in range(1, ROUNDS_MIN)]
     return [combine_rows(rows) for rows in zip(*runs, strict=True)]
 
 
@@ -121,7 +123,7 @@ def measured(page: str, titles: list[str], description: str, resume: bool) -> st
 
     The page describes the machine once. If that description changes, the other sections keep the former one.
     """
-    former = page.split("<!-- machine -->")[1].split("<!-- /machine -->")[0].strip()
+    former = split_at(page, "machine")[1].strip()
 
     def table(match: re.Match[str]) -> str:
         commands = ROUNDS.sub(lambda rounds: str(max(int(rounds[0]), ROUNDS_MIN)), match["commands"])
@@ -150,9 +152,14 @@ def machine() -> str:
     )
 
 
+def split_at(text: str, name: str) -> list[str]:
+    """Return the text before, between and after `<!-- name -->` and `<!-- /name -->`."""
+    return re.split(f"<!-- /?{name} -->", text)
+
+
 def with_section(text: str, name: str, content: str) -> str:
     """Replace the text between `<!-- name -->` and `<!-- /name -->`."""
-    (before, _), (_, after) = text.split(f"<!-- {name} -->"), text.split(f"<!-- /{name} -->")
+    before, _, after = split_at(text, name)
     return f"{before}<!-- {name} -->\n\n{content}\n\n<!-- /{name} -->{after}"
 
 
