@@ -41,6 +41,13 @@ def test_only_tests_that_have_passed_are_left_out_of_later_stages(tmp_path):
     assert "1 failed, 1 deselected" in run_pytest(tmp_path, "--passed=log")
 
 
+@pytest.mark.parametrize(("markers", "summary"), [("not slow", "1 passed, 1 deselected"), ("", "2 passed")])
+def test_naming_a_sample_does_not_select_the_slow_tests_of_a_suite(markers, summary, tmp_path):
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/it.py").write_text("import pytest\ndef test_a(): pass\n@pytest.mark.slow\ndef test_b(): pass")
+    assert summary in run_pytest(tmp_path, "tests/it.py", "--suite=runtime", "--suite=smoke", "-m", markers)
+
+
 def test_suites_and_samples_name_files_and_tests_that_exist():
     listed = SUITES | SAMPLES | scope.ONE_HOST | scope.NOT_AS_CLIENT | {"": (*scope.AREAS, *scope.SIDE_CHANNELS)}
     for prefix in (prefix for prefixes in listed.values() for prefix in prefixes):

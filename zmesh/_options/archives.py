@@ -149,7 +149,8 @@ def select_beside(
                 yield file
             else:
                 noted.omit(file.name, UNREADABLE)
-                noted.unreadable += [] if os.access(file.path, os.R_OK) else [file.path]
+                if _is_text(file.name):
+                    noted.unreadable.append(file.path)
 
     def walk_all(rayignores: list[str] | None) -> Iterator[File]:
         return walk(rayignores, Selection() if rayignores is None else selection)
@@ -323,8 +324,11 @@ def _despite_rayignore(
 
 def _is_readable(file: File) -> bool:
     """Return whether a file can be packed."""
-    is_text = file.name.isascii() or not any("\ud800" <= character <= "\udfff" for character in file.name)
-    return is_text and os.access(file.path, os.R_OK)
+    return _is_text(file.name) and os.access(file.path, os.R_OK)
+
+
+def _is_text(name: str) -> bool:
+    return name.isascii() or not any("\ud800" <= character <= "\udfff" for character in name)
 
 
 def _file(name: str, path: str, status: os.stat_result | None = None) -> File:

@@ -135,6 +135,16 @@ def test_only_short_tasks_for_many_remote_workers_are_sent_in_a_burst(host, seco
     assert len({task.thief.peer for task in tasks}) == 10
 
 
+def test_tasks_that_take_the_result_of_a_task_do_not_wait_for_a_burst():
+    driver = Driver()
+    first = driver.submit()
+    for number in range(30):
+        driver.steal(b"far awayworker%02d" % number)
+    driver.receive(first.thief.peer, m.Done([(first.seq, 0, m.INLINE, b"r")], [(driver.spec.index, 0.02)], []))
+    tasks = [driver.core.submission.submit(driver.spec, b"", Inputs([first]), 0, driver.now) for _ in range(10)]
+    assert all(task.thief is not None for task in tasks)
+
+
 def test_two_idle_workers_recall_only_one_of_a_workers_two_tasks():
     driver = Driver()
     driver.core.victim.set_totals([CPU, CPU], driver.now)

@@ -73,6 +73,31 @@ def test_a_file_that_was_left_out_is_sent_once_it_can_be(tmp_path, monkeypatch, 
     assert directories.options(str(root), pack)["program"][0] == expected != before["program"][0]
 
 
+def test_a_file_is_sent_once_it_is_readable(tmp_path, monkeypatch):
+    monkeypatch.setattr(sent, "SETTLED_NS", 0)
+    write(tmp_path / "a", "x")
+    write(tmp_path / os.fsdecode(b"\xff"), "readable, but its name cannot be sent")
+    directories = sent.SentDirectories()
+    with mock.patch("os.access", lambda path, mode: not path.endswith("/a")):  # root may read anything
+        *_, before = (directories.options(str(tmp_path), pack) for _ in range(3))
+        assert not directories.is_outdated(before)
+    assert not layout.decode(before["layout"]).modified_ns
+    assert [*layout.decode(directories.options(str(tmp_path), pack)["layout"]).modified_ns] == ["a"]
+
+
+def test_a_directory_with_too_many_files_to_list_is_sent_once_it_has_few(tmp_path, monkeypatch):
+    monkeypatch.setattr(sent, "SETTLED_NS", 0)
+    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 1)
+    paths, directories = [tmp_path / f"{number}/deep/a" for number in range(9)], sent.SentDirectories()
+    for path in paths:
+        write(path, "x")
+    *_, before = (directories.options(str(tmp_path), pack) for _ in range(3))
+    assert not layout.decode(before["layout"]).modified_ns
+    for path in paths[1:]:
+        path.unlink()
+    assert [*layout.decode(directories.options(str(tmp_path), pack)["layout"]).modified_ns] == ["0/deep/a"]
+
+
 def test_a_directory_that_has_just_changed_is_selected_again(tmp_path, monkeypatch):
     monkeypatch.setattr(sent, "time_ns", lambda: os.stat(tmp_path).st_ctime_ns)
     directories, counted = sent.SentDirectories(), mock.Mock(side_effect=pack)
