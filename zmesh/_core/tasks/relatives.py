@@ -1,6 +1,6 @@
 """Finds the queued tasks whose results will be combined with that of a given task."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Mapping
 from itertools import islice
 from math import inf
 from typing import Any
@@ -40,10 +40,12 @@ def relatives_of(
     seen: dict[Entry, None] = {task: None}
     current = task
     for level in range(1, LEVELS_MAX + 1):
-        consumer = min(islice(_consumers(current, dependents), READERS_MAX), key=_width, default=None)
+        consumer = _narrowest_consumer(current, dependents)
         if consumer is None:
             break
-        seen[consumer] = None
+        seen[consumer], current = None, consumer
+        if _width(consumer) == inf:  # a link of a chain has no other sources
+            continue
         todo: list[Entry] = [consumer]
         accepted = len(queued), len(hosts)
         while todo and len(queued) + len(hosts) <= count_max:
@@ -64,7 +66,6 @@ def relatives_of(
         if todo or len(queued) + len(hosts) > count_max:
             del queued[accepted[0] :], hosts[accepted[1] :]
             break
-        current = consumer
     return queued, hosts[0] if hosts else b""
 
 
@@ -83,9 +84,12 @@ def has_consumer(task: Task, dependents: Dependents) -> bool:
     return id(task.outputs[0] if task.outputs else task) in dependents
 
 
-def _consumers(task: Task, dependents: Dependents) -> Iterator[Task]:
-    result = task.outputs[0] if task.outputs else task
-    return (other for other in dependents.get(id(result), ()) if type(other) is Task)
+def _narrowest_consumer(task: Task, dependents: Dependents) -> Task | None:
+    waiting: Collection[Any] = dependents.get(id(task.outputs[0] if task.outputs else task), ())
+    if len(waiting) == 1:
+        (only,) = waiting
+        return only if type(only) is Task else None
+    return min(islice((other for other in waiting if type(other) is Task), READERS_MAX), key=_width, default=None)
 
 
 def _width(consumer: Task) -> float:
