@@ -94,7 +94,7 @@ def work_of(engine: str, out: str) -> Work:
             "sum": lambda path: scan(path).select(pl.sum("count")).collect().item(),
             "load": lambda path: len(scan(path).collect()),
             "batches": lambda path: sum(map(len, scan(path).collect_batches())),
-            "parquet": lambda path: scan(path).sink_parquet(f"{out}/a.parquet"),
+            "parquet": lambda path: scan(path).sink_parquet(f"{out}/a.parquet", compression="snappy"),
         }
     if engine == "duckdb":
         duckdb = importlib.import_module("duckdb")

@@ -1,6 +1,7 @@
 """The deployments of perf/benchmarks/serving.py for zmesh and Ray Serve, and the same handlers for uvicorn."""
 
 import asyncio
+import functools
 import os
 import sys
 from collections.abc import AsyncIterator
@@ -84,18 +85,20 @@ def deploy(serve: Any, port: int, replicas: int) -> None:
     Args:
         serve: the module `serve` of zmesh or of Ray.
     """
+    logging = {"enable_access_log": False}
+    deployment = functools.partial(serve.deployment, logging_config=logging)
 
-    @serve.deployment(max_ongoing_requests=1000, num_replicas=replicas)
+    @deployment(max_ongoing_requests=1000, num_replicas=replicas)
     @serve.ingress(echo)
     class First:
         pass
 
-    @serve.deployment(max_ongoing_requests=1000)
+    @deployment(max_ongoing_requests=1000)
     class Back:
         async def __call__(self, value: Any) -> Any:
             return value
 
-    @serve.deployment(max_ongoing_requests=1000)
+    @deployment(max_ongoing_requests=1000)
     class Front:
         def __init__(self, back: Any) -> None:
             self.back = back
@@ -103,19 +106,19 @@ def deploy(serve: Any, port: int, replicas: int) -> None:
         async def __call__(self, request: Any) -> Any:
             return await self.back.remote(await request.json())
 
-    @serve.deployment(max_ongoing_requests=1000)
+    @deployment(max_ongoing_requests=1000)
     class Model:
         def __init__(self) -> None:
             self.layer = weights()
 
-        @serve.batch(max_batch_size=32)
+        @serve.batch(max_batch_size=32, batch_wait_timeout_s=0)
         async def predict(self, requests: list[Any]) -> list[float]:
             return products(self.layer, requests)
 
         async def __call__(self, request: Any) -> Any:
             return await self.predict(await request.json())
 
-    @serve.deployment(max_ongoing_requests=1000)
+    @deployment(max_ongoing_requests=1000)
     class Stream:
         async def __call__(self, request: Any) -> Any:
             from starlette.responses import StreamingResponse
@@ -130,14 +133,14 @@ def deploy(serve: Any, port: int, replicas: int) -> None:
         return os.getpid()
 
     scaling = {"min_replicas": 1, "max_replicas": 3, "target_ongoing_requests": 2, "upscale_delay_s": 0}
-    serve.start(http_options={"port": port})
+    serve.start(http_options={"port": port}, logging_config=logging)
     serve.run(First.bind(), name="echo")
     sys.stdin.readline()
     serve.run(Front.bind(Back.bind()), name="compose", route_prefix="/compose")
     serve.run(Model.bind(), name="model", route_prefix="/model")
     serve.run(Stream.bind(), name="stream", route_prefix="/stream")
-    serve.run(serve.deployment(num_replicas=2)(pid).bind(), name="killed", route_prefix="/killed")
-    scaled = serve.deployment(autoscaling_config=scaling)(slow_pid)
+    serve.run(deployment(num_replicas=2)(pid).bind(), name="killed", route_prefix="/killed")
+    scaled = deployment(autoscaling_config=scaling)(slow_pid)
     serve.run(scaled.bind(), name="scaled", route_prefix="/scaled")
     print("all", flush=True)
     sys.stdin.read()
