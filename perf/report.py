@@ -20,7 +20,7 @@ from pathlib import Path
 
 import psutil
 
-from perf.support.table import LEAD, NUMBER, OURS, ROUNDS_MIN, lead, markdown, with_spread
+from perf.support.table import LEAD, NUMBER, OURS, ROUNDS_MIN, TIE, lead, markdown, with_spread
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/performance.md"
@@ -44,6 +44,7 @@ HEADLINES = (
     "Memory with two idle workers, MiB",
 )
 HEADLINE_COLUMNS = ("", OURS, "ProcessPoolExecutor", "Ray", "Dask")
+COLORS = {"a peer is ahead": "C1", "a tie": "C7", "zmesh is ahead": "C0"}
 
 Row = dict[str, str]  # {column: cell}; the measure is in the column ""
 
@@ -169,18 +170,24 @@ def headlines(page: str) -> str:
     return merge([rows[measure] for measure in HEADLINES], HEADLINE_COLUMNS)
 
 
+def outcome(cell: str) -> tuple[float, str]:
+    """Return the ratio in a cell of the lead column, and its key in COLORS."""
+    ratio = float(cell.partition("x")[0].replace(",", ""))
+    return ratio, "a tie" if cell.endswith(TIE) else "zmesh is ahead" if ratio >= 1 else "a peer is ahead"
+
+
 def draw(page: str) -> None:
     """Plot the lead in each row that has a peer, by section."""
     from matplotlib.figure import Figure
 
     leads = {}
     for title, _, text in SECTION.findall(page):
-        if values := [float(row[LEAD].partition("x")[0].replace(",", "")) for row in parse(text) if row.get(LEAD)]:
+        if values := [outcome(row[LEAD]) for row in parse(text) if row.get(LEAD)]:
             leads[title] = values
     figure = Figure(figsize=(8, 1 + 0.32 * len(leads)), layout="constrained")
     axes = figure.subplots()
-    for label, color, wins in (("zmesh is ahead", "C0", True), ("a peer is ahead", "C1", False)):
-        points = [(one, at) for at, values in enumerate(leads.values()) for one in values if (one >= 1) == wins]
+    for label, color in COLORS.items():
+        points = [(ratio, at) for at, values in enumerate(leads.values()) for ratio, kind in values if kind == label]
         axes.scatter([x for x, _ in points], [y for _, y in points], color=color, alpha=0.7, linewidth=0, label=label)
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set(xscale="log", xlabel="lead of zmesh over the best peer; one dot for each row of the tables")
@@ -190,7 +197,7 @@ def draw(page: str) -> None:
     axes.grid(axis="y", color="0.92")
     axes.set_axisbelow(True)
     axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(loc="outside upper center", ncols=2, frameon=False)
+    figure.legend(loc="outside upper center", ncols=len(COLORS), frameon=False)
     figure.savefig(CHART, dpi=110)
 
 

@@ -1,7 +1,6 @@
 """Compares zmesh with the usual backends of `concurrent.futures`, joblib and dask.
 
-Each turn is a fresh interpreter with two workers, which warms up first. All take turns in each round; a ratio is taken
-within a round, and the median over the rounds is shown.
+Each turn is a fresh interpreter with two workers, which warms up first. All take turns in each round.
 
     pip install -e '.[libraries,perf]'
     python -m perf.benchmarks.integrations [--rounds 7] [--only joblib]
@@ -131,7 +130,7 @@ MEASURES: dict[str, tuple[Callable[[str], float], str]] = {  # {title: (function
     f"joblib, {TASKS:,} calls of 0.1 ms": (short_calls, "loky"),
     f"joblib, 100 MB to {READERS} calls": (large_array, "loky"),
     "`dask.array`, standard deviation of 800 MB": (reduction, "Dask"),
-    "`dask.delayed`, 5,333 small tasks": (small_tasks, "Dask"),
+    "`dask.delayed`, 5,334 small tasks": (small_tasks, "Dask"),
 }
 
 

@@ -3,9 +3,8 @@
     python -m perf.benchmarks.serving                              # needs wrk, uvicorn and starlette
     python -m perf.benchmarks.serving --ray /tmp/ray/bin/python    # an environment with ray[serve]
 
-The servers take turns in rotated order. The lead is the median of the ratios within each round. In "two deployments",
-the ingress calls a second deployment. "Model" multiplies by a 1024 x 1024 matrix, in batches where the server supports
-them. "Stream" sends 100 chunks.
+The servers take turns in rotated order. In "two deployments", the ingress calls a second deployment. "Model" multiplies
+by a 1024 x 1024 matrix, in batches where the server supports them. "Stream" sends 100 chunks.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Compares `zmesh map` with GNU parallel and xargs.
 
-The commands take turns, and the lead is the median of the ratios within each round. The benchmark starts its own node.
+The commands take turns. The benchmark starts its own node.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Compares the start-up and reporting overhead of two training ranks with torchrun and Ray Train.
 
-Each round runs all contenders in turn, each as a program of its own, with the same loop. A ratio is taken within a
-round, and the median over the rounds is shown. Needs torch; Ray is skipped if it is missing.
+Each round runs all contenders in turn, each as a program of its own, with the same loop. Needs torch; Ray is skipped
+if it is missing.
 
 "first batch": from `fit`, or from the start of the rank under torchrun, whose launcher is not counted, to the end of
 the first batch. "10 epochs": from there to the end, with a report after each, except under torchrun.

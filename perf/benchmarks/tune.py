@@ -1,7 +1,6 @@
 """Compares searches with Ray Tune, and with the same work done without a tuner.
 
-The libraries take turns, and the lead is the median of the ratios within each round. Ray can be in a separate
-environment:
+The libraries take turns. Ray can be in a separate environment:
 
     python -m venv /tmp/ray && /tmp/ray/bin/pip install 'ray[tune]' optuna
     python -m perf.benchmarks.tune --ray /tmp/ray/bin/python
