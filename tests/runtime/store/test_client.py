@@ -841,9 +841,13 @@ def test_views_stay_pinned_while_a_forked_child_may_read_them(alice: Store, bob:
     assert unpinned == []
     os.write(writer, b"x")
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-    alice.allocate(100_000)
-    bob.trim()
-    assert unpinned == [1, 1]
+
+    def is_unpinned():
+        alice.allocate(100_000)
+        bob.trim()
+        return unpinned == [1, 1]
+
+    until(is_unpinned)  # Popen may return before exec has closed all descriptors
     other.kill()
     other.wait()
     os.close(reader)
