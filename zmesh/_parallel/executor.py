@@ -20,7 +20,7 @@ from functools import partial
 from itertools import chain, islice
 from multiprocessing import process
 from queue import SimpleQueue
-from threading import Event, Lock, Semaphore
+from threading import Lock, Semaphore
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
@@ -29,6 +29,7 @@ from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
 from zmesh._parallel.stub import SentAsStub
@@ -110,7 +111,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         # It starts threads when they are needed, and lets them finish their work before the program ends.
         self._threads = futures.ThreadPoolExecutor(self._limit, "zmesh-executor")
         self._dispatch_lock = GuardedRLock()
-        self._threads_finished = Event()  # set when the last thread finishes after `shutdown`
+        self._threads_finished = Latch()  # set when the last thread finishes after `shutdown`
         self._sending = Lock()  # held by the thread that sends calls: threads that take turns are faster
         self._calls: deque[Call] = deque()  # submitted, not sent
         self._idle: list[WorkerProxy] = []

@@ -19,6 +19,7 @@ from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.chunks import call_each, chunks_of
 from zmesh._parallel.executor import Executor
+from zmesh._parallel.latch import Latch
 from zmesh._parallel.stub import SentAsStub
 
 __all__ = ["AsyncResult", "IMapIterator", "Pool"]
@@ -48,7 +49,7 @@ class AsyncResult(standard.AsyncResult[Any]):
         self._futures = futures
         self._number_left = len(futures)  # progress bars read this name
         self._lock = threading.Lock()
-        self._done = threading.Event()
+        self._done = Latch()
         self._value: Any = None
         self._error: BaseException | None = None
         if not futures:
