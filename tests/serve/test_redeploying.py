@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.serve.updated_apps import Front, Gated, Loads, Model, Process, Stalls, WarmsUp
+from tests.serve.updated_apps import Front, Gated, Loads, Model, Process, Stalls, WarmsUp, WarmsUpTogether
 from tests.until import until
 from zmesh import serve
 from zmesh.serve import schema
@@ -137,6 +137,13 @@ def test_reconfigure_calls_its_own_deployment(route, replicas):
     serve.run(deployment.bind())
     handle = serve.run(deployment.options(user_config=route or serve.address()).bind())
     assert handle.last_reply.remote().result() == "warm"
+
+
+def test_paused_replicas_that_accept_each_others_requests_do_not_deadlock():
+    serve.run(WarmsUpTogether.bind())
+    for number in range(20):
+        handle = serve.run(WarmsUpTogether.options(user_config={"number": number, "address": serve.address()}).bind())
+        assert handle.remote().result() == number
 
 
 @pytest.mark.parametrize("outcome", ["working", "broken"])

@@ -96,6 +96,17 @@ class WarmsUp:
         return self.reply
 
 
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1, rolling_update_percentage=1.0, num_replicas=3)
+class WarmsUpTogether:
+    def reconfigure(self, config):
+        self.number = config["number"]
+        time.sleep(0.1)  # until all replicas are paused
+        urlopen(config["address"], timeout=30).close()
+
+    def __call__(self):
+        return getattr(self, "number", None)
+
+
 @serve.deployment(graceful_shutdown_wait_loop_s=0.1, max_constructor_retry_count=1, user_config={"a": 1})
 class Gated:
     def __init__(self, uri):  # a URI, because changes to a path argument would replace the replicas

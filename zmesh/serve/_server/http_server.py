@@ -28,7 +28,7 @@ from zmesh.serve._outages import Outage, health
 from zmesh.serve._routing.app_table import DeploymentSettings
 from zmesh.serve._routing.load_reports import RequestMetrics
 from zmesh.serve._routing.router import Router
-from zmesh.serve._server import failover, forwarding
+from zmesh.serve._server import failover, forwarding, own_requests
 from zmesh.serve._server.accept_loop import accept
 from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.asgi_app import Lifespan
@@ -435,7 +435,7 @@ class HTTPServer:
         """Run a request once it has a slot, here or on another host."""
         has_slot = self._limiter.try_acquire()
         # A request that `reconfigure` sends to its own replica bypasses the pause, which would otherwise deadlock.
-        if not has_slot and self._limiter.is_paused and _is_from_this_process(scope):
+        if not has_slot and self._limiter.is_paused and self._is_own_request(scope):
             if connection is not None:
                 connection.mark_running(scope["method"])
             await self._asgi(scope, receive, send)
@@ -453,6 +453,14 @@ class HTTPServer:
         finally:
             if has_slot:
                 self._limiter.release()
+
+    def _is_own_request(self, scope: Any) -> bool:
+        """Return whether this process has sent a request, and tell the other replicas which ones it has sent."""
+        if (port := own_requests.local_client_port(scope)) is None:
+            return False
+        if ports := own_requests.ports_connected_to(scope["server"][1]):
+            own_requests.publish(self._path, ports)
+        return port in ports
 
     async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
         """Run a WebSocket that has a slot, and warn once if no slot is left for anything else."""
@@ -497,7 +505,7 @@ class HTTPServer:
         await forwarding.Relay(app, self.routes.ingress_of(app))(scope, receive, send)
 
     def _transfer_queued(self) -> None:
-        """Transfer queued requests to local replicas that have free slots."""
+        """Transfer queued requests to local replicas that have free slots or, during a pause, that have sent them."""
         if self._transfer_timer is not None:
             self._transfer_timer.cancel()
             self._transfer_timer = None
@@ -505,10 +513,13 @@ class HTTPServer:
         for path in self.routes.own_sockets():
             if path != self._path and waiting:
                 slots = read_capacity(f"{path}.board")
-                for connection in waiting[:slots]:
+                moving, waiting = waiting[:slots], waiting[slots:]
+                if self._limiter.is_paused and (ports := own_requests.published(path)):
+                    moving += [connection for connection in waiting if connection.local_client_port in ports]
+                    waiting = [connection for connection in waiting if connection.local_client_port not in ports]
+                for connection in moving:
                     del self._queue[connection]
                     connection.transfer(path)
-                waiting = waiting[slots:]
         if self._queue:
             self._transfer_timer = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
             if self._offload_task is None or self._offload_task.done():
@@ -597,25 +608,3 @@ def _behind_proxies(handle: Any, proxies: list[str] | str) -> Any:
         await handle(connection, scope, receive, response)
 
     return entry_point
-
-
-def _is_from_this_process(scope: Any) -> bool:
-    """Return whether this process holds the client's end of a request's connection."""
-    client, server = scope.get("client"), scope.get("server")
-    if not client or not server:
-        return False
-    (client_host, client_port), (server_host, server_port) = client, server
-    if client_host != server_host:
-        return False
-    for descriptor in _system.open_descriptors():
-        with contextlib.suppress(OSError):  # it is not a connected socket
-            was_blocking = os.get_blocking(descriptor)
-            candidate = socket.socket(fileno=descriptor)
-            try:
-                if candidate.gettimeout() is not None:  # with a default timeout, wrapping it made it non-blocking
-                    os.set_blocking(descriptor, was_blocking)
-                if (candidate.getsockname()[1:2], candidate.getpeername()[1:2]) == ((client_port,), (server_port,)):
-                    return True
-            finally:
-                candidate.detach()
-    return False
