@@ -3,7 +3,7 @@
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from queue import Empty, Full, Queue
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 
 import numpy as np
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
 
     from zmesh.data.dataset import MaterializedDataset
 
-
-STOP_POLL_INTERVAL_S = 0.1  # interval at which a blocked prefetch thread checks whether the loop has ended
 
 _END = object()
 
@@ -297,33 +295,30 @@ def _shuffle_locally(tables: Iterable[Table], min_rows: int, seed: int | None) -
 
 def _prefetch(items: Iterator[Any], count: int, stop: threading.Event) -> Iterator[Any]:
     """Yield items that a thread computes up to `count` ahead. If the caller stops early, `stop` ends the thread."""
-    ready: Queue[tuple[Any, BaseException | None]] = Queue(count)
-
-    def put(item: Any, error: BaseException | None = None) -> None:
-        while not stop.is_set():
-            try:
-                ready.put((item, error), timeout=STOP_POLL_INTERVAL_S)
-                return
-            except Full:
-                continue
+    # Ctrl-C can leave the lock of a bounded `Queue` held, so the consumer acknowledges each item instead.
+    ready: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
+    consumed: SimpleQueue[None] = SimpleQueue()
 
     def produce() -> None:
         get_runtime_context().work_in_this_thread()
         try:
-            for item in items:
-                put(item)
+            for index, item in enumerate(items):
+                if index >= count:
+                    consumed.get()
                 if stop.is_set():
                     break
+                ready.put((item, None))
             items.close()  # type: ignore[attr-defined]  # it is a generator
-            put(_END)
+            ready.put((_END, None))
         except BaseException as error:  # usually from a user function; the consumer raises it
-            put(_END, error)
+            ready.put((_END, error))
 
     thread = threading.Thread(target=produce, name="zmesh.data: batches", daemon=True)
-    thread.start()
     try:
+        thread.start()
         while True:
             item, error = ready.get()
+            consumed.put(None)
             if error is not None:
                 raise error
             if item is _END:
@@ -331,8 +326,6 @@ def _prefetch(items: Iterator[Any], count: int, stop: threading.Event) -> Iterat
             yield item
     finally:
         stop.set()
-        while True:
-            try:
-                ready.get_nowait()
-            except Empty:
-                break
+        consumed.put(None)
+        while not ready.empty():
+            ready.get()

@@ -1,9 +1,8 @@
 """_parallel/latch.py: waiting is safe against Ctrl-C."""
 
-import itertools
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
+from tests.interrupts import is_interrupted
 from tests.until import HANGS_S, until
 from zmesh._parallel.latch import Latch
 
@@ -18,25 +17,8 @@ def test_all_waiters_wake_up():
         assert all(wait.result(HANGS_S) for wait in waits)
 
 
-def is_interrupted(latch, position):
-    returns = itertools.count()
-
-    def interrupt(frame, event, argument):
-        if event == "c_return" and frame.f_code.co_filename != __file__ and next(returns) == position:
-            raise KeyboardInterrupt
-
-    sys.setprofile(interrupt)
-    try:
-        latch.wait(0.001)
-    except KeyboardInterrupt:
-        return True
-    finally:
-        sys.setprofile(None)
-    return False
-
-
 def test_a_wait_may_be_interrupted_after_any_builtin_call():
     position = 0
-    while is_interrupted(Latch(), position):
+    while is_interrupted(position, Latch().wait, 0.001):
         position += 1
     assert position > 1
