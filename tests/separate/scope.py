@@ -146,11 +146,11 @@ ONE_HOST = {
 }
 # The modules that start no mesh, so that the hosts make no difference to them.
 WITHOUT_MESH = {
-    "data": "arithmetic repr scheduler",
+    "data": "arithmetic prefetch repr scheduler",
     "jobs": "detached_table job_table",
     "memo": "digests folder release_stability store_races",
     "rl": "config learners",
-    "serve": "app_state autoscaling batching decorators forwarding hedging limits route_table schema",
+    "serve": "app_state autoscaling batching decorators forwarding hedging limits own_requests route_table schema",
     "train": "rendezvous worker_group",
     "tune": "slots spaces study",
 }

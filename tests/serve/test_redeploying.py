@@ -139,10 +139,13 @@ def test_reconfigure_calls_its_own_deployment(route, replicas):
     assert handle.last_reply.remote().result() == "warm"
 
 
-def test_paused_replicas_that_accept_each_others_requests_do_not_deadlock():
+@pytest.mark.parametrize("shares_the_port", [False, True])
+def test_paused_replicas_that_accept_each_others_requests_do_not_deadlock(shares_the_port):
+    if shares_the_port:  # the replicas of another application accept some requests first, and transfer them
+        serve.run(WarmsUpTogether.bind(), name="other", route_prefix="/other")
     serve.run(WarmsUpTogether.bind())
     for number in range(20):
-        handle = serve.run(WarmsUpTogether.options(user_config={"number": number, "address": serve.address()}).bind())
+        handle = serve.run(WarmsUpTogether.options(user_config={"number": number}).bind())
         assert handle.remote().result() == number
 
 

@@ -101,7 +101,7 @@ class WarmsUpTogether:
     def reconfigure(self, config):
         self.number = config["number"]
         time.sleep(0.1)  # until all replicas are paused
-        urlopen(config["address"], timeout=30).close()
+        urlopen(serve.address(), timeout=30).close()
 
     def __call__(self):
         return getattr(self, "number", None)

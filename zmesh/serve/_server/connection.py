@@ -94,7 +94,7 @@ class Connection(asyncio.BufferedProtocol):
         self._parser = _new_parser(self)
         self._initial_bytes = head
         self._is_retry = is_retry
-        self._moved = bool(head)  # the request was transferred here, and must not move again
+        self._moved = bool(head)  # the request was transferred here, and must not move again to balance load
         self._base_scope: dict[str, Any] = {}  # the part of the ASGI scope that all requests share
         self._url = b""
         self._headers: list[tuple[bytes, bytes]] = []

@@ -458,8 +458,8 @@ class HTTPServer:
         """Return whether this process has sent a request, and tell the other replicas which ones it has sent."""
         if (port := own_requests.local_client_port(scope)) is None:
             return False
-        if ports := own_requests.ports_connected_to(scope["server"][1]):
-            own_requests.publish(self._path, ports)
+        ports = own_requests.ports_connected_to(scope["server"][1])
+        own_requests.publish(self._path, ports)
         return port in ports
 
     async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
@@ -509,21 +509,30 @@ class HTTPServer:
         if self._transfer_timer is not None:
             self._transfer_timer.cancel()
             self._transfer_timer = None
+        if self._limiter.is_paused:
+            self._return_to_senders()
         waiting = [connection for connection in self._queue if connection.may_move]
         for path in self.routes.own_sockets():
             if path != self._path and waiting:
                 slots = read_capacity(f"{path}.board")
-                moving, waiting = waiting[:slots], waiting[slots:]
-                if self._limiter.is_paused and (ports := own_requests.published(path)):
-                    moving += [connection for connection in waiting if connection.local_client_port in ports]
-                    waiting = [connection for connection in waiting if connection.local_client_port not in ports]
-                for connection in moving:
+                for connection in waiting[:slots]:
                     del self._queue[connection]
                     connection.transfer(path)
+                waiting = waiting[slots:]
         if self._queue:
             self._transfer_timer = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
             if self._offload_task is None or self._offload_task.done():
                 self._offload_task = self.loop.create_task(self._offload_to_other_host())
+
+    def _return_to_senders(self) -> None:
+        """Transfer queued requests to the paused replicas that have sent them, even if they have moved before."""
+        by_port = {port: queued for queued in self._queue if queued.is_untried and (port := queued.local_client_port)}
+        for path in self.routes.own_sockets():
+            if path != self._path and by_port:
+                for port in by_port.keys() & own_requests.published(path):
+                    connection = by_port.pop(port)
+                    del self._queue[connection]
+                    connection.transfer(path)
 
     async def _offload_to_other_host(self) -> None:
         """Evict as many queued requests as a replica on another host has free slots."""
