@@ -39,7 +39,7 @@ from zmesh._core.scheduling.memory_monitor import STEADY_AT
 PROGRAMS = str(Path(__file__).resolve().parents[1] / "workloads/scale_programs.py")
 PROGRAM_S = 300.0
 IDLE_S = 10.0
-WORKER_BYTES = 8_000_000  # of an idle worker, with room to spare
+WORKER_BYTES = 12_000_000  # of a worker whose task waits for an actor on another host, with room to spare
 PORT, RELAY_PORT = 27700, 27800
 
 ROWS = {
