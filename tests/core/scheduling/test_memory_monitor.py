@@ -10,8 +10,11 @@ from zmesh._core.effects import KillProcess
 from zmesh._core.records import Executing
 from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.scheduling.memory_monitor import KILL_PAUSE_S, ROWS_MAX, MemoryMonitor, Usage
+from zmesh._core.scheduling.offers import BACKLOG_EXPIRY_S
+from zmesh._core.scheduling.shortage_notices import NOTICE_AFTER_S
 from zmesh._wire.ids import node_peer
-from zmesh._wire.messages import PENDING, UNIT, FreeResources, WorkerDied
+from zmesh._wire.messages import PENDING, UNIT, FreeResources, NodeLease, WorkerDied
+from zmesh._wire.messages.waiting import Notice
 
 MB = 1_000_000
 
@@ -137,6 +140,34 @@ def test_node_starts_only_one_worker_under_memory_pressure() -> None:
     host.core.job_workers.memory(0.5, inspect_worker, 1.0)
     assert len(host.start_workers()) == 2
     assert host.core.status.all()["memory_used"] == 0.5
+
+
+def notices(host, used, now, job=DRIVER):
+    host.core.job_workers.memory(used, inspect_worker, now)
+    return sum(isinstance(message, Notice) for message in host.take_sent(job))
+
+
+@pytest.mark.parametrize(("cpus", "wanted", "expected"), [(4, 3, 1), (4, 1, 0), (1, 3, 0)])
+def test_a_job_is_told_once_if_only_memory_keeps_its_tasks_queued(cpus, wanted, expected):
+    host = Host(cpus=cpus)
+    running(host, 1)
+    assert not notices(host, 0.85, 0.0)
+    host.demand(wanted)
+    times = 0.0, NOTICE_AFTER_S - 1, NOTICE_AFTER_S, 3 * NOTICE_AFTER_S
+    assert [notices(host, 0.85, now) for now in times] == [0, 0, expected, 0]
+
+
+@pytest.mark.parametrize(("used", "age_s", "expected"), [(0.85, 1, 1), (0.85, BACKLOG_EXPIRY_S, 0), (0.5, 1, 0)])
+def test_a_remote_job_is_told_only_while_both_its_backlog_and_the_shortage_last(used, age_s, expected):
+    host, there = Host(cpus=4), b"t" * 8
+    job = there + b"program."
+    host.core.member_up(there, {}, 0.0)
+    host.core.receive(node_peer(there), NodeLease(job, job, CPU, 1, 0, 0, {}, 1), 0.0)
+    host.start_workers()
+    host.core.remote_work.load_changed(there, {"backlog": [(CPU, 9, job)]}, 0.0)
+    assert not notices(host, 0.85, 0.0, job)
+    host.core.remote_work.load_changed(there, {"backlog": [(CPU, 9, job)]}, NOTICE_AFTER_S - age_s)
+    assert notices(host, used, NOTICE_AFTER_S, job) == expected
 
 
 def test_node_stops_offering_resources_to_other_nodes_under_memory_pressure() -> None:

@@ -13,6 +13,8 @@ from tests.mesh.nodes import Nodes
 from tests.until import until
 from zmesh import _system, lifecycle
 from zmesh.exceptions import OutOfMemoryError
+from zmesh.util import placement_group
+from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from zmesh.util.state import list_failures
 
 MB = 1_000_000
@@ -107,3 +109,24 @@ def test_nested_tasks_blocked_by_low_memory_are_reported(capfd, nodes, tmp_path)
     until(lambda: zmesh.get(zmesh.wait([ref], timeout=1)[0]) or "memory is low" in capfd.readouterr().err)
     assert "memory is low" in zmesh.explain(ref)
     zmesh.cancel(ref)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["here", "another node", "a group on another node"])
+def test_a_task_that_low_memory_keeps_from_joining_a_running_one_is_reported(caplog, nodes, place):
+    node = nodes.start(memory_limit=LIMIT, num_cpus=2)
+    zmesh.init(node.name if place == "here" else nodes.start(num_cpus=0).name)
+    strategy = PlacementGroupSchedulingStrategy(placement_group([{"CPU": 2}])) if "group" in place else "DEFAULT"
+
+    @zmesh.remote(scheduling_strategy=strategy)
+    def wait_forever():
+        values = numpy.ones((425 * MB - _system.anonymous_bytes(os.getpid())) // 8)
+        threading.Event().wait()
+        return values
+
+    refs = [wait_forever.remote()]
+    until(lambda: lifecycle.status(node.name)["memory_used"] >= 0.8)
+    refs.append(wait_forever.remote())
+    until(lambda: "queued tasks get no worker" in caplog.text)
+    for ref in refs:
+        zmesh.cancel(ref, force=True)

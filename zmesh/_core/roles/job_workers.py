@@ -10,6 +10,7 @@ from zmesh._core.roles.clients import Clients
 from zmesh._core.roles.waiting_files import WaitingFiles
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.memory_monitor import IDLE_BYTES_MIN, Inspect, MemoryMonitor
+from zmesh._core.scheduling.shortage_notices import ShortageNotices
 from zmesh._core.scheduling.workers import IDLE, SERVING, Worker
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
@@ -28,6 +29,7 @@ class JobWorkers:
         clients: Clients,
         matchmaking: Matchmaking,
         memory_monitor: MemoryMonitor,
+        notices: ShortageNotices,
     ) -> None:
         self._host = host
         self._effects = effects
@@ -35,6 +37,7 @@ class JobWorkers:
         self._clients = clients
         self._matchmaking = matchmaking
         self._memory_monitor = memory_monitor
+        self._notices = notices
         # The exited workers of each live job. Their shared-memory segments may still hold objects.
         self._ended: dict[PeerID, list[PeerID]] = {}
         self._ending: dict[PeerID, int] = {}  # EndJob request ID of each job that is waiting for its workers to exit
@@ -115,6 +118,7 @@ class JobWorkers:
         """Record the fraction of the host's memory in use, and stop or kill workers if usage is too high."""
         if self._memory_monitor.sample(used):
             self._matchmaking.match(now)
+        self._notices.check(self._memory_monitor.shortage, now)
         if used < min(self._memory_monitor.steady_at, self._memory_monitor.kill_at):
             self._matchmaking.replacements = 0
             return

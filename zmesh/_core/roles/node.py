@@ -44,6 +44,7 @@ from zmesh._core.scheduling.node_leases import NodeLeases, lease_key
 from zmesh._core.scheduling.offers import Offers
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.shortage_notices import ShortageNotices
 from zmesh._core.scheduling.stalled_programs import StalledPrograms
 from zmesh._core.scheduling.workers import ATTACHED, DETACHING, SERVING
 from zmesh._core.store.copies import Copies
@@ -191,6 +192,7 @@ class NodeCore:
             context=self,
         )
         self.stalled_programs = StalledPrograms(self.host, effects, self._timers, self.matchmaking)
+        self.offers = Offers(rng, effects, self.matchmaking, lambda: self.links.round_trip_s)
         self.job_workers = JobWorkers(
             self.host,
             effects,
@@ -198,6 +200,7 @@ class NodeCore:
             clients=clients,
             matchmaking=self.matchmaking,
             memory_monitor=self.memory_monitor,
+            notices=ShortageNotices(effects, self.matchmaking, self.resources, self.offers),
         )
         self.outputs = OutputFlow(effects, self.matchmaking, alive=clients.alive, watchers=remote_nodes.watchers)
         self.node_leases = NodeLeases(
@@ -208,7 +211,6 @@ class NodeCore:
             config_of=clients.config_of,
             members=remote_nodes.totals,
         )
-        self.offers = Offers(rng, effects, self.matchmaking, lambda: self.links.round_trip_s)
         self.groups = NodeGroups(
             self.node, rng, effects, self._timers, self.resources, self.matchmaking, remote_nodes, self
         )
