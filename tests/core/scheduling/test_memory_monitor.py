@@ -13,7 +13,7 @@ from zmesh._core.scheduling.memory_monitor import KILL_PAUSE_S, ROWS_MAX, Memory
 from zmesh._core.scheduling.offers import BACKLOG_EXPIRY_S
 from zmesh._core.scheduling.shortage_notices import NOTICE_AFTER_S
 from zmesh._wire.ids import node_peer
-from zmesh._wire.messages import PENDING, UNIT, FreeResources, NodeLease, WorkerDied
+from zmesh._wire.messages import PENDING, UNIT, FreeResources, WorkerDied
 from zmesh._wire.messages.waiting import Notice
 
 MB = 1_000_000
@@ -157,13 +157,18 @@ def test_a_job_is_told_once_if_only_memory_keeps_its_tasks_queued(cpus, wanted, 
     assert [notices(host, 0.85, now) for now in times] == [0, 0, expected, 0]
 
 
+def test_a_node_that_never_runs_workers_does_not_blame_its_memory():
+    host = Host(cpus=0, workers_max=0)
+    host.driver()
+    host.demand(1, {})
+    assert [notices(host, 0.85, now) for now in (0.0, NOTICE_AFTER_S)] == [0, 0]
+
+
 @pytest.mark.parametrize(("used", "age_s", "expected"), [(0.85, 1, 1), (0.85, BACKLOG_EXPIRY_S, 0), (0.5, 1, 0)])
 def test_a_remote_job_is_told_only_while_both_its_backlog_and_the_shortage_last(used, age_s, expected):
     host, there = Host(cpus=4), b"t" * 8
     job = there + b"program."
     host.core.member_up(there, {}, 0.0)
-    host.core.receive(node_peer(there), NodeLease(job, job, CPU, 1, 0, 0, {}, 1), 0.0)
-    host.start_workers()
     host.core.remote_work.load_changed(there, {"backlog": [(CPU, 9, job)]}, 0.0)
     assert not notices(host, 0.85, 0.0, job)
     host.core.remote_work.load_changed(there, {"backlog": [(CPU, 9, job)]}, NOTICE_AFTER_S - age_s)

@@ -200,7 +200,9 @@ class NodeCore:
             clients=clients,
             matchmaking=self.matchmaking,
             memory_monitor=self.memory_monitor,
-            notices=ShortageNotices(effects, self.matchmaking, self.resources, self.offers),
+            notices=ShortageNotices(
+                effects, self.matchmaking, self.resources, self.offers, runs_workers=limits.workers_max > 0
+            ),
         )
         self.outputs = OutputFlow(effects, self.matchmaking, alive=clients.alive, watchers=remote_nodes.watchers)
         self.node_leases = NodeLeases(

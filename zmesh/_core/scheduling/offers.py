@@ -18,7 +18,7 @@ from zmesh._core.effects import Effect, Send
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.workers import ClientDemand
-from zmesh._core.shapes import ShapeKey, group_of, in_group, shape_key
+from zmesh._core.shapes import ShapeKey, in_group, shape_key
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
 
@@ -100,14 +100,9 @@ class Offers:
                 self._parked[victim], changed = None, True
         return changed or (bool(entries) and now - self._updated_s >= REVIEW_S)
 
-    def has_backlog(self, demand: ClientDemand, now: float) -> bool:
-        """Return whether the node of a remote client has announced that it lacks workers for such tasks."""
-        backlog, group = self._backlogs.get(demand.client[:NODE_ID_BYTES]), group_of(demand.shape)
-        if backlog is None or backlog.expiry_s <= now:
-            return False
-        if group:
-            return any(group_of(shape) == group for _, shape in backlog.entries)
-        return (demand.job, demand.needs) in backlog.entries
+    def backlog_entries(self, now: float) -> list[tuple[PeerID, Shape]]:
+        """Return the entries of all unexpired backlogs. Those of placement groups name no job."""
+        return [entry for backlog in self._backlogs.values() if now < backlog.expiry_s for entry in backlog.entries]
 
     def leased(self, victim: NodeID) -> None:
         """Record that a node has replied to our offer with a lease."""
