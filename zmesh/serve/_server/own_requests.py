@@ -46,7 +46,7 @@ def publish(path: str, ports: list[int]) -> None:
 
 
 def published(path: str) -> list[int]:
-    """Return the ports that a replica last recorded. An outdated one moves a request once, and is then replaced."""
+    """Return the ports that a replica last recorded. An outdated one only moves a request needlessly."""
     try:
         return [*map(int, Path(path + _SUFFIX).read_text().split())]
     except OSError:
