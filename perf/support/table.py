@@ -18,6 +18,7 @@ def is_rate(measure: str) -> bool:
 
 def format_number(value: float) -> str:
     """Return a number with three significant digits, and no exponent."""
+    value = float(f"{value:.3g}")  # rounding may reach the next power of ten
     digits = 2 - math.floor(math.log10(abs(value))) if value else 0
     return f"{round(value, digits):,.{max(0, digits)}f}"
 
