@@ -14,7 +14,18 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.serve.updated_apps import Front, Gated, Loads, Model, Process, Stalls, WarmsUp, WarmsUpTogether
+from tests.serve.updated_apps import (
+    Front,
+    Gated,
+    Loads,
+    Model,
+    Process,
+    Rejects,
+    RejectsLater,
+    Stalls,
+    WarmsUp,
+    WarmsUpTogether,
+)
 from tests.until import until
 from zmesh import serve
 from zmesh.serve import schema
@@ -121,6 +132,16 @@ def test_no_request_sees_a_half_applied_config(replicas):
         while not update.done():
             assert responses("default", "/") <= {"[0, 0]", "[1, 1]"}
     assert update.result().remote().result() == [1, 1]
+
+
+@pytest.mark.parametrize("deployment", [Rejects, RejectsLater], ids=["def", "async def"])
+def test_no_request_sees_part_of_a_rejected_config(deployment):
+    handle = serve.run(deployment.bind())
+    with ThreadPoolExecutor() as threads:
+        update = threads.submit(serve.run, deployment.options(user_config=0).bind())
+        while not update.done():
+            assert handle.remote().result() == [2, 0.5]
+    assert isinstance(update.exception(), ZeroDivisionError)
 
 
 @pytest.mark.slow

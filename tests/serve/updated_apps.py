@@ -156,3 +156,25 @@ class Loads:
 
     def __call__(self):
         return [self.model]
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1, user_config=2)
+class Rejects:
+    def reconfigure(self, value):
+        self.value = value
+        time.sleep(0.2)
+        self.inverse = 1 / value
+
+    def __call__(self):
+        return [self.value, self.inverse]
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1, user_config=2)
+class RejectsLater:
+    async def reconfigure(self, value):
+        await asyncio.sleep(0.2)
+        self.value = value
+        self.inverse = 1 / value
+
+    def __call__(self):
+        return [self.value, self.inverse]

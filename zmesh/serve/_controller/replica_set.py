@@ -557,9 +557,10 @@ class ReplicaSet:
         try:
             for first in range(0, len(running), batch_size):
                 batch = running[first : first + batch_size]
+                calls = []
                 for replica in batch:
-                    replica.user_config = self.options.user_config
-                calls = [replica.actor.reconfigure.remote(replica.user_config) for replica in batch]
+                    previous, replica.user_config = replica.user_config, self.options.user_config
+                    calls.append(replica.actor.reconfigure.remote(replica.user_config, previous))
                 results = await asyncio.gather(*calls, return_exceptions=True)  # let all finish before a rollback
                 for replica, result in zip(batch, results, strict=True):
                     if isinstance(result, BaseException) and replica not in stale:

@@ -6,6 +6,7 @@ return. They wait for all of a plain `def`, and of one that could modify their o
 """
 
 import asyncio
+import contextlib
 import logging
 import time
 import types
@@ -34,12 +35,13 @@ class Reconfigurer:
         self._held_at = 0.0
         self._has_warned = False
 
-    async def apply(self, user_config: Any, wait_s: float, limit_s: float) -> None:
+    async def apply(self, user_config: Any, wait_s: float, limit_s: float, previous: Any = None) -> None:
         """Call `reconfigure`.
 
         Args:
             wait_s: The total time for which new requests wait for running ones.
             limit_s: Reject a request that has waited this long, because `reconfigure` may be waiting for it.
+            previous: The config to restore before requests continue, if `reconfigure` fails halfway.
         """
         function, is_async = self._servable.function("reconfigure")
         async with self._lock:
@@ -53,6 +55,11 @@ class Reconfigurer:
                     await self._drain()
                     self._hold(f"uses {state.exposed()!r}, which requests use too" if is_async else "is not async")
                     await self._servable.call("reconfigure", (user_config,), {})
+            except Exception:
+                if self._hold_reason and previous is not None:
+                    with contextlib.suppress(Exception):  # the first error is more informative
+                        await self._servable.call("reconfigure", (previous,), {})
+                raise
             finally:
                 rejecting.cancel()
                 self._limiter.watch(None)
@@ -87,6 +94,10 @@ class Reconfigurer:
                 awaited = coroutine.send(None) if error is None else coroutine.throw(error)
             except StopIteration:
                 return
+            except Exception:
+                if before is not None and (name := state.changed_since(before) or state.reassigned()):
+                    self._hold(f"changed {name!r} before it failed")
+                raise
             if before is not None and (name := state.changed_since(before)):
                 self._hold(f"changed {name!r} before an `await`")
             if not self._hold_reason:

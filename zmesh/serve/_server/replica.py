@@ -253,14 +253,14 @@ class Replica:
         if self._retiring or self._servable is None:
             raise RetiredError(f"replica {self._context.replica_tag} is not accepting requests")
 
-    async def reconfigure(self, user_config: Any) -> None:
-        """Call the user's `reconfigure`, unless `user_config` is None."""
+    async def reconfigure(self, user_config: Any, previous: Any = None) -> None:
+        """Call the user's `reconfigure`, unless `user_config` is None. If it fails, restore `previous`."""
         assert self._servable is not None
         if user_config is None:
             return
         token = context.request.set(RequestContext(RECONFIGURE_ID))
         try:
-            await self._reconfigurer.apply(user_config, RECONFIGURE_WAIT_S, RECONFIGURE_PAUSE_S)
+            await self._reconfigurer.apply(user_config, RECONFIGURE_WAIT_S, RECONFIGURE_PAUSE_S, previous)
         except Exception as error:
             error.add_note(f"zmesh.serve: raised while passing user_config to {self._context.deployment}.reconfigure()")
             raise
