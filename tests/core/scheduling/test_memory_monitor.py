@@ -12,6 +12,7 @@ from zmesh._core.roles.task_leases import DRAIN_S
 from zmesh._core.scheduling.memory_monitor import KILL_PAUSE_S, ROWS_MAX, MemoryMonitor, Usage
 from zmesh._core.scheduling.offers import BACKLOG_EXPIRY_S
 from zmesh._core.scheduling.shortage_notices import NOTICE_AFTER_S
+from zmesh._core.scheduling.workers import IDLE, STOPPING
 from zmesh._wire.ids import node_peer
 from zmesh._wire.messages import PENDING, UNIT, FreeResources, WorkerDied
 from zmesh._wire.messages.waiting import Notice
@@ -186,6 +187,19 @@ def test_node_stops_offering_resources_to_other_nodes_under_memory_pressure() ->
     assert withdrawn == FreeResources({})
     host.core.remote_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
     assert host.take_sent(node_peer(there)) == []
+
+
+@pytest.mark.parametrize(("used", "state"), [(0.85, IDLE), (0.95, STOPPING)])
+def test_small_idle_workers_make_room_for_the_retry_of_a_killed_task(used, state):
+    host = Host()
+    _, peer = running(host, 2)
+    worker = host.core.matchmaking.workers[peer]
+    del host.boxes[worker.slot]
+    host.demand(1)
+    host.core.matchmaking.recall(worker)
+    host.core.matchmaking.free(worker, worker.epoch, 0.0)
+    host.core.job_workers.memory(used, lambda pid, slot: (50 * MB, "f", True), 10.0)
+    assert worker.state is state
 
 
 def test_idle_node_does_not_kill_any_process_under_memory_pressure() -> None:

@@ -137,7 +137,7 @@ class JobWorkers:
         others_wait = any(demand.deficit > 0 for demand in matchmaking.demands.values())
         for worker in workers:
             is_idle = worker.state is IDLE and worker.job and not worker.reason
-            if is_idle and (others_wait or _holds_memory(worker, inspect)):
+            if is_idle and (victim is not None or others_wait or _holds_memory(worker, inspect)):
                 matchmaking.stop(worker)
 
     # Job shutdown.
