@@ -20,7 +20,7 @@ def format_number(value: float) -> str:
     """Return a number with three significant digits, and no exponent."""
     value = float(f"{value:.3g}")  # rounding may reach the next power of ten
     digits = 2 - math.floor(math.log10(abs(value))) if value else 0
-    return f"{round(value, digits):,.{max(0, digits)}f}"
+    return f"{value:,.{max(0, digits)}f}"
 
 
 def with_spread(values: Sequence[float], suffix: str = "") -> str:
