@@ -7,7 +7,6 @@ import ipaddress
 import logging
 import signal
 import socket
-import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from zmesh import actor
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._parallel.latch import Latch
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.serve import schema
 from zmesh.serve._deploy import (
@@ -431,7 +431,7 @@ def _app_entry(name: str) -> dict[str, Any]:
 
 def wait() -> None:
     """Block until Ctrl-C or SIGTERM. It must be called from the main thread."""
-    stopped = threading.Event()
+    stopped = Latch()
     previous_handler = signal.signal(signal.SIGTERM, lambda *_: stopped.set())
     try:
         stopped.wait()

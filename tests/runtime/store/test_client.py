@@ -16,6 +16,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ import msgpack
 import numpy as np
 import pytest
 
+from tests.interrupts import is_interrupted
 from tests.runtime.store.support import ALICE, BOB, CAPACITY, MIB, Location, get, write
 from tests.until import HANGS_S, until
 from zmesh import _system
@@ -149,6 +151,24 @@ def test_the_descriptor_a_reader_gets_is_read_only(node: Node, alice: Store) -> 
         mmap.mmap(fd, size)
     os.close(fd)
     channel.close()
+
+
+def test_ctrl_c_interrupts_a_request_that_waits_for_another_threads_reply(node):
+    channel = store.Channel(node.path, b"x")
+    request = protocol.OpenRequest(12345, accepts_slots=False)
+    expected = channel.request(request)
+    with contextlib.closing(channel), ThreadPoolExecutor() as threads:
+        for position in itertools.count():
+            stalled, resume = threading.Event(), threading.Event()
+            threads.submit(node.call, lambda stalled=stalled, resume=resume: (stalled.set(), resume.wait(HANGS_S)))
+            stalled.wait()
+            other = threads.submit(channel.request, request)
+            until(lambda: channel._reader)
+            threading.Timer(0.02, resume.set).start()
+            was_interrupted = is_interrupted(position, channel.request, request)
+            assert other.result(HANGS_S) == channel.request(request) == expected
+            if not was_interrupted:
+                break
 
 
 def test_segment_cannot_be_truncated_while_it_may_be_read(node: Node, alice: Store) -> None:

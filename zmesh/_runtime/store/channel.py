@@ -7,6 +7,7 @@ import os
 import struct
 import threading
 from collections.abc import Callable
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgpack
@@ -36,10 +37,9 @@ class Channel:
     def __init__(self, path: str, peer: PeerID) -> None:
         self._path = path
         self._peer = peer
-        # Use `with self._lock`, not `with self._condition`: a KeyboardInterrupt inside `Condition.__enter__` would
-        # leave the lock held.
         self._lock = threading.RLock()
-        self._condition = threading.Condition(self._lock)
+        # One queue for each thread that waits for the reader. Ctrl-C can corrupt the lock of a `threading.Condition`.
+        self._waiters: list[SimpleQueue[None]] = []
         self._opening = threading.Lock()
         self._closed = False
         self._reader: int | None = None  # number of the request whose thread is reading the socket
@@ -122,19 +122,26 @@ class Channel:
     def _wait(self, number: int) -> None:
         """Read one reply, for any request, or wait while another thread reads."""
         with self._lock:
-            while self._reader is not None and self._replies[number] is None:
-                self._condition.wait()
             if self._replies[number] is not None:
                 return
-            self._reader = number
-        self._read_reply()
-        self._stop_reading(number)
+            if self._reader is None:
+                self._reader = number
+            else:
+                waiter: SimpleQueue[None] = SimpleQueue()
+                self._waiters.append(waiter)
+        if self._reader == number:
+            self._read_reply()
+            self._stop_reading(number)
+        else:
+            waiter.get()
 
     def _stop_reading(self, number: int) -> None:
         """Let another thread read the socket, if this request's thread was reading it. Idempotent."""
         if self._reader == number:
             with self._lock:
-                self._condition.notify_all()
+                for waiter in self._waiters:
+                    waiter.put(None)
+                self._waiters.clear()
                 self._reader = None
 
     def _read_reply(self) -> None:
