@@ -15,6 +15,7 @@ import pytest
 
 import zmesh
 from tests.serve.updated_apps import (
+    Accumulates,
     Front,
     Gated,
     Loads,
@@ -144,6 +145,44 @@ def test_no_request_sees_part_of_a_rejected_config(deployment):
     assert isinstance(update.exception(), ZeroDivisionError)
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        *(
+            pytest.param(one, marks=pytest.mark.slow)
+            for one in ({"num_replicas": 2}, {"ray_actor_options": {"num_cpus": 2}})
+        ),
+    ],
+    ids=["one replica", "two replicas", "no spare CPU"],
+)
+@pytest.mark.parametrize(
+    ("accepted", "rejected"),
+    [(None, {"a": "invalid"}), ({"a": 1}, {"a": 2, "b": "invalid"}), ({"a": 1}, {"a": "fatal"})],
+    ids=["first config", "added key", "failed restore"],
+)
+def test_no_request_sees_a_rejected_config_that_cannot_be_undone(accepted, rejected, options):
+    handle = serve.run(Accumulates.options(user_config=accepted, **options).bind())
+    address = serve.address()
+
+    def post():
+        with urlopen(address, b"body", timeout=60) as response:
+            return json.load(response)
+
+    def repeat(request):
+        while not update.done():
+            assert request() == (accepted or {})
+        assert request() == (accepted or {})
+
+    streaming = handle.options(stream=True).stream
+    with ThreadPoolExecutor() as threads:
+        update = threads.submit(serve.run, Accumulates.options(user_config=rejected, **options).bind())
+        list(
+            threads.map(repeat, [post, lambda: handle.remote().result(timeout_s=60), lambda: next(streaming.remote())])
+        )
+    assert isinstance(update.exception(), ZeroDivisionError)
+
+
 @pytest.mark.slow
 def test_an_endless_request_does_not_prevent_reconfiguring():
     stream = serve.run(Process.bind()).options(stream=True).endless.remote()
@@ -171,7 +210,7 @@ def test_paused_replicas_that_accept_each_others_requests_do_not_deadlock(shares
 
 
 @pytest.mark.parametrize("outcome", ["working", "broken"])
-def test_a_rollback_keeps_a_replica_until_its_replacement_runs(tmp_path, outcome):
+def test_a_rollback_keeps_an_unchanged_replica_until_its_replacement_runs(tmp_path, outcome):
     handle = serve.run(Gated.bind(tmp_path.as_uri()))
     (tmp_path / "closed").touch()
     with ThreadPoolExecutor() as threads:
@@ -179,11 +218,11 @@ def test_a_rollback_keeps_a_replica_until_its_replacement_runs(tmp_path, outcome
         try:
             while not (update.done() or (tmp_path / "waiting").exists()):
                 time.sleep(0.01)
-            assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1, "invalid": 1}
+            assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1}
         finally:
             (tmp_path / "closed").rename(tmp_path / outcome)
     assert isinstance(update.exception(), ZeroDivisionError)
-    assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1} | ({"invalid": 1} if outcome == "broken" else {})
+    assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1}
 
 
 @pytest.mark.slow

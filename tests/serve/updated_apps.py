@@ -111,19 +111,38 @@ class WarmsUpTogether:
 class Gated:
     def __init__(self, uri):  # a URI, because changes to a path argument would replace the replicas
         folder = pathlib.Path(uri.removeprefix("file://"))
-        self.state = {"rank": int(serve.get_replica_context().rank)}
+        self.rank = int(serve.get_replica_context().rank)
         while (folder / "closed").exists():
             (folder / "waiting").touch()
             time.sleep(0.01)
         assert not (folder / "broken").exists()
 
     def reconfigure(self, config):
-        self.state |= config
         if "invalid" in config:
+            raise ZeroDivisionError
+        self.a = config["a"]
+
+    def __call__(self):
+        return {"rank": self.rank, "a": self.a}
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1, max_constructor_retry_count=1)
+class Accumulates:
+    def __init__(self):
+        self.state = {}
+
+    def reconfigure(self, config):
+        assert "fatal" not in self.state.values()
+        self.state |= config
+        time.sleep(0.2)
+        if {"invalid", "fatal"} & {*config.values()}:
             raise ZeroDivisionError
 
     def __call__(self):
         return self.state
+
+    def stream(self):
+        yield self.state
 
 
 @serve.deployment(graceful_shutdown_wait_loop_s=0.1)

@@ -346,7 +346,8 @@ class Controller:
         if not self._context.retiring:
             await self._wait_until(lambda: bool(self._sockets) or not self._relay.share)
             await self._publish()
-            if not self._sockets and self._replica_sets[self._ingress].has_lent:
+            ingress = self._replica_sets[self._ingress]
+            if not self._sockets and (ingress.has_lent or ingress.share):
                 # No replica has this socket, so the listener holds the connections until the next replica starts.
                 return [f"{self._context.directory}/none"]
         return list(self._successors or self._sockets)

@@ -99,7 +99,8 @@ class ManagedReplica:
         self.bundles = bundles
         self.state = ReplicaState.STARTING
         self.placed = False  # it has its resources and a process
-        self.user_config: Any = None  # the config that was last sent to it
+        self.user_config: Any = None  # the config that it has accepted, or is applying
+        self.is_stale = False  # it has received a setting that its current config lacks, so it is to be replaced
         self.is_outgoing = False  # it is being replaced, and serves only until its replacement runs
         self.health_error = ""  # the error of its latest health check, or ""
         self.stats: dict[str, int] = {}
@@ -360,6 +361,7 @@ class ReplicaSet:
             if outgoing is not None:
                 replica.local_rank = outgoing.local_rank
             self.assign_ranks(*self._ranks)
+            config = self.options.user_config
             try:
                 await self._wait_for_process(replica, outgoing)
                 config = self.options.user_config
@@ -373,6 +375,8 @@ class ReplicaSet:
                 self._drop(replica)
                 if not replica.placed:
                     raise
+                if config is not self.options.user_config:  # it may have failed on a config that has been rolled back
+                    continue
                 self._failures += 1
                 self._message = f"{type(error).__name__}: {error}"
                 if self._failures >= options.max_constructor_retry_count:
@@ -552,16 +556,14 @@ class ReplicaSet:
         running = self.running
         # Only a rollback removes a setting. `reconfigure` may be unable to undo that setting, so the replicas that had
         # it are replaced. They still receive the restored config, because they serve until their replacements run.
-        stale = [replica for replica in running if _removes_setting(replica.user_config, self.options.user_config)]
+        config = self.options.user_config
+        stale = [replica for replica in running if replica.is_stale or _removes_setting(replica.user_config, config)]
         batch_size = max(1, int(len(running) * (self.options.rolling_update_percentage or 0)))
         try:
             for first in range(0, len(running), batch_size):
                 batch = running[first : first + batch_size]
-                calls = []
-                for replica in batch:
-                    previous, replica.user_config = replica.user_config, self.options.user_config
-                    calls.append(replica.actor.reconfigure.remote(replica.user_config, previous))
-                results = await asyncio.gather(*calls, return_exceptions=True)  # let all finish before a rollback
+                # Let all calls finish before a rollback.
+                results = await asyncio.gather(*map(self._send_config, batch), return_exceptions=True)
                 for replica, result in zip(batch, results, strict=True):
                     if isinstance(result, BaseException) and replica not in stale:
                         raise result
@@ -570,9 +572,29 @@ class ReplicaSet:
                 if replica in self.running and not self._context.retiring:
                     await self._replace(replica)
 
+    async def _send_config(self, replica: ManagedReplica) -> None:
+        """Send the current `user_config` to a replica that lacks it. One that rejects it restores its previous one."""
+        previous, config = replica.user_config, self.options.user_config
+        if _is_same_value(previous, config):
+            return
+        replica.user_config = config
+        try:
+            await replica.actor.reconfigure.remote(config, previous)
+        except Exception:
+            if replica.user_config is config:
+                replica.user_config = previous
+            replica.is_stale |= _removes_setting(config, previous)
+            with contextlib.suppress(MeshError):  # `_replace_on_death` handles a dead replica
+                is_inconsistent = await replica.actor.is_inconsistent.remote()
+                if is_inconsistent and replica in self.running and not self._context.retiring:
+                    _log.warning("replacing %s, which may retain part of a rejected user_config", replica.tag)
+                    self._retire(replica)
+                    self._changed()
+            raise
+
     async def _replace(self, replica: ManagedReplica) -> None:
         """Start a replacement for a replica, and then retire it. It keeps serving if the replacement fails."""
-        replica.is_outgoing = True
+        replica.is_outgoing, replica.is_stale = True, False
         try:
             await self._start(replica)
         except Exception as error:

@@ -5,7 +5,9 @@ import logging
 import math
 from collections.abc import Callable
 
-from zmesh.serve.exceptions import BackPressureError, ElsewhereError
+from zmesh.serve.exceptions import BackPressureError, ElsewhereError, RetiredError
+
+_CLOSED = "the replica is not accepting requests"
 
 _log = logging.getLogger("zmesh.serve")
 
@@ -31,6 +33,7 @@ class ConcurrencyLimiter:
         self._recent_tasks: set[object] = set()  # tasks of the running requests that started after `watch`
         self._limit = self.slots = slots  # the limit is 0 during a pause
         self._running = 0
+        self._is_closed = False
         self._waiting: dict[asyncio.Future[bool], bool] = {}  # {waiter: whether it is evictable}
 
     @property
@@ -78,7 +81,10 @@ class ConcurrencyLimiter:
         Raises:
             ElsewhereError: The request is `evictable`, and should run on another host.
             BackPressureError: A pause has lasted too long.
+            RetiredError: The limiter is closed.
         """
+        if self._is_closed:
+            raise RetiredError(_CLOSED)
         if self._before_start is not None:
             self._before_start()
         self._add_ongoing(1)
@@ -146,6 +152,15 @@ class ConcurrencyLimiter:
         """End the pause, if there is one."""
         self._resize(self.slots)
         self._admit()
+
+    def close(self) -> None:
+        """Reject all queued and future requests, so that they are retried on other replicas."""
+        self._is_closed = True
+        self.pause()
+        for waiter in self._waiting:
+            if not waiter.done():
+                waiter.set_exception(RetiredError(_CLOSED))
+        self._waiting.clear()
 
     def _resize(self, limit: int) -> None:
         old_limit, self._limit = self._limit, limit

@@ -55,7 +55,13 @@ from zmesh.serve._server.route_table import Route, RouteTable
 from zmesh.serve._server.user_callable import UserCallable
 from zmesh.serve.config import HTTPOptions
 from zmesh.serve.context import RequestContext
-from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError, ElsewhereError, RayServeException
+from zmesh.serve.exceptions import (
+    BackPressureError,
+    DeploymentUnavailableError,
+    ElsewhereError,
+    RayServeException,
+    RetiredError,
+)
 from zmesh.util._private_api import private_api
 
 TRANSFER_DELAY_S = 0.01  # a request queued for this long moves to a replica with a free slot
@@ -108,6 +114,7 @@ class HTTPServer:
             self.entry_point = _behind_proxies(self.handle, http.forwarded_allow_ips)
         # Proxy headers take the slow path too, until the warning that they are ignored has been logged.
         self._rare_headers = _RARE_HEADERS | _PROXY_HEADERS if http.forwarded_allow_ips is None else _RARE_HEADERS
+        self._published_ports: list[int] = []
         self._websockets = 0  # number of WebSockets that hold a slot
         self._has_warned_of_websockets = False
         self._app = app
@@ -459,7 +466,9 @@ class HTTPServer:
         if (port := own_requests.local_client_port(scope)) is None:
             return False
         ports = own_requests.ports_connected_to(scope["server"][1])
-        own_requests.publish(self._path, ports)
+        if ports != self._published_ports:
+            own_requests.publish(self._path, ports)
+            self._published_ports = ports
         return port in ports
 
     async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
@@ -479,7 +488,7 @@ class HTTPServer:
             self._websockets -= 1
 
     async def _wait_for_slot(self, connection: Connection | None) -> bool:
-        """Return True when the request has a slot here, or False if it should run on another host."""
+        """Return True when the request has a slot here, or False if it should be forwarded to another replica."""
         if connection is not None:
             self._queue[connection] = None
             if 0 <= self._queued_max <= -self._limiter.free:
@@ -491,7 +500,7 @@ class HTTPServer:
                 self._transfer_timer = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
         try:
             await self._limiter.acquire(evictable=connection is not None)
-        except ElsewhereError:
+        except (ElsewhereError, RetiredError):
             return False
         finally:
             if connection is not None:

@@ -6,7 +6,6 @@ return. They wait for all of a plain `def`, and of one that could modify their o
 """
 
 import asyncio
-import contextlib
 import logging
 import time
 import types
@@ -17,6 +16,7 @@ from typing import Any
 from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.request_state import RequestState
 from zmesh.serve._server.user_callable import UserCallable
+from zmesh.serve.config import _removes_setting
 
 POLL_INTERVAL_S = 0.005
 SLOW_PAUSE_S = 1.0  # warn if requests wait for `reconfigure` during a longer pause
@@ -25,11 +25,18 @@ _log = logging.getLogger("zmesh.serve")
 
 
 class Reconfigurer:
-    """Reconfigures one replica. Use it only from the event loop."""
+    """Reconfigures one replica. Use it only from the event loop.
+
+    Attributes:
+        is_inconsistent: A failed call may have left changes that the previous config does not undo. Requests stay
+            paused until the controller retires the replica.
+    """
 
     def __init__(self, servable: UserCallable, limiter: ConcurrencyLimiter) -> None:
         self._servable, self._limiter = servable, limiter
         self._lock = asyncio.Lock()
+        self.is_inconsistent = self._is_retiring = False
+        self._may_have_changed = False  # the current update may have changed something that requests use
         self._wait_s = 0.0  # remaining time for which new requests may be paused while running ones finish
         self._hold_reason = ""  # why requests are paused until `reconfigure` returns, or "" if they are not
         self._held_at = 0.0
@@ -41,30 +48,61 @@ class Reconfigurer:
         Args:
             wait_s: The total time for which new requests wait for running ones.
             limit_s: Reject a request that has waited this long, because `reconfigure` may be waiting for it.
-            previous: The config to restore before requests continue, if `reconfigure` fails halfway.
+            previous: The config to restore if `reconfigure` fails.
         """
-        function, is_async = self._servable.function("reconfigure")
+        self._servable.function("reconfigure")  # raises if there is none
         async with self._lock:
-            self._wait_s, self._hold_reason = wait_s, ""
+            if self.is_inconsistent:
+                return  # its replacement gets the config
+            self._hold_reason, self._may_have_changed = "", False
             rejecting = asyncio.create_task(self._limiter.reject_paused(limit_s))
             try:
-                state = RequestState(self._servable.object)
-                if is_async and not state.exposed():
-                    await self._run_in_steps(partial(function, user_config), state)
-                else:
-                    await self._drain()
-                    self._hold(f"uses {state.exposed()!r}, which requests use too" if is_async else "is not async")
-                    await self._servable.call("reconfigure", (user_config,), {})
+                await self._call(user_config, wait_s)
             except Exception:
-                if self._hold_reason and previous is not None:
-                    with contextlib.suppress(Exception):  # the first error is more informative
-                        await self._servable.call("reconfigure", (previous,), {})
+                is_undone = not (self._may_have_changed and _removes_setting(user_config, previous))
+                if is_undone and previous is not None:
+                    try:
+                        await self._call(previous, wait_s)
+                    except Exception as error:
+                        _log.error("reconfigure() also failed with the previous user_config: %r", error)
+                        is_undone = not self._may_have_changed
+                self.is_inconsistent = not is_undone
                 raise
             finally:
                 rejecting.cancel()
                 self._limiter.watch(None)
                 self._warn_if_slow()
-                self._limiter.resume()
+                if not self.is_inconsistent:
+                    self._limiter.resume()
+                elif self._is_retiring:
+                    self._limiter.close()
+
+    def retire(self) -> None:
+        """Send queued requests to other replicas if this one is, or becomes, unable to run them."""
+        self._is_retiring = True
+        if self.is_inconsistent:
+            self._limiter.close()
+
+    async def _call(self, user_config: Any, wait_s: float) -> None:
+        """Call `reconfigure` once. Requests remain paused if it may have changed something that they use."""
+        function, is_async = self._servable.function("reconfigure")
+        state = RequestState(self._servable.object)
+        exposed = state.exposed()
+        if not self._hold_reason:
+            self._wait_s = wait_s
+            if is_async and not exposed:
+                try:
+                    await self._run_in_steps(partial(function, user_config), state)
+                finally:
+                    self._may_have_changed = bool(self._hold_reason)
+                return
+            await self._drain()
+            self._hold(f"uses {exposed!r}, which requests use too" if is_async else "is not async")
+        before = state.snapshot()
+        try:
+            await self._servable.call("reconfigure", (user_config,), {})
+        finally:
+            self._may_have_changed |= bool(exposed or state.changed_since(before))
 
     @types.coroutine
     def _run_in_steps(self, start: Callable[[], Any], state: RequestState) -> Generator[Any, Any, None]:

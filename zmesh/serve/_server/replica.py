@@ -267,6 +267,10 @@ class Replica:
         finally:
             context.request.reset(token)
 
+    async def is_inconsistent(self) -> bool:
+        """Return whether the replica must be retired, because it may retain part of a rejected `user_config`."""
+        return self._reconfigurer.is_inconsistent
+
     async def is_outdated(self) -> bool:
         """Return whether a module, or a file that the constructor read, has changed since the replica started."""
         return bool(await event_loop.in_background_thread(self._inputs.have_changed))
@@ -293,6 +297,8 @@ class Replica:
             sockets: The sockets of the replicas that take over the connections.
         """
         self._retiring = True
+        if self._servable is not None:
+            self._reconfigurer.retire()
         started_at = asyncio.get_running_loop().time()
         if self._http_server is not None:
             await self._http_server.stop(timeout_s, sockets)
