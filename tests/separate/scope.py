@@ -64,6 +64,7 @@ ONE_HOST = {
         "tests/serve/test_options.py::test_an_update_without_room",
         "tests/serve/test_http.py::test_connections_wait_while_the_only_replica_makes_room",
         "tests/serve/test_redeploying.py::test_a_rollback_replaces_a_replica_even_if_both_do_not_fit",
+        "tests/serve/test_redeploying.py::test_no_request_sees_a_rejected_config_that_cannot_be_undone[no spare CPU",
         "tests/serve/test_responses.py::test_replicas_that_can_never_fit_into_a_private_node",
         "tests/tune/test_processes.py::test_resources_can_be_a_placement_group_or_a_function_of_the_config",
         "tests/tune/test_processes.py::test_an_unschedulable_config_fails_only_its_trial",

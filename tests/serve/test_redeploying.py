@@ -16,6 +16,7 @@ import pytest
 import zmesh
 from tests.serve.updated_apps import (
     Accumulates,
+    CallsItsModel,
     Front,
     Gated,
     Loads,
@@ -146,22 +147,20 @@ def test_no_request_sees_part_of_a_rejected_config(deployment):
 
 
 @pytest.mark.parametrize(
-    "options",
-    [
-        {},
-        *(
-            pytest.param(one, marks=pytest.mark.slow)
-            for one in ({"num_replicas": 2}, {"ray_actor_options": {"num_cpus": 2}})
-        ),
-    ],
-    ids=["one replica", "two replicas", "no spare CPU"],
-)
-@pytest.mark.parametrize(
     ("accepted", "rejected"),
     [(None, {"a": "invalid"}), ({"a": 1}, {"a": 2, "b": "invalid"}), ({"a": 1}, {"a": "fatal"})],
     ids=["first config", "added key", "failed restore"],
 )
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({}, id="one replica"),
+        pytest.param({"num_replicas": 2}, id="two replicas", marks=pytest.mark.slow),
+        pytest.param({"ray_actor_options": {"num_cpus": 2}}, id="no spare CPU", marks=pytest.mark.slow),
+    ],
+)
 def test_no_request_sees_a_rejected_config_that_cannot_be_undone(accepted, rejected, options):
+    serve.run(Process.bind(), name="other", route_prefix="/other")  # it accepts some requests, and transfers them
     handle = serve.run(Accumulates.options(user_config=accepted, **options).bind())
     address = serve.address()
 
@@ -181,6 +180,17 @@ def test_no_request_sees_a_rejected_config_that_cannot_be_undone(accepted, rejec
             threads.map(repeat, [post, lambda: handle.remote().result(timeout_s=60), lambda: next(streaming.remote())])
         )
     assert isinstance(update.exception(), ZeroDivisionError)
+
+
+def test_a_rollback_does_not_wait_for_a_deployment_that_calls_the_retired_replica():
+    def run(value):
+        model = Accumulates.options(user_config={"a": value}).bind()
+        return serve.run(Front.bind(model, CallsItsModel.options(user_config=value).bind(model)))
+
+    handle = run(1)
+    with pytest.raises(ZeroDivisionError):
+        run("fatal")
+    assert handle.remote().result(timeout_s=60) == {"front": [1, {"a": 1}]}
 
 
 @pytest.mark.slow

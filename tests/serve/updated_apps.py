@@ -35,8 +35,8 @@ class Model:
 
 @serve.deployment(graceful_shutdown_wait_loop_s=0.1)
 class Front:
-    def __init__(self, model):
-        self.model = model
+    def __init__(self, *models):
+        self.model = models[-1]
 
     async def __call__(self):
         return {"front": await self.model.remote()}
@@ -143,6 +143,19 @@ class Accumulates:
 
     def stream(self):
         yield self.state
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1)
+class CallsItsModel:
+    def __init__(self, model):
+        self.model = model
+
+    async def reconfigure(self, value):
+        await asyncio.sleep(0.2)  # until the model's replica has retired
+        self.state = [value, await self.model.remote()]
+
+    def __call__(self):
+        return self.state
 
 
 @serve.deployment(graceful_shutdown_wait_loop_s=0.1)

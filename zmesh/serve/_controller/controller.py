@@ -77,9 +77,9 @@ class Controller:
         self._state = AppState(self._name, self._host, spec.origin, HostReport((0, (spec.prefix, spec.options))))
         self._state.own.desired = self._desired()
         self._peers = Peers(spec, listener, self._state, self._reconcile)
-        # Version numbers of the options: the latest that the replica sets have received, and the latest with which
-        # all replicas have been reconfigured.
-        self._received_version = self._applied_version = 0
+        # Version numbers of the options: the latest that the replica sets have received, the latest with which all
+        # replicas have been reconfigured, and the latest that a replica has rejected.
+        self._received_version = self._applied_version = self._rejected_version = 0
         self._reconfigure_error: Exception | None = None  # raised by the user's `reconfigure`
         self._peers_known = self._serving = self._takeover_blocked = False
         self._update_report()
@@ -513,8 +513,8 @@ class Controller:
         Raises:
             Exception: Whatever the user's `reconfigure` raised.
         """
-        await self._wait_until(lambda: self._applied_version >= number)
-        if self._reconfigure_error is not None:
+        await self._wait_until(lambda: max(self._applied_version, self._rejected_version) >= number)
+        if self._reconfigure_error is not None and self._rejected_version >= number:
             raise self._reconfigure_error
         await self.wait_until_ready()
         if self._serving:
@@ -535,12 +535,14 @@ class Controller:
         self._spawn(self._reconfigure(self._received_version, changed))
 
     async def _reconfigure(self, number: int, replica_sets: list[ReplicaSet]) -> None:
-        self._reconfigure_error = None
         for replica_set in replica_sets:
             try:
                 await replica_set.reconfigure()
             except Exception as error:
-                self._reconfigure_error = error
+                # Report it now: the next deployment may call this one, which may have no replica until the rollback.
+                if number > self._rejected_version:
+                    self._rejected_version, self._reconfigure_error = number, error
+                    self._reconcile()
         self._applied_version = max(self._applied_version, number)
         self._reconcile()
 

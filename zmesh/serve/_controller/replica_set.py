@@ -101,6 +101,7 @@ class ManagedReplica:
         self.placed = False  # it has its resources and a process
         self.user_config: Any = None  # the config that it has accepted, or is applying
         self.is_stale = False  # it has received a setting that its current config lacks, so it is to be replaced
+        self.config_lock = asyncio.Lock()  # held while it applies a config
         self.is_outgoing = False  # it is being replaced, and serves only until its replacement runs
         self.health_error = ""  # the error of its latest health check, or ""
         self.stats: dict[str, int] = {}
@@ -569,28 +570,28 @@ class ReplicaSet:
                         raise result
         finally:
             for replica in stale:
-                if replica in self.running and not self._context.retiring:
+                if replica in self.running and not (replica.is_outgoing or self._context.retiring):
                     await self._replace(replica)
 
     async def _send_config(self, replica: ManagedReplica) -> None:
         """Send the current `user_config` to a replica that lacks it. One that rejects it restores its previous one."""
-        previous, config = replica.user_config, self.options.user_config
-        if _is_same_value(previous, config):
-            return
-        replica.user_config = config
-        try:
-            await replica.actor.reconfigure.remote(config, previous)
-        except Exception:
-            if replica.user_config is config:
+        async with replica.config_lock:
+            previous, config = replica.user_config, self.options.user_config
+            if replica.state is not ReplicaState.RUNNING or _is_same_value(previous, config):
+                return
+            replica.user_config = config
+            try:
+                await replica.actor.reconfigure.remote(config, previous)
+            except Exception:
                 replica.user_config = previous
-            replica.is_stale |= _removes_setting(config, previous)
-            with contextlib.suppress(MeshError):  # `_replace_on_death` handles a dead replica
-                is_inconsistent = await replica.actor.is_inconsistent.remote()
-                if is_inconsistent and replica in self.running and not self._context.retiring:
-                    _log.warning("replacing %s, which may retain part of a rejected user_config", replica.tag)
-                    self._retire(replica)
-                    self._changed()
-            raise
+                replica.is_stale |= _removes_setting(config, previous)
+                with contextlib.suppress(MeshError):  # `_replace_on_death` handles a dead replica
+                    is_inconsistent = await replica.actor.is_inconsistent.remote()
+                    if is_inconsistent and replica in self.running and not self._context.retiring:
+                        _log.warning("replacing %s, which may retain part of a rejected user_config", replica.tag)
+                        self._retire(replica)
+                        self._changed()
+                raise
 
     async def _replace(self, replica: ManagedReplica) -> None:
         """Start a replacement for a replica, and then retire it. It keeps serving if the replacement fails."""

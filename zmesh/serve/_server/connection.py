@@ -496,13 +496,15 @@ class Connection(asyncio.BufferedProtocol):
         """Close the connection, because this replica is stopping."""
         self.transport.close()
 
-    def hand_off(self, *, force: bool = False) -> None:
+    def hand_off(self, *, force: bool = False, may_move_again: bool = False) -> None:
         """Transfer the connection from this stopping replica. Without a successor, finish its requests and close it.
 
         Args:
             force: Stop waiting for a first request.
+            may_move_again: Transfer a queued request even if it was transferred here.
         """
-        if self._detached or self.transport.is_closing() or not (self.may_move or not self._pending):
+        may_move = self.may_move or (may_move_again and self.is_untried)
+        if self._detached or self.transport.is_closing() or (self._pending and not may_move):
             return
         successor = self.server.successor()
         if successor is not None and self.journal_entry.is_transferable:

@@ -198,7 +198,7 @@ class HTTPServer:
             self._listening.close()
         for connection in list(self.connections):
             if isinstance(connection, Connection):
-                connection.hand_off()
+                connection.hand_off(may_move_again=self._limiter.is_paused and connection in self._queue)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self.connections or self._connecting:
@@ -400,6 +400,8 @@ class HTTPServer:
                 return
             if response.status:
                 raise  # the caller logs it
+            if was_forwarded and isinstance(error, RetiredError):
+                raise
             await send_text(kind, response.send, self._error_response(error, request_id, path))
         finally:
             # A request that this replica has forwarded is counted by the replica that ran it.
@@ -447,7 +449,7 @@ class HTTPServer:
                 connection.mark_running(scope["method"])
             await self._asgi(scope, receive, send)
             return
-        has_slot = has_slot or await self._wait_for_slot(connection)
+        has_slot = has_slot or await self._wait_for_slot(connection, scope)
         try:
             if connection is not None:
                 connection.mark_running(scope["method"])
@@ -487,7 +489,7 @@ class HTTPServer:
         finally:
             self._websockets -= 1
 
-    async def _wait_for_slot(self, connection: Connection | None) -> bool:
+    async def _wait_for_slot(self, connection: Connection | None, scope: Any) -> bool:
         """Return True when the request has a slot here, or False if it should be forwarded to another replica."""
         if connection is not None:
             self._queue[connection] = None
@@ -500,7 +502,11 @@ class HTTPServer:
                 self._transfer_timer = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
         try:
             await self._limiter.acquire(evictable=connection is not None)
-        except (ElsewhereError, RetiredError):
+        except ElsewhereError:
+            return False
+        except RetiredError:
+            if forwarding.FORWARDED in scope:
+                raise  # the forwarding host retries it
             return False
         finally:
             if connection is not None:

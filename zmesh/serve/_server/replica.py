@@ -247,7 +247,8 @@ class Replica:
 
     def _limiter_for(self, request_id: str) -> ConcurrencyLimiter:
         """Return the limiter for a call. Calls from `reconfigure` bypass the pause, which would otherwise deadlock."""
-        return self._reconfigure_limiter if request_id == RECONFIGURE_ID and self._limiter.is_paused else self._limiter
+        bypasses = request_id == RECONFIGURE_ID and self._limiter.is_paused and not self._reconfigurer.is_inconsistent
+        return self._reconfigure_limiter if bypasses else self._limiter
 
     def _check_open(self) -> None:
         if self._retiring or self._servable is None:
