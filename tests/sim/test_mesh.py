@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.sim.mesh import CLUSTER, Mesh, Node
+from zmesh._core.scheduling.offers import BACKLOG_EXPIRY_S
 from zmesh._version import __version__
 from zmesh._wire import gossip
 from zmesh._wire.gossip import (
@@ -112,6 +113,25 @@ def test_remote_client_is_known_to_all_nodes_and_survives_the_death_of_its_relay
     mesh.run(60)
     assert mesh.agree()
     assert not mesh.false_deaths()
+
+
+@pytest.mark.parametrize("size", [1, 3, 11, 12, 13, 40])
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_all_nodes_keep_hearing_of_a_backlog_even_if_they_join_later(size, is_guest):
+    mesh = ready(size, size)
+    busy = mesh.guest(mesh.nodes[0]) if is_guest else mesh.nodes[0]
+    mesh.until(mesh.agree, 5)
+    busy.core.set_load({"backlog": [({"CPU": 1}, 1, bytes(16))]}, mesh.now, urgent=True)
+    mesh.run(5)
+    mesh.add([mesh.nodes[0]])
+    heard = {node.name: -1 for node in mesh.nodes if node is not busy}
+    for _ in range(3):
+        mesh.run(BACKLOG_EXPIRY_S)
+        for node in (node for node in mesh.nodes if node is not busy):
+            member = node.core.members[busy.name]
+            assert member.load.get("backlog")
+            assert member.load_seq > heard[node.name]
+            heard[node.name] = member.load_seq
 
 
 @pytest.mark.parametrize("with_relay", [False, True])

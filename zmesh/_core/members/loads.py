@@ -145,6 +145,10 @@ class Loads:
             if self._floods_due or (self._has_changed and not self._turn):
                 self._floods_due, self._has_changed = max(0, self._floods_due - 1), False
                 self._forward(self._members.me.node, seq, self.own, False, now)
+        self.forward_batch(now)
+
+    def forward_batch(self, now: float) -> None:
+        """Forward the batched load reports of other members."""
         for node, rumour in self._batch.items():
             self._forward(node, *rumour, now)
         self._batch.clear()

@@ -359,6 +359,9 @@ class Membership:
                 node, seq, load, *optional = fields
                 urgent = next(iter(optional), False)
                 self.loads.news(node, seq, load, urgent is True, now)
+        # The heartbeats of a small mesh flood no loads, but other members learn a guest's load only by flooding.
+        if not self._has_partial_view:
+            self.loads.forward_batch(now)
 
     def _row_of(self, node: NodeID) -> Row | None:
         member = self.members.get(node)
