@@ -318,7 +318,7 @@ def test_limits_on_work_in_flight(monkeypatch):
 
     def submit(pool, *arguments, real=workers.ActorPool.submit):
         refs = real(pool, *arguments)
-        loads.append((len(pool._busy) + len(pool._starting), max(pool._busy.values())))
+        loads.append((len(pool._calls_in_flight) + len(pool._starting), max(pool._calls_in_flight.values())))
         return refs
 
     loads = []

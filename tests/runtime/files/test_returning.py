@@ -428,6 +428,7 @@ def test_a_file_that_changes_while_it_is_fetched_stays_on_its_host(tmp_path, ste
 @pytest.mark.parametrize("bytes_max", [0, 1 << 30])
 def test_only_copies_with_files_of_tasks_are_never_evicted_and_are_listed(tmp_path, monkeypatch, bytes_max):
     monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "h"))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # jobs may have left files in the real one
     lab = Lab(tmp_path, {"sub/sent": "sent"})
     automatic = lab.send("h")
     (package,) = tmp_path.glob("h/files-*/")
