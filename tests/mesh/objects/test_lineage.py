@@ -14,6 +14,7 @@ import zmesh
 from tests.mesh.nodes import Nodes
 from tests.until import until
 from zmesh import lifecycle
+from zmesh._core.tasks.backups import Backups
 from zmesh._wire.messages import INLINE, STORED
 from zmesh.exceptions import ObjectLostError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -291,7 +292,8 @@ def test_put_warns_about_too_few_replicas_and_replicas_are_freed_with_the_object
 
 
 @pytest.mark.parametrize(("seed", "has_copy"), [(1, False), (None, False), (None, True)])
-def test_a_lost_small_result_keeps_its_value_or_causes_a_warning(nodes, caplog, tmp_path, seed, has_copy):
+def test_a_lost_small_result_keeps_its_value_or_causes_a_warning(nodes, caplog, monkeypatch, tmp_path, seed, has_copy):
+    monkeypatch.setattr(Backups, "add", lambda self, entry: None)  # as if the host died before the result's backup
     hosts = [nodes.start(num_cpus=cpus) for cpus in (0, 1, 1)]
     for node in hosts:
         nodes.await_members(node, 3)
