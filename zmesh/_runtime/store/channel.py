@@ -37,12 +37,11 @@ class Channel:
     def __init__(self, path: str, peer: PeerID) -> None:
         self._path = path
         self._peer = peer
-        self._lock = threading.RLock()
-        # One queue for each thread that waits for the reader. Ctrl-C can corrupt the lock of a `threading.Condition`.
-        self._waiters: list[SimpleQueue[None]] = []
         self._opening = threading.Lock()
         self._closed = False
-        self._reader: int | None = None  # number of the request whose thread is reading the socket
+        # Requests take turns at reading without a lock, which Ctrl-C could leave held. `setdefault` is atomic.
+        self._reader: dict[None, int] = {}  # holds the number of the request whose thread is reading the socket
+        self._wakeups: dict[int, SimpleQueue[None]] = {}  # by request number
         self._numbers = itertools.count(1)
         self._replies: dict[int, RawReply | None] = {}  # by request number; None until the reply arrives
         self.socket: Any = None  # None before `open`
@@ -96,6 +95,7 @@ class Channel:
         number = next(self._numbers)
         self._replies[number] = None
         try:
+            self._wakeups[number] = SimpleQueue()
             data = protocol.encode_request(number, request)
             if fd is None:
                 self.socket.send(data)
@@ -116,33 +116,25 @@ class Channel:
                 f"the node of this program has died: its object store does not respond ({error})"
             ) from error
         finally:
+            self._wakeups.pop(number, None)
             self._replies.pop(number, None)
             self._stop_reading(number)  # an interrupted `_wait` may have left this thread as the reader
 
     def _wait(self, number: int) -> None:
         """Read one reply, for any request, or wait while another thread reads."""
-        with self._lock:
-            if self._replies[number] is not None:
-                return
-            if self._reader is None:
-                self._reader = number
-            else:
-                waiter: SimpleQueue[None] = SimpleQueue()
-                self._waiters.append(waiter)
-        if self._reader == number:
+        if self._reader.setdefault(None, number) != number:
+            self._wakeups[number].get()
+            return
+        if self._replies[number] is None:  # the previous reader may just have stored it
             self._read_reply()
-            self._stop_reading(number)
-        else:
-            waiter.get()
+        self._stop_reading(number)
 
     def _stop_reading(self, number: int) -> None:
-        """Let another thread read the socket, if this request's thread was reading it. Idempotent."""
-        if self._reader == number:
-            with self._lock:
-                for waiter in self._waiters:
-                    waiter.put(None)
-                self._waiters.clear()
-                self._reader = None
+        """Give up this request's turn at reading, if it has it, and wake the waiting threads. Idempotent."""
+        if self._reader.get(None) == number:
+            self._reader.clear()
+        for wakeup in self._wakeups.copy().values():
+            wakeup.put(None)
 
     def _read_reply(self) -> None:
         data, fds, _ = receive(self.socket)
