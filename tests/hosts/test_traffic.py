@@ -197,7 +197,10 @@ from zmesh.watch.watch import Watch
 watch = Watch()
 moving = zmesh.remote(len).options(**on(1)).remote(zmesh.put(noise(80)))
 now = watch.now()
-while not any(part["kind"] == "copy" for part in now["spent"]["parts"]):
+def shows_transfer():  # the time spent may include an earlier test's transfer
+    has_spent = any(part["kind"] == "copy" for part in now["spent"]["parts"])
+    return has_spent and any(wait["what"] == "the network" for wait in now["waits"])
+while not shows_transfer():
     assert not zmesh.wait([moving], timeout=0.2)[0]
     now = watch.now()
 print(json.dumps(now["waits"]))
