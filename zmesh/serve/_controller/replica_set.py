@@ -362,7 +362,6 @@ class ReplicaSet:
             if outgoing is not None:
                 replica.local_rank = outgoing.local_rank
             self.assign_ranks(*self._ranks)
-            config = self.options.user_config
             try:
                 await self._wait_for_process(replica, outgoing)
                 config = self.options.user_config
