@@ -9,7 +9,8 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-SHARE_A_MESH = {"7d573ba2": "0.2.0", "c5f72b68": "0.3.0"}  # {commit: version} of the releases with this protocol
+# {commit: version} of the releases with this protocol
+SHARE_A_MESH = {"7d573ba2": "0.2.0", "c5f72b68": "0.3.0", "0682cdef": "0.4.0"}
 CURRENT = ""  # stands for the directory of this release, which is installed
 
 

@@ -18,7 +18,7 @@ from zmesh._memo.keys import split_digests
 
 pytest.importorskip("joblib")
 
-RELEASES = ("8ba8d941", "7d573ba2", "c5f72b68")
+RELEASES = ("8ba8d941", "7d573ba2", "c5f72b68", "0682cdef")
 SLOW_TO_IMPORT = re.compile(r"torch|lightning|transformers|keras|tensorflow|boost|gbm|jax|sb3|dask")
 
 
