@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from zmesh._base.log import forget_warnings
+
 pytest_plugins = ["tests.suites", "tests.separate.plugin"]
 
 SEEDS = 2  # of each test that has a `seed` run by default; the others are marked slow
@@ -73,6 +75,12 @@ def seed_of(item: pytest.Function) -> int:
     """Return the seed that a test was given, 0 if none was."""
     seed = item.callspec.params.get("seed", 0) if hasattr(item, "callspec") else 0
     return seed if isinstance(seed, int) else 0
+
+
+@pytest.fixture(autouse=True)
+def no_warnings_yet() -> None:
+    """A warning is given once per program, and each test stands for one."""
+    forget_warnings()
 
 
 @pytest.fixture(scope="module", autouse=True)
