@@ -15,7 +15,7 @@ from hypothesis import settings
 
 from zmesh._base.log import forget_warnings
 
-pytest_plugins = ["tests.suites", "tests.separate.plugin"]
+pytest_plugins = ["tests.suites", "tests.separate.plugin", "tests.warning_check"]
 
 SEEDS = 2  # of each test that has a `seed` run by default; the others are marked slow
 

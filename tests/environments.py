@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from tests.warning_check import install_recorder
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -46,6 +48,7 @@ def link_packages(wanted, folder):
         requirements += requirements_of(one.strip("[]")) if one.startswith("[") else [one]
     venv.create(folder, symlinks=True)
     packages = folder / f"lib/python3.{sys.version_info.minor}{sys.abiflags}/site-packages"
+    install_recorder(packages)
     if emulation := sys.modules.get("like_macos"):  # see tests/portable/emulation.py
         requirements.append("psutil")
         (packages / "like_macos.py").symlink_to(emulation.__file__)

@@ -18,6 +18,8 @@ from tests.environments import ROOT, distributions, requirements_of
 from tests.hosts.namespaces import Hosts
 from tests.hosts.sshd import SSHD
 from tests.until import until
+from tests.warning_check import PTH_LINE
+from tests.warning_recorder import recorder_variables
 from zmesh._install import wheels
 
 SYSTEM_PYTHON = f"/usr/bin/python3.{sys.version_info.minor}"
@@ -75,6 +77,9 @@ class Lab:
         clone = self.path("laptop", f"{HOME}/zmesh")
         for name in ("zmesh", "cli"):
             shutil.copytree(ROOT / name, clone / name, ignore=shutil.ignore_patterns("__pycache__"))
+        # Scripts create the laptop's environments, so the package itself has to load the recorder of warnings.
+        with (clone / "zmesh/_base/__init__.py").open("a") as file:
+            file.write(f"exec({PTH_LINE!r}, {{}})\n")
         (clone / "docs").mkdir()
         for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE", "docs/zmesh.1"):
             shutil.copy(ROOT / name, clone / name)
@@ -104,6 +109,7 @@ class Lab:
             "PIP_DISABLE_PIP_VERSION_CHECK": "1",
             "PIP_COMPILE": "0",
             "UV_HTTP_RETRIES": "0",
+            **recorder_variables(),
         }
         command = ["env", "-i", *(f"{name}={value}" for name, value in variables.items()), "bash", "-ec"]
         script = f"cd ~/zmesh; [ ! -d .venv ] || . .venv/bin/activate\n{script}"

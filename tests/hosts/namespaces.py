@@ -42,6 +42,7 @@ from types import TracebackType
 from typing import Any
 
 from tests.until import HANGS_S
+from tests.warning_recorder import recorder_variables
 
 PREFIX = "zmt-"  # for namespaces and directories; followed by the test's PID and a serial number
 
@@ -108,7 +109,7 @@ class Hosts:
         self._losses: dict[int, int] = {}  # {host: fd of the bpf_link}; only hosts that lose packets
         self._throttled: set[int] = set()
         self._disk_bytes = disk_bytes
-        self._installed = installed
+        self._installed = [*installed, *recorder_variables().values()]
         with contextlib.ExitStack() as undo:
             sweep()
             self.directory = tempfile.mkdtemp(prefix=f"{self.name}-", dir="/tmp")

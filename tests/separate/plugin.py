@@ -22,6 +22,7 @@ import pytest
 from tests.separate import scope
 from tests.separate.comparison import EXPLANATION
 from tests.separate.startup import sitecustomize
+from tests.warning_recorder import recorder_variables
 
 BUSY_LOOP = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"
 
@@ -58,6 +59,7 @@ def python_on(hosts, host, python_path):
         "XDG_RUNTIME_DIR": hosts.runtime(host),
         "XDG_CONFIG_HOME": hosts.config_home,
         "PYTHONPATH": os.pathsep.join(python_path),
+        **recorder_variables(),
     }
     assignments = [f"{name}={value}" for name, value in variables.items() if value]
     return [*hosts.entry(host), "env", "-i", "-C", hosts.home(host), *assignments, sys.executable]
