@@ -141,7 +141,7 @@ class ActorCode:
         def stay(entry: Entry) -> None:
             failure = core.locations.adopt_copy(entry)
             if failure is not None:
-                core.effects.append(fx.Warn(f"an argument is not on this host: {failure[1]}"))
+                core.effects.append(fx.Warn("test.argument", f"an argument is not on this host: {failure[1]}"))
             core.references.drop(entry)
 
         def bring(entry: Entry) -> None:

@@ -181,9 +181,14 @@ class FlushOutput:
 
 @dataclass(slots=True)
 class Warn:
-    """Log a warning about a problem that cannot be raised as an exception, because there is no caller."""
+    """Log a warning about a problem that cannot be raised as an exception, because there is no caller.
 
+    The fields are the arguments of `warn` in _base/log.py. A node writes every occurrence to its log.
+    """
+
+    name: str
     text: str
+    key: str | None = None
 
 
 @dataclass(slots=True)

@@ -449,7 +449,7 @@ def test_node_drops_a_worker_request_that_comes_from_a_node_instead_of_a_client(
     host.core.member_up(b"f" * 8, CPU, host.now)
     host.effects.clear()
     host.core.receive(far, m.Demand(DRIVER, CPU, 1), host.now)
-    assert host.effects == [Warn(f"Demand from {far.hex()} is not for a node: dropped")]
+    assert host.effects == [Warn("node.invalid_message", f"Demand from {far.hex()} is not for a node: dropped")]
 
 
 def test_driver_with_another_python_version_is_refused() -> None:

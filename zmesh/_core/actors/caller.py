@@ -396,7 +396,7 @@ class ActorCalls:
                     f"the instance of the detached actor {actor.name} that this process has used ({actor.oid.hex()}) "
                     "was replaced by another, as happens after a partition. Recent changes to its state may be lost"
                 )
-                self._effects.append(Warn(text))
+                self._effects.append(Warn("connect.actor_replaced", text))
             if may_continue(message.failure):
                 self._lose_home(actor, message.failure, now)
                 return

@@ -288,7 +288,10 @@ class Autoscaler:
             if node != self._node and self._alive(node) and not self._is_silent(pool, node, now)
         ]
         self._effects += [
-            Warn(f"{node_text(node)} does not acknowledge changes to pool {pool.name}, so it is no longer a follower")
+            Warn(
+                "node.silent_follower",
+                f"{node_text(node)} does not acknowledge changes to pool {pool.name}, so it is no longer a follower",
+            )
             for node in pool.keepers
             if self._is_silent(pool, node, now)
         ]

@@ -209,11 +209,16 @@ class ClientGroups:
             return
         is_pending = m.state == GroupStatus.INFEASIBLE and self.stays_pending()
         if is_pending and m.text != watched.text:
-            self._effects.append(Warn(f"placement group {m.group.hex()} is pending until more nodes join: {m.text}"))
+            self._effects.append(
+                Warn(
+                    "connect.pending_group",
+                    f"placement group {m.group.hex()} is pending until more nodes join: {m.text}",
+                )
+            )
         if m.state == GroupStatus.RESCHEDULING and m.text == HELD_BY_GROUPS != watched.text:
             # The work in its other bundles may wait for the lost one, and a wait for running work is never reported.
             text = f"placement group {m.group.hex()} has lost a bundle and cannot replace it: {m.text}"
-            self._effects.append(Warn(f"{text}. Remove one of the groups, or add a node"))
+            self._effects.append(Warn("connect.lost_bundle", f"{text}. Remove one of the groups, or add a node"))
         watched.state, watched.text = GroupStatus.PENDING if is_pending else m.state, m.text
         watched.bundles = [dict(shape) for shape in m.bundles if is_bundle(shape)]
         self._totals[m.group] = _totals(m.group, m.bundles)

@@ -315,7 +315,9 @@ class Membership:
     def _warn(self, what: str) -> None:
         if what not in self._warned:
             self._warned[what] = True
-            self._effects.append(Warn(f"gossip: dropped an invalid {what}; others like it are dropped silently"))
+            self._effects.append(
+                Warn("node.invalid_message", f"gossip: dropped an invalid {what}; others like it are dropped silently")
+            )
 
     def _heartbeat(self, sender: NodeID, message: Heartbeat, now: float) -> None:
         self._published(sender, message.seq, now)

@@ -278,7 +278,9 @@ class ClientEvacuation:
         why = error_text(failures[0]) if failures else ""
         if failures:
             subject = "1 object was" if len(failures) == 1 else f"{len(failures)} objects were"
-            self._effects.append(Warn(f"{subject} stored only on {node_text(node)}, which is leaving: {why}"))
+            self._effects.append(
+                Warn("connect.lost_objects", f"{subject} stored only on {node_text(node)}, which is leaving: {why}")
+            )
         report = Evacuated(node, len(entries) - len(failures), len(failures), why)
         self._effects.append(Send(self._references.node, report))
         for entry in entries:

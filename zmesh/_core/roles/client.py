@@ -65,6 +65,7 @@ from zmesh._wire.messages import (
     RecycleSegments,
     StatusRequest,
     Trim,
+    Warned,
     Welcome,
 )
 from zmesh._wire.messages.nodes import Expelled, HostLeaves
@@ -278,7 +279,12 @@ class ClientCore:
         """Dispatch a message from the node or a worker. An unexpected type is dropped with a warning."""
         route = self._routes.get(type(message))
         if route is None:
-            self.effects.append(Warn(f"{type(message).__name__} from {peer.hex()} is not for a client: dropped"))
+            self.effects.append(
+                Warn(
+                    "connect.invalid_message",
+                    f"{type(message).__name__} from {peer.hex()} is not for a client: dropped",
+                )
+            )
             return
         part, handle = route
         handle(getattr(self, part) if part else self, peer, message, now)
@@ -377,6 +383,11 @@ class ClientCore:
     def _copy_report(self, peer: PeerID, m: CopyReport, now: float) -> None:
         del now
         self.effects.append(CopyReported(peer, m.event, m.host, m.path, m.detail))
+
+    def _warned(self, peer: PeerID, message: Warned, now: float) -> None:
+        del peer, now
+        if message.driver == self.me:
+            self.effects.append(Warn(message.name, message.text, message.key))
 
     def _trim(self, peer: PeerID, message: Trim, now: float) -> None:
         del peer, message, now
@@ -477,6 +488,7 @@ class ClientCore:
         Uncounted: ("", _uncounted),
         CancelObject: ("", _cancel_object),
         CopyReport: ("", _copy_report),
+        Warned: ("", _warned),
         Trim: ("", _trim),
         RecycleSegments: ("", lambda self, _, message, now: self.effects.append(Recycle(list(message.segments)))),
         Unmap: ("", lambda self, _, message, now: self.effects.append(UnmapSegments(list(message.segments)))),

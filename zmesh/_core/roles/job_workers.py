@@ -13,8 +13,19 @@ from zmesh._core.scheduling.memory_monitor import IDLE_BYTES_MIN, Inspect, Memor
 from zmesh._core.scheduling.shortage_notices import ShortageNotices
 from zmesh._core.scheduling.workers import IDLE, SERVING, Worker
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import KILL_JOB_ENDED, Ack, Blocked, CopyReport, EndJob, Kill, Stop, Unblocked, WorkerFree
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
+from zmesh._wire.messages import (
+    KILL_JOB_ENDED,
+    Ack,
+    Blocked,
+    CopyReport,
+    EndJob,
+    Kill,
+    Stop,
+    Unblocked,
+    Warned,
+    WorkerFree,
+)
 
 
 class JobWorkers:
@@ -49,6 +60,7 @@ class JobWorkers:
             Kill: self._kill,
             EndJob: self._end_job,
             CopyReport: self._copy_report,
+            Warned: self._warned,
         }
 
     # Messages from workers and clients.
@@ -67,6 +79,11 @@ class JobWorkers:
         worker = self._matchmaking.workers.get(peer)
         if worker is not None and worker.job not in (b"", peer) and self._clients.alive(worker.job):
             self.files.reported(worker, message)
+
+    def _warned(self, peer: PeerID, message: Warned, now: float) -> None:
+        del peer, now
+        if message.driver != node_peer(message.driver[:NODE_ID_BYTES]):
+            self._effects.append(Send(message.driver, message))
 
     def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
         del message
@@ -110,7 +127,7 @@ class JobWorkers:
         """
         before = self._memory_monitor.limit_files(why)
         if why and not before:
-            self._effects.append(Warn(f"no more workers are started, as {why}"))
+            self._effects.append(Warn("node.open_files", f"no more workers are started, as {why}"))
         elif before and not why:
             self._matchmaking.match(now)
 

@@ -335,7 +335,9 @@ class NodeCore:
         if node_handler is not None:
             node_handler(node, message, now)
         elif handle is None or (is_remote and type(message) in (Hello, Demand)):
-            self._effects.append(Warn(f"{type(message).__name__} from {peer.hex()} is not for a node: dropped"))
+            self._effects.append(
+                Warn("node.invalid_message", f"{type(message).__name__} from {peer.hex()} is not for a node: dropped")
+            )
         elif not is_remote and peer not in self.clients.local and type(message) is not Hello:
             return  # a late message from a dead process
         else:
@@ -502,7 +504,7 @@ class NodeCore:
         Earlier messages from the process stay in effect, as if the process had died at this point. If the process is a
         worker, it is killed.
         """
-        self._effects.append(Warn(f"{peer.hex()} is dropped: {why}"))
+        self._effects.append(Warn("node.invalid_message", f"{peer.hex()} is dropped: {why}"))
         if peer in self.matchmaking.workers:
             self._effects += [Send(peer, Expelled(why)), KillProcess(peer)]
         elif peer in self.clients.local:
@@ -555,7 +557,7 @@ class NodeCore:
         """
         total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
         text = f"{node_text(node)} is alive, but {why}: check the firewall"
-        self._effects.append(Warn(text))
+        self._effects.append(Warn("node.unreachable", text))
         self._notify_programs(text)
         self.member_down(node, why, now)
         self.member_up(node, total, now, python)
@@ -564,7 +566,7 @@ class NodeCore:
         """Warn that the exchange of messages or objects with a live, connected member has stalled."""
         why = f"{NO_TRAFFIC} {self._address_of(node)}: check the MTU, firewall and load"
         if self.status.note_stall(why, now):
-            self._effects.append(Warn(why))
+            self._effects.append(Warn("node.stalled_traffic", why))
             self._notify_programs(f"on {node_text(self.node)}, {why}")
 
     def _notify_programs(self, text: str) -> None:
@@ -699,7 +701,9 @@ class NodeCore:
         elif self.clients.is_owner(what[:PEER_ID_BYTES]):
             self.actors.directory.kill(KillActor(what, no_restart=True, superseded=True))
         text = f"{name!r} was assigned to another owner while this node was considered dead"
-        self._effects.append(Warn(f"{text}: {what.hex()} loses the name, and is stopped if it is detached"))
+        self._effects.append(
+            Warn("node.lost_name", f"{text}: {what.hex()} loses the name, and is stopped if it is detached")
+        )
 
     def _freed(self, oid: ObjectID) -> None:
         self.actors.freed(oid)

@@ -19,11 +19,13 @@ from zmesh._core.tasks.thief import Attachment
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.running import RunningReasons
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import INLINE, MANY, Attach, Cancel, Consumed, Detach, Outcome, Pulled, Shape
+from zmesh._wire.messages import INLINE, MANY, Attach, Cancel, Consumed, Detach, Outcome, Pulled, Shape, Warned
 from zmesh._wire.messages.actors import CallerGone
 from zmesh._wire.messages.links import OfferDirectLink
 from zmesh._wire.messages.nodes import HostLeaves
 from zmesh._wire.messages.tasks import Key, Wrote
+
+SENT_WARNINGS_MAX = 4096
 
 
 def _host_leaves(core: "WorkerCore", peer: PeerID, message: HostLeaves, now: float) -> None:
@@ -49,6 +51,7 @@ class WorkerCore(ClientCore):
     ) -> None:
         super().__init__(me, effects, timers, describe_status, parent=self._parent)
         self._attached = attached
+        self.sent_warnings: dict[tuple[PeerID, str, str], None] = {}  # (driver, name, key), oldest first
         self._calls: dict[str | bytes, int] = {}  # how often each function with `max_calls` has run here
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
         self._current: TaskID | None = None  # (owner, seq) of the running task or actor call
@@ -94,6 +97,20 @@ class WorkerCore(ClientCore):
             if wrote:
                 self.effects.append(Send(victim, Wrote(list(wrote), list(wrote.values()))))
         return [] if self.borrowed.nothing else self.borrowed.keys_for(victim)
+
+    def send_warning(self, message: Warned) -> None:
+        """Send a warning to the driver: through the node, and ahead of the results of the running calls.
+
+        The node can always reach the driver, but the result may overtake that copy, and the program may then exit.
+        """
+        identity = message.driver, message.name, message.key
+        if identity in self.sent_warnings:  # actors that call each other would pass it on forever
+            return
+        self.sent_warnings[identity] = None
+        if len(self.sent_warnings) > SENT_WARNINGS_MAX:
+            del self.sent_warnings[next(iter(self.sent_warnings))]
+        callers = [call.victim for call in (self.thief.running, *self.server.running.values()) if call is not None]
+        self.effects.extend(Send(peer, message) for peer in dict.fromkeys([self.node, *callers]))
 
     # Methods called from the worker's main thread.
 
@@ -277,6 +294,7 @@ class WorkerCore(ClientCore):
         )
         | {
             HostLeaves: ("", _host_leaves),
+            Warned: ("", lambda self, peer, message, now: self.send_warning(message)),
             Attach: ("", _attach),
             Detach: ("", _detach),
             Pulled: ("", _pulled),

@@ -321,7 +321,7 @@ class Matchmaking:
                 self._timers.set(self._paused_until, self.match)
                 if not self.start_problem:
                     text = f"{self._start_failures} workers exited before they were ready: {error or 'see the log'}"
-                    self._effects.append(Warn(text))
+                    self._effects.append(Warn("node.failing_workers", text))
                 self.start_problem = f"workers fail to start: {error or SEE_LOG}"
         if worker.state is STOPPING and self._memory_monitor.shortage:
             self.replacements += 1

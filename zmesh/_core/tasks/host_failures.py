@@ -298,7 +298,9 @@ class HostFailures:
             if not streak.is_reported:
                 streak.is_reported = True
                 text = f"{spec.name} keeps failing on {node_text(host)} but succeeds elsewhere: {streak.reason}"
-                self._effects.append(Warn(f"{text}. That node is avoided, and will be tried again later"))
+                self._effects.append(
+                    Warn("connect.failing_host", f"{text}. That node is avoided, and will be tried again later")
+                )
 
     def _clear_host(self, history: History, host: NodeID) -> None:
         history.avoided.pop(host, None)

@@ -679,9 +679,10 @@ class Lineage:
                 self._changed[name] = None
                 self._effects.append(
                     Warn(
+                        "connect.changed_result",
                         f"a result of {name} was lost with its host, and running {name} again gave a different one. "
                         "Tasks that have used the first may disagree with later ones. Make the function and its inputs "
-                        "deterministic, or set max_retries=0 so that its small results are sent to the caller"
+                        "deterministic, or set max_retries=0 so that its small results are sent to the caller",
                     )
                 )
 

@@ -156,7 +156,11 @@ class Unschedulable:
                 self._timers.set(until_s, lambda then: self._end_wait(key, then)) if is_limited else 0
             )
             limit = f", for up to {until_s - now:.0f} s" if is_limited else ""
-            self._effects.append(Warn(f"{task.spec.name} is pending until a suitable node joins{limit}: {reason}"))
+            self._effects.append(
+                Warn(
+                    "connect.pending_task", f"{task.spec.name} is pending until a suitable node joins{limit}: {reason}"
+                )
+            )
 
     def _end_wait(self, key: ShapeKey, now: float) -> None:
         del self._explained[key]

@@ -402,8 +402,9 @@ class Victim:
             name = next(iter(thief.leased.values())).spec.name
             self._effects.append(
                 Warn(
+                    "connect.blocked_tasks",
                     f"{count} tasks such as {name} are waiting, and each keeps a process and its memory. Submit fewer "
-                    "at a time, or pass refs as arguments instead of calling get in the task"
+                    "at a time, or pass refs as arguments instead of calling get in the task",
                 )
             )
 

@@ -104,12 +104,13 @@ class Stalls:
             self._reported[reason.cause] = warned_at, max(longest_s, now - started_at)
         elif now - started_at > REPEAT_FACTOR * longest_s:
             self._reported[reason.cause] = now, now - started_at
-            self._effects.append(Warn(f"still waiting: {reason.text}"))
+            key = f"{reason.text} {max(longest_s, 0):.0f}"  # a far longer wait is a new occurrence
+            self._effects.append(Warn("connect.still_waiting", f"still waiting: {reason.text}", key))
 
     def _report_notice(self, text: str, now: float) -> None:
         if now - self._noticed.get(text, -inf) >= NOTICE_INTERVAL_S:
             self._noticed[text] = now
-            self._effects.append(Warn(f"still waiting: {text}"))
+            self._effects.append(Warn("connect.still_waiting", f"still waiting: {text}", f"{text} {now}"))
 
     handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._report_notice(m.text, now)}
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.log import Log
+from zmesh._base.log import Log, set_route, warn
 from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
@@ -20,6 +20,7 @@ from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.program import working_directory, wrapped_functions
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
+from zmesh._runtime.reactor.warning_routes import log_here
 from zmesh._runtime.session.session import Session, unset_current
 from zmesh._runtime.values import change_detection
 from zmesh._wire.messages import Goodbye
@@ -96,7 +97,7 @@ class DriverSession(Session):
             fx.Recycle: self.recycle,
             fx.UnmapSegments: self.unmap,
             fx.Show: lambda effect: self.output.show(effect),
-            fx.Warn: lambda effect: _log.warning("%s", effect.text),
+            fx.Warn: lambda effect: warn(effect.name, effect.text, key=effect.key),
             fx.CompareVersions: self._differences.add,
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
             fx.CopyReported: self._copy_reported,
@@ -105,6 +106,7 @@ class DriverSession(Session):
         if kind == "driver":
             wrapped_functions.wrap(change_detection.user_modules())
             working_directory.watch()
+        set_route(log_here)
         descriptors.raise_limit(descriptors.CLIENT_LIMIT)
         super().__init__(
             core,

@@ -47,6 +47,7 @@ class NodeLink:
             state.compare_with(record["pid"])
         self.began = job_config()
         config = {**self.began, "namespace": namespace, "preload": list(preload), "driver": self.me}
+        config["logs_warnings"] = True
         if kind == "driver" and (record.get("relay") or not is_private):
             config["variables"] = state.checksums()
             if record.get("relay") or not machine.is_loopback(record.get("host", "127.0.0.1")):

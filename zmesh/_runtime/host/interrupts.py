@@ -50,7 +50,7 @@ class _Deferred(NamedTuple):
     call: Callable[[], object]
 
 
-DEFERRED: dict[int, _Deferred] = {}  # by signal number
+DEFERRED: dict[int, _Deferred] = {}  # by signal number, or a negative number for other calls
 _locks: "set[weakref.ref[GuardedLock]]" = set()
 _depths: dict[int, int] = {}  # how many `GuardedRLock` blocks each thread is in, if any
 _originals: dict[str, Callable[..., Any]] = {}  # the functions of `_signal` that are wrapped, by name
@@ -135,7 +135,8 @@ def has_deferred() -> bool:
 def run_deferred() -> None:
     """Run the handlers that were deferred for this thread, unless it still holds a `GuardedLock`."""
     if has_deferred() and not is_guarded():
-        _run_each(list(DEFERRED))
+        me = threading.get_ident()
+        _run_each([number for number, deferred in tuple(DEFERRED.items()) if deferred.thread == me])
 
 
 def _run_each(numbers: list[int]) -> None:
@@ -155,7 +156,8 @@ def _run(number: int, call: Callable[[], object]) -> None:
         if not (_is_finalizing() or _is_entering() or _is_locking() or (isinstance(error, Exception) and _catches())):
             raise
         deferred = DEFERRED[number] = _Deferred(threading.get_ident(), partial(_raise, error))
-        _thread.start_new_thread(_send_again, (number, deferred))
+        if number > 0:
+            _thread.start_new_thread(_send_again, (number, deferred))
 
 
 def _raise(error: BaseException) -> NoReturn:

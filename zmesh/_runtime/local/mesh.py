@@ -14,6 +14,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.log import warn
 from zmesh._core import effects as fx
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import Executing, Limits
@@ -119,7 +120,7 @@ class LocalNode:
         self._timers = timers
         self._handlers = handlers | {
             fx.Send: lambda effect: mesh.post(me, effect.to, encode(effect.message)),
-            fx.Warn: lambda effect: _log.warning("%s", effect.text),
+            fx.Warn: lambda effect: warn(effect.name, effect.text, key=effect.key),
         }
 
     def run_until_idle(self) -> bool:

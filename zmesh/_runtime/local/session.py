@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from time import monotonic, sleep
 from typing import Any, TypeVar
 
+from zmesh._base.log import warn
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Spec, Task
 from zmesh._core.roles.client import ClientCore
@@ -126,7 +127,7 @@ class LocalSession(Session):
         core = ClientCore(me, [], Timers(), describe_status)
         links = LocalLinks(me, self.mesh)
         handlers: dict[type[Any], Callable[[Any], None]] = {
-            fx.Warn: lambda effect: _log.warning("%s", effect.text),
+            fx.Warn: lambda effect: warn(effect.name, effect.text, key=effect.key),
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
         }
         reactor = LocalReactor(core, links, handlers, None)

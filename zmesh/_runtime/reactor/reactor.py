@@ -269,7 +269,7 @@ class Reactor:
             # Ignore message types from a later release. The sender of such a message must not depend on a reply.
             return
         except RemoteProtocolError as error:
-            self.core.effects.append(fx.Warn(str(error)))
+            self.core.effects.append(fx.Warn("connect.invalid_message", str(error)))
             return
         self.core.receive(peer, message, monotonic())
 

@@ -148,7 +148,7 @@ class Values:
             hosts = "1 host keeps" if copies == 1 else f"{copies} hosts keep"
             text = f"put(replicas={replicas}): only {hosts} object {session.object_id(entry).hex()}: {why}"
             with self._reactor.turn():
-                self._core.effects.append(fx.Warn(text))
+                self._core.effects.append(fx.Warn("connect.few_replicas", text))
 
     def pack(
         self,

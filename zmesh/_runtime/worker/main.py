@@ -20,6 +20,7 @@ from time import monotonic
 from types import FrameType
 from typing import Any
 
+from zmesh._base.log import set_route, warn
 from zmesh._core import effects as fx
 
 # Unused here, but imported now so that the forkserver loads it once for all workers.
@@ -48,6 +49,7 @@ from zmesh._runtime.program import generators, loggers, outdated_modules, preloa
 from zmesh._runtime.program.package_versions import Difference, ImportWatch
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
+from zmesh._runtime.reactor.warning_routes import WorkerRoute
 from zmesh._runtime.session import session
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
@@ -144,7 +146,7 @@ class Worker:
             fx.Interrupt: self._interrupt_task,
             fx.Exit: self._exit,
             fx.Show: show,
-            fx.Warn: lambda effect: print(f"zmesh worker: {effect.text}", file=sys.stderr),
+            fx.Warn: lambda effect: warn(effect.name, effect.text, key=effect.key),
             # A worker that owns detached actors is its own job. It has no driver to print unhandled task errors, and
             # may exit before its output is read, so it logs them to a file.
             fx.UnhandledError: lambda effect: (
@@ -204,8 +206,8 @@ class Worker:
         if self.environment.accesses is not None:
             self.environment.accesses.finish()
         # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
-        # needs them any more, unless they tell the driver whether there are files to fetch.
-        if self.environment.watcher.finish() or not self.core.shutdown.job_ended:
+        # needs them any more, unless they are warnings or tell the driver whether there are files to fetch.
+        if self.environment.watcher.finish() or self.core.sent_warnings or not self.core.shutdown.job_ended:
             self.session.close(linger_ms=1000)
         self.output.linger()
 
@@ -625,12 +627,14 @@ class Worker:
     def _attached(self, message: Attach) -> None:
         """Start working for a job: apply its working directory and import path, and select the assigned GPUs."""
         config = message.config
+        self.session.join(message.job, config.get("namespace"))
         if config:
             self._entered_spec = None
+            if not self.has_terminal:
+                set_route(WorkerRoute(self.reactor, self.core.send_warning, lambda: self.session.job, config))
             self.environment.join(config, message.job)
             self._checks_host |= self.environment.accesses is not None
             self.session.environments.job_config = config
-        self.session.join(message.job, config.get("namespace"))
         self.recorder.set_job(message.job)
         self.debugger.set_job(message.job)
         cpus = max(1, outside_group(message.shape).get("CPU", 0) // UNIT)

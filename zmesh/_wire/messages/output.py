@@ -48,3 +48,13 @@ class Flushed:
 
     request: int
     nodes: list[PeerID]
+
+
+@message(162)
+class Warned:
+    """Worker to its node and callers, which pass it on: a warning for `driver` to log, once per `name` and `key`."""
+
+    driver: PeerID
+    name: str
+    text: str
+    key: str
