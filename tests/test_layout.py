@@ -187,7 +187,6 @@ CORE_STDLIB = (
     "random",
     "typing",
     "weakref",
-    "zlib",
 )
 
 

@@ -96,24 +96,6 @@ assert zmesh.get(first.remote(x, first.remote(x, None))) == x[0]
     assert megabytes_through_driver(cluster, code) < 3
 
 
-def test_small_results_go_from_producer_to_consumer(cluster):
-    code = """
-split = zmesh.remote(num_returns=12)(lambda n: time.sleep(0.5) or [noise(0.05) * 0 + n for _ in range(12)])
-total = zmesh.remote(lambda *parts: sum(int(part[-1]) for part in parts))
-rows = [split.remote(n) for n in range(12)]
-assert zmesh.get([total.remote(*column) for column in zip(*rows)]) == [66] * 12
-"""
-    assert megabytes_through_driver(cluster, code) < 1
-
-
-def test_a_small_result_stays_if_its_reader_is_submitted_while_its_short_task_runs(cluster):
-    code = """
-make, read = zmesh.remote(lambda: time.sleep(0.015) or noise(0.06)), zmesh.remote(lambda x: len(x))
-assert [zmesh.get(read.remote(make.remote())) for _ in range(100)] == [7500] * 100
-"""
-    assert megabytes_through_driver(cluster, code) < 6  # 12 if the driver relays all
-
-
 def test_tasks_and_actors_run_where_their_inputs_are_and_explain_names_a_transfer(cluster):
     code = """
 shards = {n: zmesh.remote(noise).options(**on(n)).remote(30) for n in (1, 2)}

@@ -5,7 +5,6 @@
 
 from collections.abc import Callable
 from typing import Any
-from zlib import crc32
 
 import msgpack
 
@@ -18,7 +17,7 @@ def program(kind: str, **fields: Any) -> bytes:
     """Return the arguments of a simulated task.
 
     Kinds: "work" (seconds, value), "die" (seconds, times: attempts that kill the worker), "raise", "retry" (times),
-    "big" (value: stored), "small" (SMALL_BYTES, stored only if the owner says so; varies: with the attempt),
+    "big" (value: stored), "small" (SMALL_BYTES; varies: with the attempt),
     "nest" (children: programs it submits, waits for and returns the values of),
     "stream" (items, stored), "many" (values), "parts" (count: all but the last are stored), "borrow" (oids), "unpack"
     (keeps: always retain the refs for a while, instead of at random), "hand_back" (oid), "give" (count, stored) and
@@ -123,7 +122,7 @@ class UserCode(ActorCode):
         elif kind == "big":
             self.at(seconds, lambda: end(m.STORED, self.write(process, code.get("value")), []) if still() else None)
         elif kind == "small":
-            self.at(seconds, lambda: self._small(process, running, code, end) if still() else None)
+            self.at(seconds, lambda: self._small(running, code, end) if still() else None)
         elif kind == "nest":
             self._nest(process, running, code["children"], end)
         elif kind == "many":
@@ -148,14 +147,9 @@ class UserCode(ActorCode):
         elif kind != "hang":
             self.at(seconds, lambda: end(m.INLINE, msgpack.packb(code.get("value")), []))
 
-    def _small(self, process: Any, running: Any, code: dict[str, Any], end: Callable[..., None]) -> None:
+    def _small(self, running: Any, code: dict[str, Any], end: Callable[..., None]) -> None:
         value = msgpack.packb(bytes([running.attempt if code.get("varies") else 0]) * SMALL_BYTES)
-        if process.core.thief.keep_bytes(running) is None:
-            end(m.INLINE, value, [])
-        else:
-            segment, _, producer = self.write(process, None)
-            process.core.thief.report_checksums([(segment, crc32(value))])
-            end(m.STORED, (segment, SMALL_BYTES, producer), [])
+        end(m.INLINE, value, [])
 
     def _parts(self, process: Any, count: int, end: Callable[..., None]) -> None:
         parts = [(m.STORED, self.write(process, index), []) for index in range(count - 1)]

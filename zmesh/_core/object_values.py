@@ -6,7 +6,6 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages.tasks import StoredArguments
 from zmesh._wire.schema import ERROR, INLINE, STORED, Failure, Location
 
-SMALL_BYTES_MAX = 64 * 1024  # a stored result up to this size would have been inline, had no other task awaited it
 LAYOUT = b"\x01"  # the first byte of the inline value that locates repeated arguments; no packed value begins with it
 
 

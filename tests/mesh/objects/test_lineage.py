@@ -12,10 +12,7 @@ import pytest
 
 import zmesh
 from tests.mesh.nodes import Nodes
-from tests.until import until
 from zmesh import lifecycle
-from zmesh._core.tasks.backups import Backups
-from zmesh._wire.messages import INLINE, STORED
 from zmesh.exceptions import ObjectLostError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -291,43 +288,14 @@ def test_put_warns_about_too_few_replicas_and_replicas_are_freed_with_the_object
         zmesh.put(1, replicas=0)
 
 
-@pytest.mark.parametrize(("seed", "has_copy"), [(1, False), (None, False), (None, True)])
-def test_a_lost_small_result_keeps_its_value_or_causes_a_warning(nodes, caplog, monkeypatch, tmp_path, seed, has_copy):
-    monkeypatch.setattr(Backups, "add", lambda self, entry: None)  # as if the host died before the result's backup
+def test_small_results_keep_their_values_when_their_host_dies(nodes):
     hosts = [nodes.start(num_cpus=cpus) for cpus in (0, 1, 1)]
     for node in hosts:
         nodes.await_members(node, 3)
     zmesh.init(hosts[0].name)
-    size = 8000  # stays on its host on links of up to 160 MB/s
-
-    @zmesh.remote(num_returns=3)
-    def draw():
-        time.sleep(0.3)
-        rng = numpy.random.default_rng(seed)
-        return rng.random(size), rng.bytes(8 * size), zmesh.get_runtime_context().get_node_id()
-
-    array, data, where = draw.remote()
-    gate = zmesh.remote(lambda _: until((tmp_path / "cancelled").exists)).remote(where)
-    reader = zmesh.remote(lambda *values: None).remote(array, gate)
-    producer, other = sorted(hosts[1:], key=lambda node: node.id != zmesh.get(where))
-    zmesh.cancel(reader)
-    (tmp_path / "cancelled").touch()
-    assert (array._entry.status, data._entry.status) == (STORED, STORED)
-    describe = zmesh.remote(lambda array, data: (array.sum(), data[:9])).options(num_cpus=0)
-    first = zmesh.get(describe.options(**on(other if has_copy else producer)).remote(array, data))
-    kill(nodes, producer, 2)
-    is_equal = zmesh.get(describe.remote(array, data), timeout=60) == first
-    assert is_equal == bool(seed or has_copy)
-    assert caplog.text.count("again gave a different one") == (not is_equal)
-
-
-def test_a_borrower_keeps_a_small_value_that_it_has_read_from_its_own_host(nodes):
-    hosts = [nodes.start() for _ in range(2)]
-    nodes.await_members(hosts[1], 2)
-    zmesh.init(hosts[0].name)
-    value = numpy.arange(1000)
-    value.flags.writeable = False
-    [ref] = zmesh.get(zmesh.remote(lambda: [zmesh.put(value, replicas=2)]).options(**on(hosts[0])).remote())
-    zmesh.get(ref)[:] = 0
-    assert ref._entry.status == INLINE
-    assert zmesh.get(total.options(**on(hosts[1])).remote(ref)) == value.sum()
+    draw = zmesh.remote(lambda: numpy.random.default_rng().bytes(60_000))
+    describe = zmesh.remote(lambda data: (data[:9], zmesh.get_runtime_context().get_node_id()))
+    samples = [draw.remote() for _ in range(100)]
+    starts, used = zip(*zmesh.get([describe.remote(sample) for sample in samples]), strict=True)
+    kill(nodes, max(hosts[1:], key=lambda node: used.count(node.id)), 2)
+    assert tuple(data[:9] for data in zmesh.get(samples, timeout=60)) == starts

@@ -46,12 +46,7 @@ class Locations:
         """Return whether an object is stored on another host and has no local copy."""
         if entry.status != STORED or not self._pulls.is_remote(entry.value):
             return False
-        return not self.has_copy(entry)
-
-    @staticmethod
-    def has_copy(entry: Entry) -> bool:
-        """Return whether this process holds a complete copy of a remote object."""
-        return entry.share is not None and entry.share.copy is not None and entry.share.copy.status == STORED
+        return entry.share is None or entry.share.copy is None or entry.share.copy.status != STORED
 
     def location(self, entry: Entry) -> Outcome:
         """Return the outcome of `localize` for an object: (STORED, location on this host) or (ERROR, failure)."""
@@ -153,21 +148,6 @@ class Locations:
             copy.waiters.append(arrived)
         if not missing:
             then()
-
-    def copy_from(self, entry: Entry, source: Location, then: Callable[[], object]) -> None:
-        """Copy an object to this host from another host's copy, and call `then` on success or failure."""
-        copy = self._references.copy_of(entry, source) if self.needs_transfer(entry) else None
-        if copy is None or copy.status != PENDING:
-            then()
-            return
-
-        def ended(copy: Copy) -> None:
-            if copy.source == source:
-                then()
-            else:  # a transfer from the object's own location was under way
-                self.copy_from(entry, source, then)
-
-        copy.waiters.append(ended)
 
     # Replication and relocation.
 

@@ -13,7 +13,7 @@ from itertools import chain, count
 from typing import Any, ClassVar, Protocol
 
 from zmesh._core.effects import Effect, Recycle, Resolved, Send
-from zmesh._core.object_values import SMALL_BYTES_MAX, node_of
+from zmesh._core.object_values import node_of
 from zmesh._core.objects.borrowed_arguments import BorrowedArguments
 from zmesh._core.objects.catalog import Catalog
 from zmesh._core.objects.holds import HoldReporter, hold
@@ -243,14 +243,9 @@ class References:
             self.free_if_unused(entry)
 
     def prefetch(self, entry: Entry) -> None:
-        """Start copying a remote object to this host, if a thread is waiting for it together with others.
-
-        A small borrowed object is always copied. Like an inline one, it must outlive its owner's host.
-        """
-        if entry.status != STORED or not self._pulls.is_remote(entry.value):
-            return
-        is_small_borrowed = entry.share is not None and entry.share.oid and entry.value[1] <= SMALL_BYTES_MAX
-        if is_small_borrowed or any(entry in entries for entries in self.being_read.values()):
+        """Start copying a remote object to this host, if a thread is waiting for it together with others."""
+        is_wanted = entry.status == STORED and any(entry in entries for entries in self.being_read.values())
+        if is_wanted and self._pulls.is_remote(entry.value):
             self.copy_of(entry)
 
     def report(self, entry: Entry) -> None:
@@ -417,17 +412,13 @@ class References:
         """Return whether an object is stored remotely, on one of these nodes."""
         return node_of(entry.value) in nodes and self._pulls.is_remote(entry.value)
 
-    def copy_of(self, entry: Entry, source: Location | None = None) -> Copy:
-        """Return the local copy of a remote object. Start a transfer if there is no copy or the last attempt failed.
-
-        Args:
-            source: From where to copy the object, if not from its own location.
-        """
+    def copy_of(self, entry: Entry) -> Copy:
+        """Return the local copy of a remote object. Start a transfer if there is no copy or the last attempt failed."""
         share = entry.need_share()
         if share.copy is None or share.copy.status == ERROR:
             if share.copy is not None:
                 self._pulls.drop(share.copy)
-            share.copy = self._pulls.want(self.oid(entry), source or entry.value)
+            share.copy = self._pulls.want(self.oid(entry), entry.value)
         return share.copy
 
     def start_evacuation(self, node: NodeID) -> list[Entry]:

@@ -58,7 +58,6 @@ from zmesh._wire.messages import (
     CopyReport,
     Failure,
     Fetched,
-    Location,
     MembersChanged,
     NodeGone,
     PackageVersions,
@@ -142,9 +141,8 @@ class ClientCore:
             locations=self.locations,
             tasks=self.tasks,
             needed=lambda: len(self.victim.totals) > 1,
-            has_choice_of_hosts=lambda spec: self.victim.has_choice_of_hosts(spec),
         )
-        self.victim: Victim = Victim(node, effects, timers, self.references, self.tasks, self.lineage.can_recompute)
+        self.victim: Victim = Victim(node, effects, timers, self.references, self.tasks)
         self.host_failures = HostFailures(me[:NODE_ID_BYTES], effects, timers, self.victim)
         self.spreading = Spreading(me, timers, self.specs, self.victim, push)
         self.unschedulable = Unschedulable(effects, timers, self.victim, self.tasks, push)
@@ -350,7 +348,6 @@ class ClientCore:
         self.tickets.node_gone(message.node)
         self.nested.node_gone(message.node)
         self.lineage.home_gone(message.node)
-        self.lineage.secure_small_results()
         self.actors.node_gone(message.node, message.why, now)
         self.victim.serve(now)
 
@@ -419,15 +416,11 @@ class ClientCore:
         else:
             self.victim.forget(task)
 
-    def result_is_needed(self, task: Task) -> None:
-        """Handle the first task that waits for the result of a running task."""
-        self.victim.result_is_needed(task)
-
     def actor_task_resolved(self, task: Task) -> None:
         """Update an actor's state after its creation task or one of its method calls has finished or failed."""
         self.actors.ended(task)
 
-    def record_lineage(self, task: Task, results: dict[Entry, Location]) -> None:
+    def record_lineage(self, task: Task, results: list[Entry]) -> None:
         """Record how to recompute a task's stored results."""
         self.lineage.record(task, results)
 

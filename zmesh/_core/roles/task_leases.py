@@ -32,7 +32,6 @@ from zmesh._wire.messages import (
     STORED,
     Bandwidth,
     Blocked,
-    Checksums,
     Done,
     GiveBack,
     HostFailure,
@@ -169,11 +168,6 @@ class TaskLeases:
         thief = self._victim.thieves.get(peer)
         if thief is not None and message.seq in thief.leased:
             thief.failures[message.seq] = message
-
-    def _checksums(self, peer: PeerID, message: Checksums, now: float) -> None:
-        thief = self._victim.thieves.get(peer)
-        if thief is not None and message.seq in thief.leased:
-            self._lineage.note_checksums(thief.leased[message.seq], message.results)
 
     def _raised(self, thief: Thief, task: Task, result: Result, now: float) -> None:
         """Handle a task's exception. A task that failed before starting may still load successfully on another host."""
@@ -326,7 +320,6 @@ class TaskLeases:
         Blocked: lambda self, peer, message, now: self._victim.blocked(peer, True, now),
         Unblocked: lambda self, peer, message, now: self._victim.blocked(peer, False, now),
         HostFailure: _host_failure,
-        Checksums: _checksums,
         Bandwidth: lambda self, peer, message, now: self._victim.placement.transfers.measured(
             peer[:NODE_ID_BYTES], message.rate, now
         ),

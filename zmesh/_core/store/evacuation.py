@@ -15,7 +15,7 @@ from collections.abc import Collection
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_names import node_text
-from zmesh._core.object_values import SMALL_BYTES_MAX, node_of
+from zmesh._core.object_values import node_of
 from zmesh._core.store.copies import Copies
 from zmesh._wire.ids import NodeID, ObjectID, PeerID, node_peer
 from zmesh._wire.messages import Evacuated, Leaving, Location
@@ -129,15 +129,12 @@ class Evacuation:
             self._copies.keep(oid, *location)
 
     def stored(self, oid: ObjectID, location: Location) -> None:
-        """Handle a shared object stored on another node: copy it at once if that node is leaving or has left.
-
-        A small object is always copied. Like an inline one, it must outlive both its owner and that node.
-        """
+        """Handle a shared object stored on another node: copy it at once if that node is leaving or has left."""
         node = node_of(location)
         if node in self._rounds and oid not in self._evacuated:
             # The object was created after the node had announced its departure. The node must wait for this copy too.
             self._rounds[node].objects[oid] = True
-        if node in self._leavers or node not in self._members or location[1] <= SMALL_BYTES_MAX:
+        if node in self._leavers or node not in self._members:
             self._evacuate(oid, location)
 
     def has(self, oid: ObjectID) -> bool:

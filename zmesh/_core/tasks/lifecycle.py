@@ -36,7 +36,6 @@ from zmesh._wire.messages import (
     STORED,
     Cancel,
     Kill,
-    Location,
     Outcome,
     Result,
     ReturnValue,
@@ -57,13 +56,10 @@ class TaskOwner(Protocol):
     def dequeue_task(self, task: Task) -> None:
         """Remove a task or call from its queue."""
 
-    def result_is_needed(self, task: Task) -> None:
-        """Handle the first task that waits for the result of a running task."""
-
     def actor_task_resolved(self, task: Task) -> None:
         """Handle an actor's creation task or method call that has finished, or has failed permanently."""
 
-    def record_lineage(self, task: Task, results: dict[Entry, Location]) -> None:
+    def record_lineage(self, task: Task, results: list[Entry]) -> None:
         """Record how to recompute a task's stored results. Called before the task's arguments are released."""
 
 
@@ -105,7 +101,6 @@ class OwnedTasks:
         self.parents: dict[TaskID, dict[int, Task]] = {}  # in a worker, the unresolved children of each task, by seq
         self._oom_kills: dict[int, int] = {}  # the number of out-of-memory kills of each retried task, by seq
         self._moves: dict[int, int] = {}  # how often each task was retried because its host left, by seq
-        self.extra_retries: dict[int, int] = {}  # what reruns get beyond max_retries, by seq; see lineage.py
         self.many: dict[int, Task] = {}  # unresolved tasks whose num_returns is not 1, by seq
         self.open = 0  # unresolved tasks
         self.unhandled = UnhandledErrors(effects, timers)
@@ -150,10 +145,7 @@ class OwnedTasks:
             if entry.status == PENDING:
                 task.state = WAITING
                 inputs.missing += 1
-                is_first = id(entry) not in self.dependents
                 self._add_dependent(task, entry)
-                if is_first and (producer := self.producer_of(entry)) is not None and producer.state is LEASED:
-                    self._owner.result_is_needed(producer)
                 self._references.fetch(entry)
         for entry in inputs.deps:
             if entry.status in FAILURE_STATUSES:
@@ -265,7 +257,7 @@ class OwnedTasks:
             if inside is not None:
                 self._nested.inside(task, inside)
             if status == STORED:
-                self._owner.record_lineage(task, {task: value})
+                self._owner.record_lineage(task, [task])
             self.resolve(task, status, value)
         elif attempt != task.attempt and status not in (MANY, END):
             return  # ignore the failure of an earlier attempt
@@ -300,7 +292,7 @@ class OwnedTasks:
 
     def _many(self, task: Task, values: list[ReturnValue]) -> None:
         assert task.outputs is not None
-        stored = {one: value for one, (status, value, _) in zip(task.outputs, values, strict=True) if status == STORED}
+        stored = [output for output, (status, _, _) in zip(task.outputs, values, strict=True) if status == STORED]
         if stored:
             self._owner.record_lineage(task, stored)
         for output, (status, value, inside) in zip(task.outputs, values, strict=True):
@@ -316,7 +308,7 @@ class OwnedTasks:
             text = f"{task.spec.name} gave {len(task.outputs)} items, but {count} when it was retried"
             self.resolve(task, ERROR, ("StreamReplayError", text, {}))
         else:
-            stored = {output: output.value for output in task.outputs if output.status == STORED and output.refs}
+            stored = [output for output in task.outputs if output.status == STORED and output.refs]
             if stored:
                 self._owner.record_lineage(task, stored)
             self.resolve(task, INLINE, None)
@@ -333,7 +325,6 @@ class OwnedTasks:
             self.retried.pop(task.seq, None)
             self._oom_kills.pop(task.seq, None)
             self._moves.pop(task.seq, None)
-            self.extra_retries.pop(task.seq, None)
         if task.timer:
             self._timers.cancel(task.timer)
         if task.parent is not None:
@@ -387,7 +378,7 @@ class OwnedTasks:
         if is_abandoned(task):
             return 0
         retries = task.spec.max_retries
-        return inf if retries < 0 else retries + self.extra_retries.get(task.seq, 0) - self.charged(task)
+        return inf if retries < 0 else retries - self.charged(task)
 
     def _may_retry(self, task: Task) -> bool:
         return self.retries_left(task) > 0

@@ -9,30 +9,19 @@ needed. A record does not keep its inputs alive: a freed input is recomputed too
 inputs created by `put` cannot be recomputed, so a rerun is possible only while they are still referenced. Reruns and
 ordinary retries share the limit max_retries. _core/objects/locations.py requests the reconstruction.
 
-A small result normally travels to its owner, where no other host's death can affect it. It may stay on its host only if
-its lineage is *complete*: it leads back to values that the records themselves contain. Such results are secured, by a
-copy or a rerun, as soon as that could change: when a host is lost, or well before records are evicted. Their lineage
-gets extra retries, and the record of a large result keeps its small inputs alive, as it would keep inline ones. A rerun
-may return another value, so backups.py copies the results that could be read twice. If a host dies before that, a
-reader's copy is preferred, and a checksum reveals a value that has changed.
-
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
 
 from collections.abc import Callable, Sequence
 from itertools import islice
-from math import inf
 from typing import Any, ClassVar
-from weakref import WeakKeyDictionary
-from zlib import crc32
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._core.effects import Effect, Send, Warn
-from zmesh._core.object_values import SMALL_BYTES_MAX, error_text, is_lost, node_of, segment_key
+from zmesh._core.effects import Effect, Send
+from zmesh._core.object_values import error_text, is_lost, node_of, segment_key
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import Entry, Handles, Inputs, Spec, Task
-from zmesh._core.tasks.backups import Backups
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.streams import is_abandoned
 from zmesh._core.timers import Timers
@@ -46,7 +35,6 @@ from zmesh._wire.messages import (
     Failure,
     Location,
     LostArgument,
-    Outcome,
     Resolve,
 )
 from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
@@ -54,13 +42,7 @@ from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # the limit on the total size of one process's lineage records
 RECIPE_BYTES = 512  # the estimated size of a lineage record without its arguments
 EVICT_AMONG = 16  # to free memory, the largest of this many oldest lineage records is evicted
-# A small result goes to its owner if recomputing its inputs would take longer than REPLAY_S_MAX, so that a host's death
-# does not replay a long iteration. Each step counts as at least RERUN_S_MIN.
-REPLAY_S_MAX, RERUN_S_MIN = 5.0, 0.05
-# A small result would have survived any number of failures at its owner, so the tasks in its lineage get this many
-# retries beyond max_retries.
-EXTRA_RETRIES = 16
-COPY_TRIES = 3  # how often a task is sent again for a small input that its owner has, before the input is recomputed
+SMALL_BYTES_MAX = 64 * 1024  # an internal input up to this size stands for an inline value, and is not worth evicting
 _GONE_FROM = "its data is no longer on the node that stored it"
 NO_LINEAGE = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
@@ -73,7 +55,6 @@ class RecipeResult:
 
     seq: int
     index: int
-    held: Entry | None = None  # set while the reader's record keeps the input alive; see `LineageRecord.small_inputs`
 
 
 Source = Entry | RecipeResult  # a task input, as kept in a lineage record
@@ -93,22 +74,11 @@ class LineageRecord:
     nested: list[Entry] = field(default_factory=list)  # refs inside the arguments; the record does not keep them alive
     large: Entry | None = None  # holds the serialized arguments, if they are in the object store
     internal: Sequence[Entry] = ()  # the stored `Inputs.internal`, which the record keeps alive
-    small_inputs: Sequence[Entry] = ()  # the small stored results of other tasks that the record keeps alive
     nbytes: int = 0
-    small_input_bytes: int = 0
-    extra_retries: int = 0
-    checksums: dict[int, int] = field(default_factory=dict)  # of the small results that stayed on their host, by index
-    # The callbacks that wait for the search for a copy of each of those results. The list is empty after the search.
-    searches: dict[int, list[Callable[[bool, float], None]]] = field(default_factory=dict)
-    # How long recomputing the results and their inputs would take, or inf if the lineage is incomplete. It is valid
-    # only while `epoch` equals `Lineage._epoch`.
-    replay_s: float = inf
-    epoch: int = 0
     # The task's stored results that this process still references, by result index.
     entries: dict[int, Entry] = field(default_factory=dict)
     # For results that only borrowers still hold, maps the result's index to the node that stores the result.
     remembered: dict[int, NodeID] = field(default_factory=dict)
-    values: dict[int, bytes] = field(default_factory=dict)  # the results that a rerun has returned inline, by index
     items: int = 0  # the number of items yielded, if the task is a stream
     # The indexes of the stream items that a rerun must keep; all other items are freed as they arrive.
     kept_items: Sequence[int] = ()
@@ -128,7 +98,6 @@ class Lineage:
 
     Args:
         needed: Returns whether the mesh has other hosts. Only then can results be lost while this process lives.
-        has_choice_of_hosts: Returns whether a function could still run after the loss of any one host.
     """
 
     def __init__(
@@ -140,28 +109,17 @@ class Lineage:
         locations: Locations,
         tasks: OwnedTasks,
         needed: Callable[[], bool],
-        has_choice_of_hosts: Callable[[Spec], bool],
     ) -> None:
         self._effects = effects
         self._timers = timers
         self._references = references
         self._locations = locations
         self._tasks = tasks
-        self._backups = Backups(timers, references, locations)
         self._needed = needed
-        self._has_choice_of_hosts = has_choice_of_hosts
         self._recipes: dict[int, LineageRecord] = {}  # lineage records, by task seq
         self._runnable: dict[int, LineageRecord] = {}  # records of tasks that can be rerun, oldest first
         self._nbytes = 0  # the total size of the records in `_runnable`
-        self._epoch = 0  # counts the events after which no earlier lineage is known to be complete
-        self._has_small_results = False  # whether a small result may exist only on another host
         self._internal: dict[Entry, int] = {}  # how many records keep each internal input, which counts only once
-        self._holding: dict[int, LineageRecord] = {}  # the records that have `small_inputs`, oldest first
-        self._small_input_bytes = 0  # limited separately, because they are mostly on other hosts
-        self._checksums: WeakKeyDictionary[Task, dict[int, int]] = WeakKeyDictionary()  # by segment, until `record`
-        self._searches: dict[ObjectID, Callable[[Outcome, float], None]] = {}  # called with the reply to Seek
-        self._is_node_lost = False
-        self._changed: dict[str, None] = {}  # the functions whose changed results the user has been warned about
         self._finished_runs: list[tuple[LineageRecord, float]] = []  # finished reruns that await `_finish`
         self._is_finishing = False  # whether `_ended` is running; keeps it from being re-entered
         # Lost borrowed objects, each with the callbacks that are waiting for it. The owner's node has been asked for
@@ -173,11 +131,7 @@ class Lineage:
 
     # Recording and evicting lineage.
 
-    def note_checksums(self, task: Task, checksums: Sequence[tuple[int, int]]) -> None:
-        """Record (segment, checksum) for each small result that a task is about to report as stored."""
-        self._checksums[task] = dict(checksums)
-
-    def record(self, task: Task, results: dict[Entry, Location]) -> None:
+    def record(self, task: Task, results: list[Entry]) -> None:
         """Record the lineage of a task's stored results, just before the task is resolved.
 
         Results of actor calls are never reconstructed, because they depend on the actor's state at the time.
@@ -186,12 +140,7 @@ class Lineage:
             return
         recipe = LineageRecord(task.seq, task.spec, task.depth, self._tasks.charged(task))
         recipe.entries = {entry.index: entry for entry in results}
-        recipe.extra_retries = self._tasks.extra_retries.get(task.seq, 0)
         self._recipes[task.seq] = recipe
-        sizes = [nbytes for _, nbytes, _ in results.values()]
-        has_small = min(sizes) <= SMALL_BYTES_MAX
-        if has_small and (checksums := self._checksums.pop(task, None)):
-            recipe.checksums = {one.index: checksums[at[0]] for one, at in results.items() if at[0] in checksums}
         name = task.spec.name
         if task.spec.num_returns < 0:
             recipe.items, recipe.kept_items = len(_results(task)), list(recipe.entries)
@@ -200,60 +149,11 @@ class Lineage:
         elif not task.spec.max_retries:
             recipe.why = f"{name} has max_retries=0"
         else:
-            inputs_s = self._replay_s(task)
-            recipe.epoch, recipe.replay_s = self._epoch, inputs_s + max(RERUN_S_MIN, task.spec.expected_s or 0.0)
             self._keep(recipe, task)
-            if max(sizes) > SMALL_BYTES_MAX and task.inputs is not None:
-                self._hold_small_inputs(recipe, task.inputs)
-            if has_small:
-                self._has_small_results = True
-                self._add_retries(recipe)
-                self._back_up(task, results)
-            if self._has_small_results and self._is_crowded:
-                self._timers.set(0.0, lambda now: self.secure_small_results())
-            elif has_small and inputs_s == inf:  # its lineage was complete when it was sent
-                self._timers.set(0.0, lambda now: self._secure(recipe))
             if recipe.total_bytes > LINEAGE_BYTES_MAX:
                 # Evict an oversized record first, or `_trim` would needlessly evict older records to make room for it.
                 self._evict(recipe)
             self._trim()
-
-    @property
-    def _is_crowded(self) -> bool:
-        return self._nbytes > LINEAGE_BYTES_MAX // 2
-
-    def can_recompute(self, task: Task) -> bool:
-        """Return whether the lineage of an unresolved task's results would be complete, and short."""
-        return self._replay_s(task) <= REPLAY_S_MAX
-
-    def _replay_s(self, task: Task) -> float:
-        """Return how long recomputing a task's inputs would take, or inf if its lineage would be incomplete."""
-        spec, inputs = task.spec, task.inputs
-        if type(task) is not Task or type(task.args) is not bytes or task.attempt or self._is_crowded:
-            return inf
-        if not spec.max_retries or spec.num_returns < 1 or not self._has_choice_of_hosts(spec):
-            return inf
-        return 0.0 if inputs is None else inf if inputs.held else max(map(self._input_replay_s, inputs.deps), default=0)
-
-    def _input_replay_s(self, entry: Entry) -> float:
-        if entry.status == INLINE:
-            return 0.0 if entry.share is None or not entry.share.inside else inf
-        recipe = self._recipes.get(entry.seq)
-        if recipe is None or recipe.entries.get(entry.index) is not entry or recipe.epoch != self._epoch:
-            return inf
-        return recipe.replay_s
-
-    def secure_small_results(self) -> None:
-        """Copy the small results that are only on other hosts to this one, and recompute those that are lost."""
-        self._epoch += 1
-        has_small_results, self._has_small_results = self._has_small_results, False
-        for recipe in list(self._recipes.values()) if has_small_results else ():
-            self._secure(recipe)
-
-    def _secure(self, recipe: LineageRecord) -> None:
-        for entry in list(recipe.entries.values()):
-            if self._locations.needs_transfer(entry) and entry.value[1] <= SMALL_BYTES_MAX:
-                self.recover(entry, lambda failure, now: None)  # a reader of the result will see any failure
 
     def _keep(self, recipe: LineageRecord, task: Task) -> None:
         args, inputs = task.args, task.inputs
@@ -292,65 +192,12 @@ class Lineage:
         self._runnable[recipe.seq] = recipe
         self._nbytes += recipe.nbytes
 
-    def _back_up(self, task: Task, results: dict[Entry, Location]) -> None:
-        """Queue the small results for a second copy, unless a rerun would be no different from a retry.
-
-        That is the case if the task has one result, and nothing refers to it but one task, which reports all at once.
-        """
-        readers = [*islice(self._tasks.dependents.get(id(task), ()), 1)] if task.refs == 1 else []
-        if task.outputs is None and readers and isinstance(readers[0], Task) and readers[0].spec.num_returns >= 0:
-            return
-        for entry, (_, nbytes, _) in results.items():
-            if nbytes <= SMALL_BYTES_MAX:
-                self._backups.add(entry)
-
-    def _add_retries(self, recipe: LineageRecord) -> None:
-        todo = [recipe]
-        while todo:
-            recipe = todo.pop()
-            if not recipe.extra_retries:
-                recipe.extra_retries = EXTRA_RETRIES
-                todo += [self._recipes[source.seq] for source in recipe.deps if isinstance(source, RecipeResult)]
-
-    def _hold_small_inputs(self, recipe: LineageRecord, inputs: Inputs) -> None:
-        """Keep the small inputs of a large result alive, so that it does not depend on their lineage."""
-        held = []
-        for source, entry in zip(recipe.deps, inputs.deps, strict=True):
-            is_small = entry.status == STORED and entry.value[1] <= SMALL_BYTES_MAX
-            if not is_small or (entry.share is not None and entry.share.inside):
-                continue
-            if isinstance(source, RecipeResult):
-                source.held = entry
-                self._backups.add(entry)
-            elif not _is_borrowed(entry):
-                continue
-            entry.refs += 1
-            held.append(entry)
-            recipe.small_input_bytes += entry.value[1]
-        if held:
-            recipe.small_inputs, self._holding[recipe.seq] = held, recipe
-            self._small_input_bytes += recipe.small_input_bytes
-        while self._small_input_bytes > LINEAGE_BYTES_MAX:
-            self._release_small_inputs(next(iter(self._holding.values())))
-
-    def _release_small_inputs(self, recipe: LineageRecord) -> None:
-        if self._holding.pop(recipe.seq, None) is None:
-            return
-        self._small_input_bytes -= recipe.small_input_bytes
-        held, recipe.small_inputs, recipe.small_input_bytes = recipe.small_inputs, (), 0
-        for source in recipe.deps:
-            if isinstance(source, RecipeResult):
-                source.held = None
-        for entry in held:
-            self._references.drop(entry)
-
     def _trim(self) -> None:
         while self._nbytes > LINEAGE_BYTES_MAX:
             oldest = islice(self._runnable.values(), EVICT_AMONG)
             self._evict(max(oldest, key=lambda recipe: recipe.total_bytes))
 
     def _evict(self, recipe: LineageRecord) -> None:
-        self._epoch += recipe.replay_s < inf
         recipe.why = (
             f"the lineage of {recipe.spec.name} was evicted: lineage took more than {LINEAGE_BYTES_MAX:,} bytes, or "
             "the store needed the space"
@@ -368,13 +215,11 @@ class Lineage:
         if self._runnable.pop(recipe.seq, None) is None:
             return []
         self._nbytes -= recipe.nbytes
-        # While the parents still count this child, freeing their results drops no record, so a chain does not recurse.
-        self._release_small_inputs(recipe)
         parents = [self._recipes[source.seq] for source in recipe.deps if isinstance(source, RecipeResult)]
         for parent in parents:
             parent.children -= 1
         large, recipe.large = recipe.large, None
-        recipe.args, recipe.deps, recipe.nested, recipe.values, recipe.nbytes = None, [], [], {}, 0
+        recipe.args, recipe.deps, recipe.nested, recipe.nbytes = None, [], [], 0
         if large is not None:
             self._references.drop(large)
         internal, recipe.internal = recipe.internal, ()
@@ -400,7 +245,6 @@ class Lineage:
         If the result was shared, other processes may still need it to be reconstructed. Its lineage record is then kept
         until the local node reports, in a Forget message, that no process holds the result.
         """
-        self._backups.freed(entry)
         recipe = self._recipes.get(entry.seq)
         if recipe is None or recipe.entries.get(entry.index) is not entry:
             return
@@ -448,37 +292,8 @@ class Lineage:
                 entry, location, now, lambda replayed, at: then(None if replayed else failure, at)
             ):
                 then(failure, now)
-        elif entry.index in recipe.checksums and recipe.searches.get(entry.index) != [] and not self._is_node_lost:
-            self._search(
-                recipe,
-                entry,
-                lambda found, at: then(None, at) if found else self._reconstruct(entry, location, why, then, at),
-            )
         else:
             self._want(recipe, entry.index, node_of(location), why, then, now)
-
-    def _search(self, recipe: LineageRecord, entry: Entry, then: Callable[[bool, float], None]) -> None:
-        """Copy a lost result here from a host that has read it. Tell `then` whether that has succeeded."""
-        waiters = recipe.searches.setdefault(entry.index, [])
-        waiters.append(then)
-        if len(waiters) > 1:
-            return
-
-        def finish(now: float) -> None:
-            recipe.searches[entry.index], found = [], not self._locations.needs_transfer(entry)
-            for waiter in waiters:
-                waiter(found, now)
-
-        def replied(outcome: Outcome, now: float) -> None:
-            status, source = outcome
-            if status == STORED:
-                self._locations.copy_from(entry, source, lambda: self._timers.set(0.0, finish))
-            else:
-                finish(now)
-
-        oid = self._references.oid(entry)
-        self._searches[oid] = replied
-        Send.merge(self._effects, self._references.node, Seek([oid]))
 
     @staticmethod
     def _why_no_lineage(entry: Entry) -> str:
@@ -492,10 +307,6 @@ class Lineage:
         First try to copy the object to this host. If the data is lost, reconstruct the object.
         """
         location = entry.value
-        if _is_borrowed(entry) and self._locations.has_copy(entry) and self._locations.location(entry)[1] != location:
-            self._locations.adopt_copy(entry)  # this works even if the owner's host is gone
-            self._timers.set(0.0, lambda now: then(None, now))
-            return
         if _is_borrowed(entry) or not self._locations.needs_transfer(entry):
             self.reconstruct(entry, location, _GONE_FROM, then)
             return
@@ -533,9 +344,9 @@ class Lineage:
         """Return (lineage record, result index) for each input that was freed and must be recomputed first."""
         freed = []
         for source in recipe.deps:
-            if isinstance(source, RecipeResult) and source.held is None:
+            if isinstance(source, RecipeResult):
                 parent, index = self._recipes[source.seq], source.index
-                if index not in parent.entries and index not in parent.remembered and index not in parent.values:
+                if index not in parent.entries and index not in parent.remembered:
                     freed.append((parent, index))
         return freed
 
@@ -564,7 +375,7 @@ class Lineage:
         spec, name = recipe.spec, recipe.spec.name
         if recipe.why:
             return recipe.why
-        if 0 < spec.max_retries <= recipe.attempt - recipe.extra_retries:
+        if 0 < spec.max_retries <= recipe.attempt:
             return f"{name} was started {recipe.attempt + 1} times, the most that max_retries={spec.max_retries} allows"
         needs = [source for source in recipe.deps if isinstance(source, Entry)]
         for entry in (*needs, *recipe.nested):
@@ -599,16 +410,12 @@ class Lineage:
                 deps.append(source)
                 continue
             parent, index = self._recipes[source.seq], source.index
-            if source.held is not None:
-                deps.append(source.held)
-            elif index in parent.entries:
+            if index in parent.entries:
                 deps.append(parent.entries[index])
             elif index in parent.remembered:
                 entry = self._locations.reclaim(self._references.own_id(parent.seq, index))
                 deps.append(entry)
                 borrowed.append(entry)
-            elif index in parent.values:
-                deps.append(Entry(0, 0, INLINE, parent.values[index]))
             else:
                 assert parent.rerun is not None
                 deps.append(_results(parent.rerun)[index])
@@ -617,8 +424,6 @@ class Lineage:
         recipe.attempt += 1
         task = Task(next(self._references.seqs), recipe.spec, recipe.args, recipe.depth)
         task.inputs, task.attempt = inputs, recipe.attempt
-        if recipe.extra_retries:
-            self._tasks.extra_retries[task.seq] = recipe.extra_retries
         if recipe.items:
             if not recipe.children:
                 recipe.kept_items = [*recipe.entries, *recipe.remembered]
@@ -653,8 +458,6 @@ class Lineage:
         wanted, recipe.wanted = recipe.wanted, {}
         results = _results(task)
         if task.status not in FAILURE_STATUSES:
-            self._warn_if_changed(recipe, results)
-            self._keep_values(recipe, results)
             for index in self._also_lost(recipe, wanted):
                 self._adopt(recipe, index, results[index])
         recipe.gone.clear()
@@ -669,33 +472,6 @@ class Lineage:
         for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
         self._drop_unused([recipe])
-
-    def _warn_if_changed(self, recipe: LineageRecord, results: list[Entry]) -> None:
-        """Warn if a rerun has not reproduced a small result. It is no error, as equal values may pickle differently."""
-        name = recipe.spec.function_name
-        for index, checksum in recipe.checksums.items():
-            result = results[index]
-            if name not in self._changed and (result.status != INLINE or crc32(result.value) != checksum):
-                self._changed[name] = None
-                self._effects.append(
-                    Warn(
-                        "connect.changed_result",
-                        f"a result of {name} was lost with its host, and running {name} again gave a different one. "
-                        "Tasks that have used the first may disagree with later ones. Make the function and its inputs "
-                        "deterministic, or set max_retries=0 so that its small results are sent to the caller",
-                    )
-                )
-
-    def _keep_values(self, recipe: LineageRecord, results: list[Entry]) -> None:
-        """Keep a rerun's inline results for the records that depend on them, as far as that evicts nothing."""
-        if recipe.why or recipe.items or not recipe.children:
-            return
-        for result in results:
-            is_plain = result.status == INLINE and (result.share is None or not result.share.inside)
-            if is_plain and result.index not in recipe.values and self._nbytes + len(result.value) <= LINEAGE_BYTES_MAX:
-                recipe.values[result.index] = result.value
-                recipe.nbytes += len(result.value)
-                self._nbytes += len(result.value)
 
     def _also_lost(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
         """Return the indexes of the task's other results that were stored on the same nodes as the lost results.
@@ -739,14 +515,11 @@ class Lineage:
         Each element of `lost` is (key, segment, producer).
         """
         tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
-        inputs = task.inputs or Inputs()
+        inputs = task.inputs
         tickets = []
-        for entry in (*inputs.deps, *inputs.held):
+        for entry in (*inputs.deps, *inputs.held) if inputs is not None else ():
             if entry.status == STORED:
-                segment, nbytes, producer = entry.value
-                is_here = nbytes <= SMALL_BYTES_MAX and not _is_borrowed(entry) and self._locations.has_copy(entry)
-                if is_here and inputs.starved < COPY_TRIES:
-                    continue  # the worker has probably asked this host before the copy arrived
+                segment, _, producer = entry.value
                 if tried.pop(self._references.lend(entry), None) == (segment, producer):
                     tickets.append(self._ticket(entry))
         self._tasks.starved(task, tickets, now)
@@ -809,12 +582,9 @@ class Lineage:
     def fetched(self, objects: list[Any], now: float) -> None:
         """Handle a reply from an owner's node. The reply contains the new location or the error of each lost object."""
         for oid, status, value in objects:
-            if (replied := self._searches.pop(oid, None)) is not None:
-                replied((status, value), now)
             entry, waiters = self._sought.pop(oid, (None, []))
             if entry is not None:
                 self._locations.moved_to(entry, status, value)
-                self._references.prefetch(entry)
             for then in waiters:
                 then(value if status == ERROR else None, now)
 
@@ -826,8 +596,7 @@ class Lineage:
 
     def lose_node(self, failure: Failure, now: float) -> None:
         """Handle the loss of the local node: fail pending requests, and drop lineage kept only for borrowers."""
-        self._is_node_lost = True
-        self.fetched([(oid, ERROR, failure) for oid in (*self._sought, *self._searches)], now)
+        self.fetched([(oid, ERROR, failure) for oid in list(self._sought)], now)
         for recipe in list(self._recipes.values()):
             recipe.remembered.clear()
             self._drop_unused([recipe])
@@ -837,7 +606,6 @@ class Lineage:
         internal_bytes = sum(entry.value[1] for entry in self._internal)
         assert self._nbytes == sum(recipe.nbytes for recipe in self._runnable.values()) + internal_bytes
         assert self._nbytes <= LINEAGE_BYTES_MAX
-        assert self._small_input_bytes == sum(recipe.small_input_bytes for recipe in self._runnable.values())
         assert not self._finished_runs
         needed: dict[int, int] = {}
         for recipe in self._runnable.values():

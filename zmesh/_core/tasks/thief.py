@@ -25,7 +25,6 @@ from zmesh._wire.messages import (
     Attach,
     Blocked,
     Cancel,
-    Checksums,
     Detach,
     GiveBack,
     HostFailure,
@@ -56,7 +55,6 @@ REMOTE_STALL_MAX_S = 5.0
 # After that time, the node may already have given the worker's resources to another worker.
 RUN_FIRST_S = 0.5
 PREFETCHED_S = 2.0  # a task whose arguments were prefetched waits at least this long behind a running task
-KEEP_POLL_AFTER_S = 0.001  # for a shorter task, looking for a late Work.keep would cost too much
 LINKS_MAX = 64  # the limit on open connections to task owners; a worker usually serves only a few
 
 
@@ -111,7 +109,6 @@ class Attachment:
         self._ran: dict[int, WorkSpec] = {}
         self._forgotten: list[WorkSpec] = []  # functions that the task owner no longer references
         self._queue: deque[TaskRecord] = deque()  # tasks that have not started, in arrival order
-        self._keep_bytes: dict[int, int] = {}  # for each task in Work.keep, the size above which results are stored
         self._outbox = Outbox(effects, keeps)
         self._links: dict[PeerID, bool] = {}  # the task owners to which a connection is open
         self.arguments = Arguments(pulls)
@@ -206,7 +203,7 @@ class Attachment:
         assert not self._outbox.due
         self.state = FREE
         self.victim = b""
-        self._specs, self._digests, self._ran, self._keep_bytes = {}, {}, {}, {}
+        self._specs, self._digests, self._ran = {}, {}, {}
 
     # Messages from the task owner.
 
@@ -229,10 +226,6 @@ class Attachment:
         self.arguments.fetch(peer, message.tasks)
         if self._has_stored_functions:
             self._fetch_functions(message.tasks)
-        if message.keep:
-            known = message.tasks or self._queue
-            unfinished = dict.fromkeys([*map(seq_of, known), self.running and self.running.seq])
-            self._keep_bytes |= {seq: message.keep_bytes for seq in message.keep if seq in unfinished}
         if message.recall:
             self._return([record for record in self._queue if seq_of(record) in message.recall], recalled=True)
             self._leave()
@@ -347,8 +340,6 @@ class Attachment:
         assert running is not None
         self.running = None
         self._stalled = False
-        if self._keep_bytes:
-            self._keep_bytes.pop(running.seq, None)
         if running.copies:
             self.arguments.drop(running)
         running.spec.ran(now - running.started)
@@ -361,21 +352,6 @@ class Attachment:
         if self.state is CLOSING:
             self.flush()
             self._leave()
-
-    def keep_bytes(self, running: Running) -> int | None:
-        """Return the size above which a task's results should stay on this host, if its owner has said so."""
-        return self._keep_bytes.get(running.seq) if running is self.running else None
-
-    def may_have_missed_keep(self, running: Running, now: float) -> bool:
-        """Return whether the owner may have submitted a reader of a task's result while the task was running."""
-        if now - running.started < KEEP_POLL_AFTER_S or running is not self.running or running.seq in self._keep_bytes:
-            return False
-        return self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
-
-    def report_checksums(self, checksums: list[tuple[int, int]]) -> None:
-        """Tell the owner (segment, checksum) of the running task's results that were stored because of `keep_bytes`."""
-        if self.running is not None and not self.victim_dead:
-            self._effects.append(Send(self.victim, Checksums(self.running.seq, checksums)))
 
     def report_failure(self, reason: str, *, started: bool) -> None:
         """Tell the owner that the running task is about to fail, possibly because of this host."""
@@ -412,8 +388,6 @@ class Attachment:
             for record in records:
                 self._queue.remove(record)
         self.arguments.forget(self.victim, records)
-        for record in records if self._keep_bytes else ():
-            self._keep_bytes.pop(seq_of(record), None)
         self._effects.append(Send(self.victim, GiveBack([*map(attempt_of, reversed(records))], recalled)))
 
     def block(self) -> None:

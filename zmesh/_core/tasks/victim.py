@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.objects.references import References
-from zmesh._core.records import LEASED, Entry, Siblings, Spec, Task
+from zmesh._core.records import LEASED, Siblings, Spec, Task
 from zmesh._core.scheduling.labels import label_text
 from zmesh._core.shapes import ShapeKey, amount_text, group_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, Batch
@@ -79,7 +79,6 @@ class Victim:
     Args:
         node: PeerID of this host's node.
         effects: where messages to send are appended, in order.
-        can_recompute: Returns whether a task's results would survive the loss of the host that stores them.
     """
 
     def __init__(
@@ -89,14 +88,12 @@ class Victim:
         timers: Timers,
         references: References,
         tasks: SentTasks,
-        can_recompute: Callable[[Task], bool],
     ) -> None:
         self._node = node
         self._effects = effects
         self._timers = timers
         self._references = references
         self._tasks = tasks
-        self._can_recompute = can_recompute
         self.totals: list[Shape] = []  # the total resources of each member, as reported by the local node
         self.groups: dict[bytes, Shape] = {}  # {placement group: the resources of its bundles}
         self.queues: dict[ShapeKey, TaskQueue] = {}
@@ -201,24 +198,6 @@ class Victim:
         """Mark a queue as infeasible, so that it no longer counts towards the limit on queues reported to the node."""
         queue.is_infeasible = True
         self.demand.waiting.remove(queue)
-
-    def has_choice_of_hosts(self, spec: Spec) -> bool:
-        """Return whether several hosts could run a function that has queued or running calls."""
-        queue = self.queues.get(spec.shape_key)
-        return queue is not None and len(self.demand.capacity(queue)) > 1
-
-    def result_is_needed(self, task: Task) -> None:
-        """Handle the first task that waits for the result of a task, which may already have been sent to a worker."""
-        thief = task.thief
-        if type(thief) is Thief and thief.is_remote and self._may_keep_result(task):
-            self._effects.append(Send(thief.peer, Work([], [], [task.seq], self.placement.transfers.small_bytes)))
-
-    def _may_keep_result(self, task: Task) -> bool:
-        """Return whether a task's result should stay on its host, for the tasks that wait for it."""
-        outputs: Collection[Entry] = task.outputs or (task,)
-        is_awaited = any(id(output) in self._tasks.dependents for output in outputs)
-        is_shared = is_awaited and any(output.share is not None and output.share.promoted for output in outputs)
-        return is_awaited and not is_shared and self._can_recompute(task)
 
     # Inputs from workers.
 
@@ -433,7 +412,7 @@ class Victim:
             self._put_on_standby(thief)
             return
         batch = Batch(thief.accepts_renamed, thief.fetches_functions)
-        tasks, kept = batch.tasks, []
+        tasks = batch.tasks
         was_idle, state, tasks_max, credit_s = not leased, BUSY, 1, thief.credit_s
         while queue.count and len(tasks) < tasks_max:
             source = self.placement.source(thief, now) if is_mesh else queue.anywhere
@@ -457,8 +436,6 @@ class Victim:
                 break
             if is_mesh:
                 self._note_placement(task, thief, now)
-                if thief.is_remote and self._tasks.dependents and self._may_keep_result(task):
-                    kept.append(task.seq)
             queue.remove(task)
             task.state = LEASED
             task.thief = thief
@@ -477,7 +454,7 @@ class Victim:
             thief.enter(state)
             if was_idle and thief.is_remote:
                 thief.sent_s = now
-            self._effects.append(Send(thief.peer, Work(batch.specs, tasks, kept, self.placement.transfers.small_bytes)))
+            self._effects.append(Send(thief.peer, Work(batch.specs, tasks)))
             useful = queue.busy_workers
             if useful > queue.request.peak:
                 queue.request.peak = useful

@@ -6,9 +6,7 @@ released (_core/objects/nested_references.py). For copies on other hosts, see _c
 _core/objects/replicas.py.
 """
 
-import contextlib
 import threading
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
 from types import MethodType
@@ -17,7 +15,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zmesh._base.lazy import lazy_attribute
 from zmesh._base.pickling import Call
 from zmesh._core import effects as fx
-from zmesh._core.object_values import SMALL_BYTES_MAX
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.view_pin import ViewPin
@@ -35,7 +32,6 @@ from zmesh.exceptions import (
     LocalProtocolError,
     ObjectLostError,
     SerializationError,
-    StoreFullError,
 )
 
 if TYPE_CHECKING:
@@ -158,8 +154,6 @@ class Values:
         inline: bool = True,
         known: Mapping[str, Any] | None = None,
         found: list[type[Any]] | None = None,
-        keep_bytes: int | None = None,
-        checksums: list[tuple[int, int]] | None = None,
     ) -> tuple[int, Any, list[Entry], int]:
         """Serialize a value.
 
@@ -170,23 +164,15 @@ class Values:
             inline: whether small values may be sent in messages. If False, they go to shared memory too.
             known: the functions and classes that the reader already has in `__main__`, by name.
             found: collects the classes in the value; see `serialization.pack`.
-            keep_bytes: a result above this size is stored if possible, even if it could be sent in a message.
-            checksums: collects the segment of such a result, and the checksum that it would have had inline.
         """
         plain = calls.pack_plain_value(value) if inline else None
-        if plain is not None and (keep_bytes is None or len(plain) <= keep_bytes):
+        if plain is not None:
             return INLINE, plain, [], len(plain)
         packed = serialization.pack(value, what, known, found)
         inside: list[Entry] = []
         if packed.refs:
             inside = _Entries(packed.refs)
             self._session.promote(inside)
-        elif keep_bytes is not None and keep_bytes < serialization.segment_bytes(packed) <= self.inline_bytes_max:
-            with contextlib.suppress(StoreFullError):
-                location = self._write_segment(packed, waits=False)
-                if checksums is not None:
-                    checksums.append((location[0], zlib.crc32(plain or serialization.to_inline(packed))))
-                return STORED, location, inside, 64
         if inline and packed.nbytes <= self.inline_bytes_max:
             blob = serialization.to_inline(packed)
             return INLINE, blob, inside, len(blob)
@@ -444,18 +430,7 @@ class Values:
             return serialization.unpack_inline(location, read_only=read_only)
         if status != STORED:
             raise build_error(location)
-        if view.nbytes <= SMALL_BYTES_MAX and entry.share is not None and entry.share.oid is not None:
-            return serialization.unpack_inline(self._make_inline(entry, view), read_only=read_only)
         return serialization.unpack_segment(view.toreadonly() if read_only else view)
-
-    def _make_inline(self, entry: Entry, view: memoryview) -> bytes:
-        """Keep a small borrowed value in this process. Even a segment of this host is freed with the owner's host."""
-        stream, buffers, was_read_only = serialization.split_packed(view)
-        buffers = [buffer.toreadonly() if was_read_only else buffer for buffer in buffers]
-        blob = serialization.to_inline(serialization.Packed([bytes(stream)], buffers, [], view.nbytes))
-        with self._reactor.lock:
-            self._core.locations.moved_to(entry, INLINE, blob)
-        return blob
 
     def localize(self, entries: list[Entry], deadline: float | None = None) -> None:
         """Copy the data of remote objects to this host. Lost objects are reconstructed first.

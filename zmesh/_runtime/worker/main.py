@@ -30,7 +30,6 @@ from zmesh._core.records import Entry
 from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.shapes import outside_group
 from zmesh._core.tasks.execution import Running, WorkSpec
-from zmesh._core.tasks.transfer_times import SMALL_BYTES_MIN
 from zmesh._core.timers import Timers
 from zmesh._runtime.files import missing
 from zmesh._runtime.files.cache import cache_root
@@ -352,16 +351,10 @@ class Worker:
             self._check_host()
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
-            keep_bytes = None if plain is not None and len(plain) <= SMALL_BYTES_MIN else self._keep_bytes(running)
-            if plain is not None and keep_bytes is None:
+            if plain is not None:
                 return INLINE, plain, [], len(plain)
             known = pool_globals.known_to_caller()
-            checksums: list[tuple[int, int]] = []
-            status, packed, nested_refs, size = self.session.values.pack(
-                value, f"result of {spec.name}", known=known, keep_bytes=keep_bytes, checksums=checksums
-            )
-            if checksums:
-                self._report_checksums(checksums)
+            status, packed, nested_refs, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
             oids = self._hold_refs(running, nested_refs)
             # The value may contain the last ref to an object, so delete the value only after calling `_hold_refs`.
             del value
@@ -495,28 +488,12 @@ class Worker:
         if isinstance(values, Exception):
             return self.failure(values, spec)
         results = []
-        total, keep_bytes = 0, self._keep_bytes(running)
-        checksums: list[tuple[int, int]] = []
+        total = 0
         for index, item in enumerate(values):
-            status, packed, nested_refs, size = self.session.values.pack(
-                item, f"result {index} of {spec.name}", keep_bytes=keep_bytes, checksums=checksums
-            )
+            status, packed, nested_refs, size = self.session.values.pack(item, f"result {index} of {spec.name}")
             results.append((status, packed, self._hold_refs(running, nested_refs)))
             total += size
-        if checksums:
-            self._report_checksums(checksums)
         return MANY, results, [], total
-
-    def _keep_bytes(self, running: Running) -> int | None:
-        """Return the size above which results stay on this host, after reading any messages that may say so."""
-        if self.core.thief.may_have_missed_keep(running, monotonic()):
-            with self.reactor.turn(poll=True):
-                pass
-        return self.core.thief.keep_bytes(running)
-
-    def _report_checksums(self, checksums: list[tuple[int, int]]) -> None:
-        with self.reactor.lock:  # the message leaves together with the result
-            self.core.thief.report_checksums(checksums)
 
     def stream(self, running: Running, values: Iterator[Any]) -> Outcome:
         """Run a generator task: send each item as it is yielded, and pause while the consumer is too far behind."""

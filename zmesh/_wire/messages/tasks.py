@@ -135,8 +135,8 @@ class Work:
     counts the object's references, `[seq, index]` if only the client counts them, and nil if the object is not in the
     store.
 
-    `keep` lists tasks, of this message or an earlier one, whose results other tasks await. Those above `keep_bytes`
-    should be stored, however small. `recall` lists earlier tasks to give back if they have not started.
+    `recall` lists earlier tasks to give back if they have not started. Only 0.4.0 uses `keep` and `keep_bytes`, which
+    permit a worker to store small results instead of sending them.
     """
 
     specs: list[Any]
@@ -282,10 +282,7 @@ class Bandwidth:
 
 @message(161)
 class Checksums:
-    """Worker to client, before a Done: the small results that the task `seq` has stored because of `Work.keep`.
-
-    Each item of `results` is `[segment, CRC-32 of the value in its inline form]`.
-    """
+    """Worker to client, in response to `Work.keep`. Only 0.4.0 uses it; this declaration reserves the code."""
 
     seq: int
     results: list[tuple[Segment, Size]]
