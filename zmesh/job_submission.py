@@ -2,7 +2,6 @@
 
 import asyncio
 import enum
-import logging
 import os
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
@@ -11,6 +10,7 @@ from typing import Any
 from zmesh import lifecycle
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_repr
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs.client import POLL_INTERVAL_S, Jobs, check_id, check_variables
@@ -110,9 +110,7 @@ class JobSubmissionClient:
     ) -> None:
         check_others(others)
         if cookies or headers or verify not in (True, None):
-            logging.getLogger("zmesh").warning(
-                "cookies, headers and verify have no effect: jobs are not sent over HTTP"
-            )
+            warn("jobs.ignored_option", "cookies, headers and verify have no effect: jobs are not sent over HTTP")
         if not address and internal.has_ray_semantics():
             address = os.environ.get("RAY_API_SERVER_ADDRESS")
         self._address = self._node = address or "auto"
@@ -137,7 +135,7 @@ class JobSubmissionClient:
         except MeshError as error:
             if must_respond:
                 raise
-            logging.getLogger("zmesh").warning("jobs go to this program's mesh instead of %s: %s", address, error)
+            warn("jobs.other_mesh", f"jobs go to this program's mesh instead of {address}: {error}")
             return
         if node not in cluster.python_versions():
             raise ConfigError(

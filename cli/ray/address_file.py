@@ -6,8 +6,7 @@ import sys
 import tempfile
 
 from zmesh import lifecycle
-
-from .options import warn
+from zmesh._base.log import warn
 
 NAME = "ray_current_cluster"
 
@@ -36,7 +35,7 @@ def write(address: str, temp_dir: str | None) -> None:
             os.unlink(written)
             raise
     except OSError as error:
-        warn(f"cannot write {os.path.join(directory, NAME)}: {error.strerror}")
+        warn("ray.address_file", f"cannot write {os.path.join(directory, NAME)}: {error.strerror}")
 
 
 def remove_if_unused() -> None:

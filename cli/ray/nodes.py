@@ -13,13 +13,14 @@ import click
 
 from zmesh import lifecycle
 from zmesh._api import cluster
+from zmesh._base.log import warn
 from zmesh._options.init import check_resources_and_labels
 from zmesh._options.limits import HEAD_LABEL, is_amount
 from zmesh.as_ray import _nodes
 from zmesh.exceptions import AlreadyRunningError, ConfigError, MeshError, NotRunningError
 
 from . import address_file
-from .options import ignored, json_object, output_options, warn, yaml_file
+from .options import ignored, json_object, output_options, yaml_file
 
 HEAD_TIMEOUT_S = 60.0  # scripts often start the head and the workers at the same time
 GRACE_S = 16
@@ -86,9 +87,12 @@ def _settings(timeout_s: float, *, head: bool, address: str | None, port: int | 
         raise ConfigError("--port requires --head")
     dashboard_port, client_port = options.pop("dashboard_port"), options.pop("ray_client_server_port")
     if dashboard_port:
-        warn(f"--dashboard-port opens no port, but job commands accept its URL: {_NO_DASHBOARD}")
+        warn("ray.ignored_option", f"--dashboard-port opens no port, but job commands accept its URL: {_NO_DASHBOARD}")
     if client_port:
-        warn("--ray-client-server-port opens no port: from hosts without a node, connect to the head's --port")
+        warn(
+            "ray.ignored_option",
+            "--ray-client-server-port opens no port: from hosts without a node, connect to the head's --port",
+        )
     labels = (options.pop("labels_file") or {}) | (options["labels"] or {}) | _overrides("RAY_OVERRIDE_LABELS")
     labels |= {HEAD_LABEL: "true"} if head else {}
     for name, amount in _overrides("RAY_OVERRIDE_RESOURCES").items():
@@ -130,7 +134,7 @@ def _start(settings: dict[str, Any], *, block: bool) -> str:
         else:
             _nodes.stop_with_head(node.name)
         if node.warning:
-            warn(node.warning)
+            warn("ray.node", node.warning)
 
     def start_as(name: str) -> str:
         if block:

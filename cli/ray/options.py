@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 import click
 
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 
 from ..serve_config import parse_file
@@ -15,17 +16,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 ADDRESS = click.option("--address", help="HOST:PORT of a node, or http://HOST:PORT. Default: the node on this host.")
 
 
-def warn(text: str) -> None:
-    """Print a warning on stderr."""
-    click.echo(f"zmesh: warning: {text}", err=True)
-
-
 def ignored(reason: str, names: str, **settings: Any) -> Callable[[F], F]:
     """Accept options that have no effect, with a warning. `names` are separated by spaces; aliases by commas."""
 
     def notify(context: click.Context, option: click.Parameter, value: Any) -> None:
         if value and context.get_parameter_source(str(option.name)) is click.core.ParameterSource.COMMANDLINE:
-            warn(f"{option.opts[-1]} has no effect: {reason}")
+            warn("ray.ignored_option", f"{option.opts[-1]} has no effect: {reason}")
 
     def decorate(command: F) -> F:
         for name in names.split():

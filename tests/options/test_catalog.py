@@ -106,7 +106,6 @@ SETTERS = {
 @pytest.mark.parametrize("key", sorted(WARNED))
 def test_an_ignored_option_warns(key, caplog):
     config._warn_ignored.cache_clear()
-    environments._warn_ignored.cache_clear()
     owner, name = key.rstrip(")").split("(")
     SETTERS[owner](name)
     assert re.search(f"{name.replace('_', '_?')}.* has no effect", caplog.text, re.IGNORECASE)

@@ -1,19 +1,23 @@
 """_runtime/program/package_versions.py: what workers report, and how often the program warns."""
 
 import sys
+import zlib
 
+import msgpack
 import pytest
 
 from zmesh._runtime.host import packages
 from zmesh._runtime.program import package_versions
+from zmesh._runtime.program.outdated_modules import ModuleWatch
 from zmesh._runtime.program.package_versions import HOSTS_NAMED_MAX, ImportWatch, VersionWarnings
 
 
 def test_a_version_is_reported_for_a_limited_number_of_hosts_but_another_one_still_is():
     warnings = VersionWarnings()
-    texts = [warnings.warning(f"h{host}", [("pytest", "0.1", False)]) for host in range(HOSTS_NAMED_MAX + 1)]
+    texts = [warnings.warning(f"h{host}", [("pytest", "0.1", True)]) for host in range(HOSTS_NAMED_MAX + 1)]
     assert list(map(bool, texts)) == [True] * HOSTS_NAMED_MAX + [False]
-    assert f"pip install pytest=={pytest.__version__}" in warnings.warning("last", [("pytest", "0.2", False)])
+    assert f"pip install pytest=={pytest.__version__}" in warnings.warning("last", [("pytest", "0.2", True)])
+    assert not warnings.warning("idle", [("pytest", "0.3", False)])
 
 
 @pytest.mark.parametrize("is_link", [False, True])
@@ -26,7 +30,7 @@ def test_packages_in_the_cache_are_compared_only_if_they_belong_to_the_host(tmp_
     monkeypatch.setattr(sys, "path", [str(cache / "site"), *sys.path])
     reports = []
     ImportWatch(of_program, str(cache), (), reports.append).check()
-    assert reports == ([[("pytest", "0.1", False)], [("pytest", "0.1", True)]] if is_link else [])
+    assert reports == ([[("pytest", "0.1", True)]] if is_link else [])
 
 
 def test_a_distribution_that_only_a_subprocess_imports_is_reported(tmp_path, monkeypatch):
@@ -39,6 +43,19 @@ def test_a_distribution_that_only_a_subprocess_imports_is_reported(tmp_path, mon
     watch.add_command("python /bin/tool run.py\nimport os, first as one\nfrom second.part import name  # unused")
     watch.check()
     assert sorted(name for name, _, _ in reports) == ["first", "second", "tool"]
+
+
+@pytest.mark.expects_warnings("program.different_module")
+def test_a_module_that_differs_matters_only_once_it_is_imported(tmp_path, monkeypatch, caplog):
+    (path := tmp_path / "settings_of_host.py").write_text("RATE = 1")
+    monkeypatch.syspath_prepend(tmp_path)
+    watch = ModuleWatch(zlib.compress(msgpack.packb([(bytes(path), zlib.crc32(b"RATE = 2"))])))
+    watch.check()
+    assert not caplog.text
+    __import__(path.stem)
+    watch.check()
+    del sys.modules[path.stem]
+    assert str(path) in caplog.text
 
 
 def test_the_list_of_distributions_follows_installations_and_the_order_of_the_path(tmp_path, monkeypatch):

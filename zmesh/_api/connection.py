@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_attributes
 from zmesh._base.tracebacks import (
     call_site,
@@ -172,7 +172,10 @@ def init(
                 return Context(_information(), connected=True)
             init_settings.check_reinit(arguments, *((_init_site, _init_arguments) if _has_own_session() else ("", {})))
         elif _is_for_jobs and (ignored := ", ".join(sorted(arguments.keys() - {"address"}))):
-            Log("zmesh").warning("init() ignores %s, because a job client has connected. Call init() first", ignored)
+            warn(
+                "init.ignored_arguments",
+                f"init() ignores {ignored}, because a job client has connected. Call init() first",
+            )
         return Context(_information(), connected=False)
 
 
@@ -302,7 +305,7 @@ def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
         try:
             archives.files_of(job_environment["working_dir"], module=False, excludes=excludes)
         except ConfigError as error:  # the job itself has written or downloaded large files
-            Log("zmesh").warning("%s. Only the program's modules are sent to other hosts", error)
+            warn("jobs.large_directory", f"{error}. Only the program's modules are sent to other hosts")
             del job_environment["working_dir"]
             job_environment.pop("excludes", None)
     return job_environment | environment | environments.merge(job_environment, environment)

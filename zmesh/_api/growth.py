@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 
 from zmesh._api.connection import auto_init
+from zmesh._base.log import warn
 from zmesh._runtime.session.backlogs import Backlog as Backlog
 from zmesh._runtime.session.backlogs import Source
 from zmesh._wire.messages.pools import ORDERED, Pool
@@ -45,7 +46,7 @@ def wait_for_cpus(is_needed: Callable[[], object] = lambda: True) -> bool:
     """If the mesh has no CPUs but a pool can provide some, have it start a host, and wait while `is_needed()`.
 
     Returns:
-        False if the pools have failed to deliver a host, which is reported on standard error. Otherwise True.
+        False if the pools have failed to deliver a host, which causes a warning. Otherwise True.
     """
     backlogs, demand = auto_init().backlogs, None
     started_s, is_announced = time.monotonic(), False
@@ -54,7 +55,7 @@ def wait_for_cpus(is_needed: Callable[[], object] = lambda: True) -> bool:
         problems = [_problem_of(pool, pools, waited_s) for pool in pools]
         if all(problems):
             causes = "; ".join(f"pool {pool.name}: {problem}" for pool, problem in zip(pools, problems, strict=True))
-            print(f"zmesh: the mesh has no CPUs, so the work runs without reserving any ({causes})", file=sys.stderr)
+            warn("pools.no_cpus", f"the mesh has no CPUs, so the work runs without reserving any ({causes})")
             return False
         if demand is None:
             demand = _FirstHost()

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.log import warn
 from zmesh._core.actors.directory import OWNER_EXITED
 from zmesh._core.effects import Send
 from zmesh._core.records import Actor
@@ -132,7 +133,10 @@ class Supervisor:
             try:
                 package, pinned_ids = orders.pack(self._session, order, deps, held)
             except MeshError as error:
-                _log.warning("the detached actor %r cannot move to another node: %s", order["called"][1], error)
+                warn(
+                    "detached.cannot_move",
+                    f"the detached actor {order['called'][1]!r} cannot move to another node: {error}",
+                )
                 return str(error)
             instance = self._watch_actor(self._pin(instance_id))
             record = durable.encode_new_actor(instance_id, order, package, pinned_ids, self._me, now)

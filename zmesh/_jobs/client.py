@@ -4,7 +4,6 @@ No lookup service is needed to find a job: its record is on the first live hosts
 """
 
 import itertools
-import logging
 import os
 import secrets
 import time
@@ -14,6 +13,7 @@ from urllib.parse import quote
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts
@@ -33,8 +33,6 @@ PENDING_NOTICE_S = 2.0  # if a job is pending for longer, the reason is reported
 CALL_TIMEOUT_S = 10.0  # long enough for an unresponsive host to be declared dead
 FIND_ATTEMPTS_MAX = 3
 _NO_REPLY = object()
-
-_log = logging.getLogger("zmesh.jobs")
 
 
 class JobNotFoundError(MeshError, RuntimeError):
@@ -129,7 +127,7 @@ class Jobs:
                 error = failure
                 continue
             if copies < min(COPIES, len(live_nodes)):
-                _log.warning("job %s is recorded on only %s host(s) so far", job_id, copies)
+                warn("jobs.few_copies", f"job {job_id} is recorded on only {copies} host(s) so far")
             return job_id
         raise MeshError(f"no host accepted the job: {error}")
 

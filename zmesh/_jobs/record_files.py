@@ -6,7 +6,6 @@ releases, private nodes and nodes that cannot write there keep them next to the 
 
 import contextlib
 import fcntl
-import logging
 import os
 import shutil
 from collections.abc import Iterable, Mapping
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
+from zmesh._base.log import warn
 from zmesh._jobs.record import Attempt, Order, Record
 from zmesh.lifecycle import STOPPED_FILE, _job_folders
 from zmesh.util.checkpoint import Store
@@ -23,8 +23,6 @@ _FORMAT_1_FOLDER = "0.1.0.dev0"  # the directory of the first format, which pick
 # An empty file whose modification time is when this host last saw other hosts. It is absent if the host was alone.
 _PEERS_FILE = "peers"
 _PEERS_INTERVAL_S = 60.0  # how often that time is updated
-
-_log = logging.getLogger("zmesh.jobs")
 
 
 class RecordFiles:
@@ -118,7 +116,10 @@ class RecordFiles:
                     shutil.copytree(self._runtime_folder, self._folder, dirs_exist_ok=True)
                     shutil.rmtree(self._runtime_folder, ignore_errors=True)
         except OSError as error:
-            _log.warning("job records will not survive a reboot; set XDG_STATE_HOME to a writable directory: %s", error)
+            warn(
+                "jobs.temporary_records",
+                f"job records will not survive a reboot; set XDG_STATE_HOME to a writable directory: {error}",
+            )
             self._use_folder(self._runtime_folder)
 
     def save(self, records: Mapping[str, Record]) -> None:
@@ -138,7 +139,10 @@ class RecordFiles:
                     self._saved[name] = record
         except OSError as error:
             if self._last_save_succeeded:
-                _log.warning("cannot save job records, so jobs may be lost if the job manager is killed: %s", error)
+                warn(
+                    "jobs.unsaved_records",
+                    f"cannot save job records, so jobs may be lost if the job manager is killed: {error}",
+                )
             self._last_save_succeeded = False
             for name, saved in self._saved.items():
                 # The file of a job that has finished since must go, or a restarted manager would resume the job.

@@ -5,7 +5,6 @@ _runtime/worker/environments.py unpacks them.
 """
 
 import contextlib
-import functools
 import json
 import os
 import re
@@ -14,6 +13,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from zmesh._base import pickling
+from zmesh._base.log import warn
 from zmesh._base.urls import redacted_errors
 from zmesh._options.limits import is_text
 from zmesh._wire.constraints import ENVIRONMENT, START_VARIABLES
@@ -112,11 +112,9 @@ def check(given: Any) -> dict[str, Any]:
     return checked
 
 
-@functools.cache  # once in a process
 def _warn_ignored(key: str, reason: str) -> None:
-    import logging
 
-    logging.getLogger("zmesh").warning("runtime_env: %s has no effect: %s", key, reason)
+    warn("runtime_env.ignored_option", f"runtime_env: {key} has no effect: {reason}")
 
 
 def _variables(value: Any) -> dict[str, str]:

@@ -1,12 +1,12 @@
 """Builds the Prometheus metrics of a mesh, and formats them as text. Per-node series have a `node` label."""
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 from zmesh._api.observer import BOUNDS_TAG
+from zmesh._base.log import warn
 from zmesh._wire.rows import (
     ActorInfo,
     DriverInfo,
@@ -65,7 +65,10 @@ def families(
     registry = _Families()
     names = {member["node"]: member["name"] or member["node"] for member in members}
     for node in truncated:
-        _warn_once(f"node {names[node]} has too many metric series and leaves some out; use fewer tag values")
+        warn(
+            "metrics.too_many_series",
+            f"node {names[node]} has too many metric series and leaves some out; use fewer tag values",
+        )
     counters = counters or Counters()
     counters.label(_by_seconds(seen))
     user_series: list[_Series] = []
@@ -245,7 +248,9 @@ def _add_user_metrics(registry: _Families, user_series: Sequence[_Series]) -> No
             while taken & _names_used(kind, name):
                 name = f"{kind}_{name}"
         if name != requested:
-            _warn_once(f"the {kind} {requested} is exported as {name}, because another metric uses its name")
+            warn(
+                "metrics.renamed", f"the {kind} {requested} is exported as {name}, because another metric uses its name"
+            )
         taken |= _names_used(kind, name)
         if kind == "histogram":
             _add_histogram(registry, name, group)
@@ -268,7 +273,10 @@ def _add_histogram(registry: _Families, name: str, group: Sequence[_Series]) -> 
     listed = {checksum: ",".join(sorted(values, key=float)) for checksum, values in bounds.items()}
     differ = len(set(listed.values())) > 1
     if differ:
-        _warn_once(f"histograms named {name} have different boundaries; the label zmesh_boundaries tells them apart")
+        warn(
+            "metrics.different_boundaries",
+            f"histograms named {name} have different boundaries; the label zmesh_boundaries tells them apart",
+        )
     merged: dict[tuple[tuple[str, str], ...], dict[str, float]] = {}
     for series in group:
         tags = dict(series.tags)
@@ -283,11 +291,6 @@ def _add_histogram(registry: _Families, name: str, group: Sequence[_Series]) -> 
             registry.add(name, "histogram", text, total, "_bucket", **labels, le=bound)
         registry.add(name, "histogram", text, parts.get("sum", 0.0), "_sum", **labels)
         registry.add(name, "histogram", text, total, "_count", **labels)
-
-
-@cache
-def _warn_once(text: str) -> None:
-    logging.getLogger("zmesh").warning(text)
 
 
 def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, str]:

@@ -15,10 +15,8 @@ import pytest
 
 import zmesh
 import zmesh.testing
-from tests.until import HANGS_S, until
+from tests.until import HANGS_S
 from zmesh._core.records import Specs
-from zmesh._runtime.local import stalls
-from zmesh._runtime.session import session
 from zmesh.exceptions import ActorDiedError, GetTimeoutError, LocalProtocolError, TaskCancelledError
 from zmesh.util.queue import Full, Queue
 
@@ -161,34 +159,6 @@ with zmesh.init(local=True):
 print(threading.active_count())
 """
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=HANGS_S) == "2\n1\n"
-
-
-@pytest.mark.parametrize("poller", ["task", "program"])
-def test_a_polling_loop_that_never_calls_zmesh_gets_a_warning(monkeypatch, caplog, poller) -> None:
-    monkeypatch.setattr(stalls, "POLLING_S", 0.3)
-    watch = stalls.StallWatch(session.current().mesh)  # the mesh's own has begun its wait already
-    watch.start()
-    try:
-        if poller == "task":
-            zmesh.get(zmesh.remote(lambda: until(lambda: "a task has been running" in caplog.text)).remote())
-        else:
-            gate = Gate.remote()
-            gate.nap.remote(600)
-            until(lambda: "an async actor has not run" in caplog.text)
-    finally:
-        watch.stop()
-
-
-def test_only_code_that_keeps_other_code_from_running_is_a_stall() -> None:
-    check, queue = stalls.StallWatch(session.current().mesh).check, Queue()
-    assert [check(), check()] == ["", ""]
-    assert zmesh.get([zmesh.remote(lambda: check()).remote() for _ in range(3)]) == [""] * 3
-    first, _, second = zmesh.get(zmesh.remote(lambda: (check(), queue.empty(), check())).remote())
-    assert (first, second.startswith("a task has been running")) == ("", True)
-    gate = Gate.remote()
-    gate.nap.remote(600)
-    assert [zmesh.get(gate.let_in.remote()) or check() for _ in range(3)] == [""] * 3
-    assert check().startswith("an async actor has not run")
 
 
 def test_actors_await_each_other() -> None:

@@ -9,6 +9,7 @@ import pytest
 
 import zmesh
 from tests.until import until
+from zmesh._base.log import forget_warnings
 from zmesh._core.waiting import stalls
 
 LINE = "short waits for CPU 1: 1 of 1 CPUs are held by actors Holder (1)"
@@ -67,6 +68,7 @@ def test_stalled_get_wait_and_await_all_report_which_actors_hold_the_cpus(caplog
     ]
     for way in ways:
         zmesh_stalls()._reported.clear()
+        forget_warnings()
         caplog.clear()
         wait_until_warned(caplog, way)
         (warning,) = caplog.messages

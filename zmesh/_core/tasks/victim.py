@@ -384,6 +384,7 @@ class Victim:
                     "connect.blocked_tasks",
                     f"{count} tasks such as {name} are waiting, and each keeps a process and its memory. Submit fewer "
                     "at a time, or pass refs as arguments instead of calling get in the task",
+                    key="",
                 )
             )
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.log import Log, set_route, warn
+from zmesh._base.log import set_route, warn
 from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
@@ -39,8 +39,6 @@ NODE_DIED_MESSAGE = (
     "them again"
 )
 
-_log = Log("zmesh.connect")
-
 
 def _metrics() -> list[list[Any]]:
     """Return this driver's user-defined metrics, for monitoring queries."""
@@ -59,10 +57,10 @@ def _warn_of_unreported_counts() -> None:
     """Name the counts that a remote client takes with it. Its node, which would keep them, stops too."""
     series = sys.modules.get("zmesh._runtime.monitoring.series")
     if series is not None and (names := series.unreported_counts()):
-        _log.warning(
-            "zmesh: this program is a remote client, so what it has recorded since the last scrape is lost: %s. "
-            "Record these metrics in a task or actor, or run the program on a member of the mesh",
-            ", ".join(names),
+        warn(
+            "connect.lost_metrics",
+            "this program is a remote client, so what it has recorded since the last scrape is lost: "
+            f"{', '.join(names)}. Record these metrics in a task or actor, or run the program on a member of the mesh",
         )
 
 

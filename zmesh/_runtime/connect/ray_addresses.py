@@ -2,11 +2,11 @@
 
 import contextlib
 import functools
-import logging
 import os
 from typing import Any
 from urllib.parse import urlsplit
 
+from zmesh._base.log import warn
 from zmesh._base.urls import redact
 from zmesh._runtime.connect.connect import parse_remote_address
 from zmesh._runtime.host import addresses, machine, rundir
@@ -128,9 +128,9 @@ def _node_of_host(host: str, port: int, first_ports: tuple[int, ...]) -> str:
 @functools.cache
 def _warn_of_tunnel(host: str, port: int, name: str) -> None:
     if not machine.why_unreachable(host, port):
-        logging.getLogger("zmesh").warning(
-            "using the node %r on this machine, although another program listens on port %d. If that is a tunnel to a "
-            "cluster, note that zmesh has no Jobs REST server: give the HOST:PORT of one of its nodes",
-            name,
-            port,
+        warn(
+            "connect.other_listener",
+            f"using the node {name!r} on this machine, although another program listens on port {port}. "
+            "If that is a tunnel to a cluster, note that zmesh has no Jobs REST server: "
+            "give the HOST:PORT of one of its nodes",
         )

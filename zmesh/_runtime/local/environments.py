@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zmesh import _system
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._options import environments as envs
 from zmesh._runtime.session.environments import Environments
 from zmesh.exceptions import ConfigError
@@ -54,12 +54,12 @@ class LocalEnvironments(Environments):
     def _warn_of_start_variables(self, runtime_env: Mapping[str, Any]) -> None:
         at_start = envs.read_at_start(runtime_env.get("env_vars", {}))
         changed = {name for name, value in at_start.items() if name != "PYTHONPATH" and os.environ.get(name) != value}
-        if names := changed - self._reported:
-            self._reported |= names
-            Log("zmesh").warning(
+        if changed:
+            warn(
+                "local.start_variables",
                 "runtime_env: with init(local=True), tasks run in this process, which has already started, so these "
-                'env_vars affect only subprocesses: %s. Set them before Python starts, or use zmesh.init("local")',
-                ", ".join(sorted(names)),
+                f"env_vars affect only subprocesses: {', '.join(sorted(changed))}. "
+                'Set them before Python starts, or use zmesh.init("local")',
             )
 
     @contextlib.contextmanager

@@ -4,7 +4,6 @@ There are no other processes and no sockets: messages pass through in-memory que
 call to zmesh, in the same thread, so breakpoints, prints and profilers work as in any function.
 """
 
-import logging
 import os
 import random
 import signal
@@ -21,7 +20,6 @@ from zmesh._core.records import Executing, Limits
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.timers import Timers
 from zmesh._runtime.host.processes import WallClock
-from zmesh._runtime.local.stalls import StallWatch
 from zmesh._runtime.network.local_sockets import ClientSockets, Deliver
 from zmesh._runtime.node.recordings import Recordings
 from zmesh._runtime.reactor.reactor import Reactor
@@ -36,8 +34,6 @@ if TYPE_CHECKING:
     from zmesh._runtime.local.worker import LocalWorker
 
 NODE = b"inline\0\0"
-
-_log = logging.getLogger("zmesh.local")
 
 
 class LocalLinks(ClientSockets):
@@ -156,8 +152,6 @@ class LocalMesh:
         self.later: deque[Callable[[], None]] = deque()
         self._workers: dict[PeerID, LocalWorker] = {}
         self.may_wait = True  # whether a wait may block when nothing can run; False during shutdown
-        self.outer_steps = 0  # how often `step` was called outside of any task
-        self.stalls = StallWatch(self)
         self._boxes = BlackBoxes(Limits().workers_max)
         effects: list[fx.Effect] = []
         timers = Timers()
@@ -210,7 +204,6 @@ class LocalMesh:
     def step(self) -> bool:
         """Run one ready task, actor call, generator step or callback. Return False if nothing was ready."""
         with self.lock:
-            self.outer_steps += not self.entered
             for worker in self.entered:
                 worker.lend()
             self.run_until_idle()
@@ -227,12 +220,8 @@ class LocalMesh:
 
     def is_stuck(self) -> bool:
         """Return whether no progress is possible unless the driver itself acts."""
-        return threading.active_count() <= 1 + self.stalls.thread.is_alive() and not self.has_waiting_actor()
-
-    def has_waiting_actor(self) -> bool:
-        """Return whether an async actor waits for a timer or a descriptor. Thread-safe."""
         with self.lock:
-            return not all(worker.is_stuck() for worker in self._workers.values())
+            return threading.active_count() == 1 and all(worker.is_stuck() for worker in self._workers.values())
 
     def _add_missing_resources(self) -> bool:
         """Give the node whatever resources pending tasks are waiting for. Return whether a task can now start."""

@@ -1,7 +1,6 @@
 """The session of local mode, `init(local=True)`, in which the driver's own thread runs all tasks."""
 
 import asyncio
-import logging
 import os
 import sys
 import threading
@@ -45,8 +44,6 @@ STUCK_S = 2.0  # a wait that can never finish raises an error after this time
 AHEAD_MAX = 100  # a generator task pauses after this many unread items, because it may be infinite
 
 T = TypeVar("T")
-
-_log = logging.getLogger("zmesh.session")
 
 
 class LocalReactor(Reactor):
@@ -146,7 +143,6 @@ class LocalSession(Session):
         self.mesh.join(me, LocalClient(links, reactor))
         core.effects.append(fx.Send(core.node, Hello("driver", os.getpid(), {"namespace": namespace})))
         self.mesh.run_until_idle()
-        self.mesh.stalls.start()
         set_current(self)
 
     @property
@@ -192,7 +188,6 @@ class LocalSession(Session):
             end_work(self)
             self.mesh.run()
         finally:
-            self.mesh.stalls.stop()
             self.close()
             self.environments.leave()
             unset_current(self)

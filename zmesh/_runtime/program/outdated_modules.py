@@ -1,4 +1,4 @@
-"""Warns if a user module that is not shipped with the job differs between the driver's host and a worker's host.
+"""Warns if a task imports a user module that is not shipped with the job, and that differs from the driver's.
 
 Such modules are outside the script's directory: on PYTHONPATH, or in an editable installation. A difference may be
 intended, as in a module with the settings of each host, so it is not an error.
@@ -12,6 +12,7 @@ import zlib
 
 import msgpack
 
+from zmesh._base.log import warn
 from zmesh._runtime.program.files import is_installed
 
 _ZMESH = os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__file__))), "")
@@ -41,15 +42,33 @@ def _checksum(path: bytes) -> int:
         return zlib.crc32(file.read())
 
 
-@functools.lru_cache(8)
-def warn_of_differences(theirs: bytes) -> None:
-    """Warn once if a module file on this host differs from the driver's. `theirs` is the driver's `summary()`."""
-    for path, checksum in msgpack.unpackb(zlib.decompress(theirs)):
-        with contextlib.suppress(OSError):  # importing a missing module raises its own error
-            if _checksum(path) != checksum:
-                print(
-                    f"zmesh: {os.fsdecode(path)} on {os.uname().nodename} differs from the module that the program has "
-                    'imported, so tasks there may give other results. Update it, or send it with "py_modules"',
-                    file=sys.stderr,
+class ModuleWatch:
+    """The module files on this host that differ from the driver's. `theirs` is the driver's `summary()`."""
+
+    def __init__(self, theirs: bytes) -> None:
+        self._module_count = 0
+        self._differing: set[str] = set()
+        for path, checksum in msgpack.unpackb(zlib.decompress(theirs)):
+            with contextlib.suppress(OSError):  # importing a missing module raises its own error
+                if _checksum(path) != checksum:
+                    self._differing.add(os.fsdecode(path))
+
+    def check(self) -> None:
+        """Warn if this process has imported one of them. Thread-safe."""
+        if not self._differing or self._module_count == len(sys.modules):
+            return
+        import inspect  # slow to import
+
+        self._module_count, host = len(sys.modules), os.uname().nodename
+        for module in sys.modules.copy().values():
+            path = inspect.getattr_static(module, "__file__", None)  # `getattr` would load a lazy module
+            if type(path) is str and path in self._differing:
+                warn(
+                    "program.different_module",
+                    f"{path} on {host} differs from the module that the program has imported, and tasks there use it. "
+                    'Update it, or send it with "py_modules"',
+                    key=host,
                 )
-                return
+
+
+watch = functools.lru_cache(8)(ModuleWatch)

@@ -1,7 +1,7 @@
-"""Warns if a host has another version of a distribution that the program or its tasks import.
+"""Warns if a host has another version of a distribution that tasks import there.
 
 The driver sends the versions of its distributions with each function. A worker reports those that differ on its
-host, and later which of them its tasks have imported. A host with the program's environment reports nothing.
+host, once its tasks have imported them. A host with the program's environment reports nothing.
 """
 
 import contextlib
@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgpack
 
+from zmesh._base.log import warn
 from zmesh._runtime.host import packages
 
 HOSTS_NAMED_MAX = 5  # further hosts with the same version of a distribution cause no further warnings
@@ -69,8 +70,6 @@ class ImportWatch:
             and _release(own.version) != _release(theirs.get(name, ""))
             and not any(_provides(directory, own) for directory in sent)
         }
-        if differing := [(name, own.version, False) for name, own in self._unreported.items() if name in theirs]:
-            report(differing)
 
     def is_for(self, of_program: bytes) -> bool:
         """Return whether this watch has compared that summary with the current import path."""
@@ -112,10 +111,10 @@ def warning_if_imported() -> Iterator[None]:
     for name, new in packages.installed().items():
         old = before.get(name, new)
         if old.version != new.version and name not in _OF_ZMESH and packages.is_imported(old):
-            print(
-                f"zmesh: tasks use {name} {old.version} instead of the runtime_env's {new.version}, because their node "
+            warn(
+                "runtime_env.already_imported",
+                f"tasks use {name} {old.version} instead of the runtime_env's {new.version}, because their node "
                 "has already imported it. Start the node with `zmesh up`, or install that version for the program",
-                file=sys.stderr,
             )
 
 
@@ -131,7 +130,7 @@ class VersionWarnings:
         new = sorted(one for one in differences if host not in self._named.get((one[0], one[1]), ()))
         own, described, pins = packages.installed() if new else {}, [], []
         for name, version, is_imported in new:
-            if not (is_imported or (name in own and packages.is_imported(own[name]))):
+            if not is_imported:  # workers of 0.4.0 report these too
                 continue
             other, expected = (
                 ("the program", own[name].version)

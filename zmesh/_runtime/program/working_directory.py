@@ -8,13 +8,12 @@ import os
 from math import inf
 from time import monotonic
 
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._runtime.program import notebook
 
 INTERVAL_S = 0.00025  # between checks in a burst
 BURST_S = 0.25  # a burst begins after BURST_S / INTERVAL_S checks in quick succession
 
-_log = Log("zmesh")
 _known = ""  # "" unless this process is a driver
 _due_s = inf
 _has_moved = False
@@ -66,10 +65,10 @@ def _check() -> bool:
     if not _known or (current := _current()) == _known:
         return False
     if was_unchecked:
-        _log.warning(
-            "zmesh: the working directory changed to %s without os.chdir, during a burst of submissions. The last "
-            "tasks of that burst may run in %s. Use os.chdir, or absolute paths",
-            *(current, _known),
+        warn(
+            "program.changed_directory",
+            f"the working directory changed to {current} without os.chdir, during a burst of submissions. The last "
+            f"tasks of that burst may run in {_known}. Use os.chdir, or absolute paths",
         )
     _known, _due_s, _has_moved = current, 0.0, True
     notebook.invalidate()

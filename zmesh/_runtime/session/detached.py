@@ -221,7 +221,7 @@ class Owner:
                 f"restarted if the host of the argument dies: {error}"
             )
             with session.reactor.turn():
-                session.core.effects.append(Warn(text))
+                session.core.effects.append(Warn("detached.lost_arguments", text))
 
 
 class Detached:
@@ -319,7 +319,7 @@ class Detached:
             self.owner_on(node), "make", order, refs_of(inputs.deps), refs_of(inputs.held)
         )
         with session.reactor.turn():
-            session.core.effects.extend(map(Warn, warnings))
+            session.core.effects.extend(Warn("detached.cannot_move", text) for text in warnings)
             ref._entry.refs += 1
             session.core.actors.set_current_id(session.object_id(ref._entry))
         return ref._entry, holder_description, created

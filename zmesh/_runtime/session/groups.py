@@ -3,7 +3,7 @@
 import os
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._core.shapes import BUNDLE, GROUP_ID_BYTES, bundle_names, group_of
 from zmesh._runtime.session.detached import new_key, records_of
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -18,8 +18,6 @@ from zmesh.exceptions import ConfigError, MeshError
 if TYPE_CHECKING:
     from zmesh._runtime.session.interface import SessionInterface
 
-_log = Log("zmesh.detached")
-
 
 class Groups:
     """The placement groups of one session. Thread-safe."""
@@ -27,7 +25,6 @@ class Groups:
     def __init__(self, session: "SessionInterface") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
-        self._warned = False  # whether `warn_if_private` has logged its warning
 
     def create(
         self, name: str, strategy: str, bundles: list[dict[str, int]], *, detached: bool = False, own: bool = False
@@ -76,7 +73,10 @@ class Groups:
                 session.actors.detached.call(session.actors.detached.owner_on(home), "keep_group", order)
             except (MeshError, AttributeError) as error:  # the owner actor lacks `keep_group` in older releases
                 why = "it runs an earlier release" if isinstance(error, AttributeError) else error
-                _log.warning("the detached placement group %s will stop with its node: %s", name or group.hex(), why)
+                warn(
+                    "detached.cannot_move",
+                    f"the detached placement group {name or group.hex()} will stop with its node: {why}",
+                )
         return group
 
     def _live_group(self, holder: bytes) -> dict[str, Any] | None:
@@ -146,11 +146,11 @@ class Groups:
     def warn_if_private(self) -> None:
         """Warn once if the node exits with this driver, because detached actors and groups then end too."""
         information = self._session.information
-        if information.get("private") and not (information.get("relay") or self._warned):
-            self._warned = True
-            _log.warning(
+        if information.get("private") and not information.get("relay"):
+            warn(
+                "detached.private_node",
                 "detached actors and placement groups end with their node, and the node of this program is private and "
-                "ends with the program. To keep them longer, run `zmesh up` before the program starts"
+                "ends with the program. To keep them longer, run `zmesh up` before the program starts",
             )
 
     def remove(self, group: bytes) -> None:

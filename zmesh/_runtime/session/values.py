@@ -13,8 +13,8 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zmesh._base.lazy import lazy_attribute
+from zmesh._base.log import warn
 from zmesh._base.pickling import Call
-from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Inputs, Spec
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.reactor.view_pin import ViewPin
@@ -78,8 +78,6 @@ class Values:
         self.reading = _Reading()
         self.classes = ClassUpdates(session)
         self.borrows = 0  # the number of refs that have been deserialized from values and functions
-        # (copies requested, copies made) for the last `put` with replicas, kept to avoid repeating a warning.
-        self._last_replication: tuple[int, int] | None = None
 
     @lazy_attribute
     def repeated(self) -> "RepeatedArguments":
@@ -139,12 +137,10 @@ class Values:
         with self._reactor.lock:
             ticket = self._core.locations.replicate(entry, replicas)
         copies, why = session.redeem(ticket)
-        before, self._last_replication = self._last_replication, (replicas, copies)
-        if copies < replicas and before != self._last_replication:  # do not repeat the warning for every checkpoint
+        if copies < replicas:
             hosts = "1 host keeps" if copies == 1 else f"{copies} hosts keep"
             text = f"put(replicas={replicas}): only {hosts} object {session.object_id(entry).hex()}: {why}"
-            with self._reactor.turn():
-                self._core.effects.append(fx.Warn("connect.few_replicas", text))
+            warn("connect.few_replicas", text, key=f"{copies} of {replicas}")
 
     def pack(
         self,

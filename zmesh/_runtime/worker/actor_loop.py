@@ -14,7 +14,6 @@ import contextlib
 import functools
 import inspect
 import os
-import sys
 import threading
 import traceback
 from collections import deque
@@ -23,6 +22,7 @@ from time import monotonic, thread_time
 from types import CoroutineType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.log import warn
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.reactor.waiter import IDLE_S, Waiter
@@ -119,7 +119,7 @@ class ActorLoop:
         self._loop = (SharedLoop if actor.groups else asyncio.SelectorEventLoop)(self._selector)
         self._group_loops: dict[str, asyncio.AbstractEventLoop] = {}
         asyncio.set_event_loop(self._loop)
-        self._serving = self._warned = self.may_wait = False
+        self._serving = self.may_wait = False
         self.held_up: Callable[[float], None] | None = None
         self._iteration_start_s = 0.0
         # The monotonic time at which this thread's CPU time was last sampled, and the CPU time that was read then.
@@ -378,17 +378,16 @@ class ActorLoop:
         return stream_ended(call)
 
     def about_to_wait(self) -> None:
-        """Print a warning the first time that `zmesh.get` blocks the event loop. May be called from any thread.
+        """Warn if `zmesh.get` blocks the event loop. May be called from any thread.
 
         Such a `get` deadlocks if its result depends on another call to this actor.
         """
-        if self._warned or self.may_wait or not self._loop.is_running():
+        if self.may_wait or not self._loop.is_running():
             return
         if threading.current_thread() is not threading.main_thread():
             return
-        self._warned = True
         text = "zmesh.get() in the event loop blocks all other calls: use `await ref`, or get() in asyncio.to_thread()"
-        print(f"zmesh worker: actor {self._actor.name}: {text}", file=sys.stderr)
+        warn("actors.blocked_loop", f"actor {self._actor.name}: {text}")
 
     def cancel(self, caller: bytes, seq: int, *, again: bool) -> None:
         """Cancel a call's asyncio task. May be called from any thread.

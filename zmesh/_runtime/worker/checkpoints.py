@@ -3,10 +3,11 @@
 The actor class defines what is saved. `__zmesh_save__()` returns the state, and `__zmesh_restore__(state)` restores it.
 """
 
-import sys
 from math import inf
 from time import monotonic, sleep
 from typing import Any
+
+from zmesh._base.log import warn
 
 DRAIN_INTERVAL_S = 1.0  # a concurrent actor is saved at least this often while its host is being drained
 RETRY_S = 1.0  # minimum delay before retrying a checkpoint save or load after a storage error
@@ -52,17 +53,15 @@ class Checkpoints:
 
     def _load(self, timeout_s: float) -> Any:
         """Load the checkpoint. Retry after storage errors, because an actor that fails to start is never restarted."""
-        deadline, has_warned = monotonic() + timeout_s, False
+        deadline = monotonic() + timeout_s
         while True:
             try:
                 return self._store.load(self._name, _MISSING)
             except OSError as error:
                 if monotonic() >= deadline:
                     raise
-                if not has_warned:
-                    problem = f"cannot load the state of {self._name}; retrying for {timeout_s:g} s"
-                    print(f"zmesh worker: {problem}: {error!r}", file=sys.stderr)
-                    has_warned = True
+                problem = f"cannot load the state of {self._name}; retrying for {timeout_s:g} s"
+                warn("actors.state_not_loaded", f"{problem}: {error!r}", key=self._name)
             sleep(RETRY_S)
 
     def call_finished(self) -> None:
@@ -73,12 +72,16 @@ class Checkpoints:
             self.save()
 
     def save(self) -> None:
-        """Save a checkpoint now. If saving fails, print the error and try again later."""
+        """Save a checkpoint now. If saving fails, warn and try again later."""
         delay_s = inf if self._is_sequential else self._interval_s
         try:
             self._store.save(self._name, self._instance.__zmesh_save__())
         except Exception as error:
-            print(f"zmesh worker: the state of {self._name} was not saved: {error!r}", file=sys.stderr)
+            warn(
+                "actors.state_not_saved",
+                f"the state of {self._name} was not saved: {error!r}",
+                key=f"{self._name} {type(error)}",
+            )
             # After a storage error, retry on a timer. An idle actor receives no call that would trigger another save.
             if isinstance(error, OSError):
                 delay_s = max(self._interval_s, RETRY_S)
@@ -101,4 +104,4 @@ class Checkpoints:
         try:
             self._store.delete(self._name)
         except Exception as error:  # the actor must still shut down
-            print(f"zmesh worker: the saved state of {self._name} was not deleted: {error!r}", file=sys.stderr)
+            warn("actors.state_not_deleted", f"the saved state of {self._name} was not deleted: {error!r}")

@@ -15,6 +15,7 @@ from time import monotonic
 from typing import NoReturn
 
 from zmesh import _system
+from zmesh._base.log import warn
 from zmesh._runtime.worker.forkserver import kill_descendants
 
 EXIT_TIMEOUT_S = 30  # the process is killed if its exit handlers take longer than this
@@ -55,10 +56,10 @@ def _join_threads() -> None:
     while (threads := _user_threads()) and monotonic() < deadline:
         threads[0].join(deadline - monotonic())
     if threads:
-        print(
-            f"zmesh worker: threads were terminated {JOIN_TIMEOUT_S:g} s after their actor or worker exited: "
+        warn(
+            "workers.terminated_threads",
+            f"threads were terminated {JOIN_TIMEOUT_S:g} s after their actor or worker exited: "
             f"{', '.join(thread.name for thread in threads)}. Stop them in __ray_shutdown__, or make them daemons",
-            file=sys.stderr,
         )
 
 
@@ -109,12 +110,11 @@ def _warn_of_native_files() -> None:
         with contextlib.suppress(OSError):
             is_writable, status = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR), os.fstat(fd)
             is_candidate = fd > 2 and os.get_inheritable(fd) and is_writable
-            if is_candidate and stat.S_ISREG(status.st_mode) and status.st_nlink and sys.__stderr__ is not None:
-                print(
-                    f"zmesh worker: native code has not closed {path or 'a file'}. If a C++ stream writes it, what "
+            if is_candidate and stat.S_ISREG(status.st_mode) and status.st_nlink:
+                warn(
+                    "workers.unclosed_file",
+                    f"native code has not closed {path or 'a file'}. If a C++ stream writes it, what "
                     "that has not flushed is lost. Close the file before the task or actor ends",
-                    file=sys.__stderr__,
-                    flush=True,
                 )
 
 

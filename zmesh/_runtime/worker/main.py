@@ -117,6 +117,7 @@ class Worker:
         self._defer_until = 0.0  # until this time, a cancellation waits for an import or a finalizer to finish
         self._exiting = False
         self._imports: ImportWatch | None = None  # only if the mesh has several hosts
+        self._modules: outdated_modules.ModuleWatch | None = None
         self._checks_host = False  # whether `_check_host` has anything to check
         self.gpus = gpus.Allocation(ray_mode.has_semantics)
         self._gpu_indexes: list[int] | None = None  # as in the last Attach message
@@ -396,7 +397,7 @@ class Worker:
             and self.environment.program.elsewhere
             and not {"working_dir", "py_modules"} & {*(description or ())}
         ):
-            outdated_modules.warn_of_differences(modules)
+            self._modules, self._checks_host = outdated_modules.watch(modules), True
         if program is not None:
             fingerprint, layout = spec.options.get("fingerprint"), spec.options.get("layout")
             self.environment.enter_program(program, fingerprint, layout)
@@ -407,7 +408,7 @@ class Worker:
             self.gpus.restore(description.get("env_vars", {}))
             self.environment.enter(description)
             if is_new and (conflict := self.gpus.conflict(self.environment.variables)):
-                print(f"zmesh: {conflict}", file=sys.stderr)
+                warn("runtime_env.gpu_variables", conflict)
         self.gpus.restore(self.environment.variables)
         if versions := spec.options.get("versions"):
             requirements, _ = (description or {}).get("pip", ((), ""))
@@ -436,6 +437,8 @@ class Worker:
         """Report the packages, variables and files that tasks have used, and that may differ from the program's."""
         if self._imports is not None:
             self._imports.check()
+        if self._modules is not None:
+            self._modules.check()
         if (accesses := self.environment.accesses) is not None and accesses.has_news:
             accesses.check()
 
