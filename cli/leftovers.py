@@ -1,4 +1,4 @@
-"""`zmesh leftovers`: lists the files that tasks wrote and that stayed on their hosts."""
+"""`zmesh leftovers`: lists or removes the files that tasks wrote and that stayed on their hosts."""
 
 import shlex
 import sys
@@ -13,11 +13,14 @@ from .options import NODE
 
 @click.command(short_help="List the files of tasks that stayed on their hosts.")
 @NODE
-def leftovers(name: str) -> None:
+@click.option("--remove", is_flag=True, help="Delete the files, except those of running programs, jobs and actors.")
+def leftovers(name: str, remove: bool) -> None:
     """List the files that tasks wrote in a copy of a directory, and that have not come back to their program.
 
     Such files are too large, belong to a program that was killed or is still running, or are in a working_dir. They are
     never deleted automatically. Each line has a file's size and HOST:PATH. Without a node, only this host is searched.
+
+    With --remove, the lines name the files that were deleted. Hosts that run a release before 0.5.0 keep theirs.
 
     Exits with 1 if a host could not be searched.
     """
@@ -31,17 +34,30 @@ def leftovers(name: str) -> None:
             raise
         click.echo("zmesh: no node is running here, so only this host is searched", err=True)
         rows, problems = search.on_this_host(), list[str]()
+        remaining = search.on_this_host(remove=True) if remove else rows
     else:
         rows, problems = search.in_mesh()
+        remaining, problems = search.in_mesh(remove=True) if remove else (rows, problems)
         names = ", ".join(sorted({node["NodeManagerHostname"] for node in zmesh.nodes() if node["Alive"]}))
         notice = "Hosts whose nodes are stopped are not searched: run `zmesh leftovers` there"
         click.echo(plain(f"zmesh: the mesh has the hosts {names}. {notice}"), err=True)
+    kept = {(host, path) for host, path, _ in remaining} if remove else set()
     for host, path, nbytes in rows:
-        click.echo(plain(f"{size(nbytes):>9}  {host}:{path}"))
-    if rows:
+        if (host, path) not in kept:
+            click.echo(plain(f"{size(nbytes):>9}  {host}:{path}"))
+    if kept:
+        hosts = ", ".join(sorted({host for host, _ in kept}))
+        click.echo(
+            plain(f"zmesh: files stay on {hosts}: they are in use or protected, or that host runs an earlier release"),
+            err=True,
+        )
+    elif rows and remove:
+        click.echo(f"removed {size(sum(nbytes for _, _, nbytes in rows))}", err=True)
+    elif rows:
         host, path, _ = rows[0]
         click.echo(plain(f"To fetch a file:  scp {shlex.quote(f'{host}:{path}')} ."), err=True)
         click.echo(plain(f"To remove it:     zmesh exec {shlex.quote(host)} -- rm {shlex.quote(path)}"), err=True)
+        click.echo("To remove all:    zmesh leftovers --remove", err=True)
     elif not problems:
         click.echo("no files of tasks were found", err=True)
     for problem in problems:

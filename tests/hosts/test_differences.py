@@ -66,7 +66,7 @@ def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
 )
 def test_a_file_that_stays_outside_the_programs_directory_is_named(cluster, body, name):
     (line,) = Project(cluster).run(in_task(body)).splitlines()
-    assert f"{name} was written on the host host-1, outside the program's directory" in line
+    assert f"{name} was written on the host host-1, outside its copy" in line
 
 
 def test_a_write_in_a_directory_that_an_earlier_task_has_created_is_named(cluster):
@@ -107,6 +107,7 @@ glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.w
         ("glob.glob('*.csv')", "ignored.csv"),
         ("list(pathlib.Path('.cache').glob('*'))", ".cache/a"),
         ("list(pathlib.Path().rglob('a'))", ".cache/a"),
+        ("os.system('cat ignored.csv 2>/dev/null')", "ignored.csv"),
         ("os.listdir()", "ignored.csv"),
         ("glob.glob(os.path.expanduser('~/inputs/*'))", "inputs/a"),
         ("glob.glob('../inputs/*')", "/tmp/inputs/a"),
@@ -129,6 +130,13 @@ os.path.exists('.out') or save('.out')
 os.unlink('a.txt'), shutil.rmtree('b'), os.listdir(), glob.glob('**', recursive=True), os.path.exists('b/c.txt')
 """
     assert "did not find" not in Project(cluster, {"a.txt": "", "b/c.txt": "", ".out": ""}).run(in_task(body))
+
+
+def test_an_import_is_not_taken_for_a_listing(cluster):
+    site = pathlib.Path(cluster.hosts.config_home, "listing", "site-packages")
+    project = Project(cluster, {".hidden": ""})
+    write(site / "lister.py", "import os\nos.listdir()\ndef version(text): os.listdir()")
+    assert project.run(in_task(f"sys.path.append({str(site)!r})\nimport lister\nlister.version('a/*')")) == ""
 
 
 def test_the_time_zone_of_the_shell_applies_and_its_hash_seed_is_named(cluster):

@@ -27,6 +27,13 @@ def save(name, text="task"):
 def on(host, function, **options):
     return zmesh.remote(function).options(resources={f"h{host}": 0.01}, **options)
 """
+SCRATCH = """
+import glob, shutil
+from shutil import rmtree
+os.makedirs("scratch", exist_ok=True)
+os.path.exists("scratch/a.txt"), os.listdir("scratch")
+zmesh.get(on(1, save).remote("scratch/a.txt", str(time.time())))
+"""
 _numbers = itertools.count()
 
 
@@ -111,9 +118,7 @@ list(zmesh.map(save, [f"results/{number}" for number in range(20)]))
     err = project.run(code, env={"ZMESH_NODE": f"{cluster.hosts.address(1)}:27700"} if role == "client" else None)
     names = ["trial.txt", "nested.txt", "exit.txt", *(f"results/{number}" for number in range(20))]
     assert project.files() == dict.fromkeys(names, "task") | {"actor.log": "never closed", "shell.txt": "shell\n"}
-    assert [line.split()[1] for line in err.splitlines()] in (["fetched", "replaced"], ["a", "fetched", "replaced"]), (
-        err
-    )
+    assert err == ""
     assert not [path for _, path in leftovers(cluster).values() if path.endswith("trial.txt")]
 
 
@@ -162,21 +167,25 @@ zmesh.get([on(host, lambda: __import__("helper").X).remote() for host in (1, 2)]
     assert Project(cluster, {"helper.py": "X = 1"}).run(code) == ""
 
 
-def test_one_notice_comes_while_tasks_still_run_and_ctrl_c_fetches_their_files(cluster):
+def test_ctrl_c_fetches_the_files_of_running_tasks(cluster):
     project = Project(cluster)
     code = "zmesh.get([on(h, lambda h: (save('out.txt', str(h)), time.sleep(600))).remote(h) for h in (1, 2)])"
     with project.start(code) as process:
-        assert "changed out.txt" in process.stderr.readline()
         until(
             lambda: all(
-                list(pathlib.Path(cluster.hosts.home(h)).glob(".cache/zmesh/projects/*/out.txt")) for h in (1, 2)
+                any(
+                    map(
+                        pathlib.Path.read_text,
+                        pathlib.Path(cluster.hosts.home(h)).glob(".cache/zmesh/projects/*/out.txt"),
+                    )
+                )
+                for h in (1, 2)
             )
         )
         process.send_signal(signal.SIGINT)
         _, err = process.communicate(timeout=120)
     assert project.files() == {"out.host-1.txt": "1", "out.host-2.txt": "2"}
-    assert "not here yet" not in err
-    assert "Nothing was overwritten" in err
+    assert "different versions of out.txt" in err
 
 
 def test_files_of_tasks_stay_visible_when_the_project_is_edited(cluster):
@@ -201,13 +210,13 @@ def test_large_files_and_those_of_a_killed_program_or_a_working_dir_stay_and_are
     project = Project(cluster)
     code = """
 def large():
-    for name, size in (("too-large", (100 << 20) + 1), ("large", 5 << 20)):
+    for name, size in (("too-large", (2 << 30) + 1), ("large", 101 << 20)):
         with open(name, "wb") as file:
             file.truncate(size)
 zmesh.get(on(1, large).remote())
 """
     assert "too-large stays in host-1:/" in project.run(code)
-    assert project.files() == {"large": "\0" * (5 << 20)}
+    assert project.files() == {"large": "\0" * (101 << 20)}
     project = Project(cluster)
     project.run("zmesh.get(on(2, save).remote('killed')); os.kill(os.getpid(), 9)", -signal.SIGKILL)
     err = project.run("zmesh.init(runtime_env={'working_dir': '.'}); zmesh.get(on(1, save).remote('explicit'))")
@@ -217,6 +226,55 @@ zmesh.get(on(1, large).remote())
     assert [listed[name][0] for name in ("too-large", "killed", "explicit")] == ["host-1", "host-2", "host-1"]
     assert "large" not in listed
     assert pathlib.Path(listed["killed"][1]).read_text() == "task"
+
+
+def test_leftovers_are_removed_except_those_of_a_running_program(cluster):
+    Project(cluster).run("zmesh.get(on(2, save).remote('orphan')); os.kill(os.getpid(), 9)", -signal.SIGKILL)
+    project = Project(cluster)
+    code = "zmesh.get(on(1, save, max_calls=1).remote('wanted')); print(flush=True); input()"
+    with project.start(code) as process:
+        process.stdout.readline()
+        until(lambda: "/orphan\n" in cluster.hosts.run(0, [ZMESH, "leftovers", "--remove"], cwd="/").stdout)
+        assert leftovers(cluster).keys() & {"orphan", "wanted"} == {"wanted"}
+        process.communicate("\n", timeout=120)
+    assert project.files() == {"wanted": "task"}
+
+
+@pytest.mark.parametrize(
+    ("ending", "names"),
+    [
+        ("rmtree('scratch')", []),
+        ("shutil.rmtree('scratch'); os.mkdir('scratch')", []),
+        ("glob.glob('scratch/*.csv'); os.listdir()", ["scratch/a.txt"]),
+        ("zmesh.shutdown(); open('scratch/a.txt').close()", ["scratch/a.txt"]),
+    ],
+)
+def test_a_right_program_with_files_gets_no_warning_in_two_runs(cluster, ending, names):
+    project = Project(cluster, {".gitignore": "scratch\ndata", "data/a": ""})
+    for _ in range(2):
+        assert project.run(SCRATCH + ending) == ""
+        assert sorted(project.files()) == [".gitignore", "data/a", *names]
+
+
+@pytest.mark.expects_warnings("files.read_too_early")
+@pytest.mark.parametrize("reader", ["the program", "a task"])
+def test_a_read_before_the_file_has_come_back_is_named_in_two_runs(cluster, reader):
+    project, merge = Project(cluster), "lambda: [open(name).read() for name in glob.glob('scratch/*.txt')]"
+    for _ in range(2):
+        err = project.run(SCRATCH + (f"zmesh.get(on(2, {merge}).remote())" if reader == "a task" else f"({merge})()"))
+        assert err.count(f"{reader} read or looked for scratch/a.txt without the changes of tasks on host-1") == 1
+
+
+@pytest.mark.expects_warnings("files.conflict")
+def test_the_files_of_a_directory_that_the_program_has_renamed_are_kept_aside(cluster):
+    project = Project(cluster)
+    assert "scratch was deleted or renamed here" in project.run(SCRATCH + "os.rename('scratch', 'final')")
+    assert list(project.files()) == [".zmesh-returned/host-1/scratch/a.txt"]
+
+
+def test_a_file_that_only_the_program_uses_may_change_between_calls(cluster):
+    code = "f = on(1, lambda: 1)\nfor text in 'abc': save('state', text); zmesh.get(f.remote())"
+    assert Project(cluster).run(code) == ""
 
 
 def test_a_write_by_absolute_path_gets_one_warning_in_every_run(cluster):
@@ -229,7 +287,7 @@ zmesh.get([on(host, chunk).remote(os.path.abspath("out.zarr/0")) for host in (1,
 """
     for _ in range(2):
         err = project.run(code)
-        assert len([line for line in err.splitlines() if "directory lacks: out.zarr" not in line]) == 1
+        assert len(err.splitlines()) == 1
         assert f"{project.path}/out.zarr/0 was written on the host host-" in err
         assert project.files() == {}
 
@@ -249,7 +307,7 @@ zmesh.get([on(host, save).remote(f"results/{host}") for host in (1, 2)])
 os.chdir(".scratch")
 zmesh.get(on(1, save).remote("b"))
 """
-    assert project.run(code).count("the files of results are too large or ignored") == 1
+    assert project.run(code) == ""
     assert {name for name, text in project.files().items() if text == "task"} == {
         "results/1",
         "results/2",
@@ -274,7 +332,6 @@ zmesh.get(on(1, lambda: open("input")).remote())
 """
     err = project.run(code, 1)
     assert (project.files(), other.files()) == ({}, {"input": "here", "out": "task"})
-    assert f"the files of the working directory {other.path} were not sent" in err
     assert f"working directory, {other.path}, are not sent" in err
 
 
@@ -322,21 +379,22 @@ for text, cls in ("1", Reader), ("2", named), ("1", Reader):
 
 def test_equal_lines_that_several_hosts_append_get_a_warning(cluster):
     code = "zmesh.get([on(host, lambda: print('done', file=open('count', 'a'))).remote() for host in (1, 2)])"
-    assert "tasks on host-1, host-2 left the same contents in count," in Project(cluster).run(code)
+    assert "tasks on host-1, host-2 made the same update to their copies of count," in Project(cluster).run(code)
 
 
 def test_a_write_above_the_copy_gets_a_warning_and_is_listed(cluster):
     err = Project(cluster).run("zmesh.get(on(1, lambda: (os.mkdir('../up'), save('../up/above'))).remote())")
-    assert "host-1 wrote ../up/above, outside its copy" in err
+    assert "/up/above was written on the host host-1, outside its copy" in err
     assert leftovers(cluster)["above"][0] == "host-1"
 
 
 def test_a_hosts_own_files_in_the_copy_are_named(cluster):
     project = Project(cluster)
     write(pathlib.Path(cluster.hosts.directory_of(1) + project.path, "left"), "old")
-    err = project.run("zmesh.get(on(1, save).remote('left'))")
-    assert "has files that the program's directory lacks: left." in err
-    assert "was linked into the tasks' copy" in err
+    assert project.run("zmesh.get(on(1, lambda: 1).remote())") == ""
+    err = project.run("zmesh.get(on(1, lambda: (os.listdir(), save('left'))).remote())")
+    assert f"a task found {project.path}/left on the host host-1" in err
+    assert f"{project.path}/left was written on the host host-1" in err
 
 
 def test_the_files_of_a_forked_program_come_back_after_its_threads_have_ended(cluster):
@@ -367,7 +425,7 @@ zmesh.kill(actor)
 """
     with Project(cluster).start(code) as process:
         logs = pathlib.Path(cluster.hosts.runtime(1))
-        until(lambda: any("a detached actor wrote" in log.read_text() for log in logs.glob("zmesh/*/detached.log")))
+        until(lambda: any("detached actor wrote" in log.read_text() for log in logs.glob("zmesh/*/detached.log")))
         process.communicate("\n", timeout=120)
     code = "zmesh.init('local', runtime_env={'working_dir': '.'}); zmesh.get(zmesh.remote(save).remote('own'))"
     assert "own stays in host-0:/" in Project(cluster).run(code)
@@ -450,6 +508,13 @@ def test_files_on_a_host_of_an_earlier_release_are_named_and_those_of_its_progra
             cluster.await_members(host, 3)
         project = Project(cluster)
         err = project.run("zmesh.get(on(2, lambda: (save('old'), zmesh.get(on(1, save).remote('nested')))).remote())")
+        if SHARE_A_MESH[commit] >= "0.4.0":
+            assert (project.files(), err) == ({"nested": "task", "old": "task"}, "")
+            assert project.run(SCRATCH.replace("on(1", "on(2") + "shutil.rmtree('scratch')") == ""
+            project = Project(cluster, host=2)
+            project.run("zmesh.get(on(1, save).remote('new'))", env=earlier)
+            assert project.files() == {"new": "task"}
+            return
         assert project.files() == {"nested": "task"}
         assert f"host-2 runs zmesh {SHARE_A_MESH[commit]}" in err
         assert Project(cluster, host=2).run("zmesh.get(on(1, save).remote('new'))", env=earlier) == ""

@@ -96,7 +96,7 @@ print(json.dumps(zmesh.get(read.options(scheduling_strategy=On("{cluster.node_id
 """
         done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", sys.executable, "-c", code])
         assert json.loads(done.stdout or "0") == [2, "RATE = 2\n", "large\n", rate_there == 2], done.stderr
-        assert ("differs from the program's file" in done.stderr) == (rate_there == 1)
+        assert done.stderr == ""
 
 
 def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_reported():

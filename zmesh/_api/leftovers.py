@@ -1,6 +1,8 @@
-"""Finds the files that tasks wrote in copies of a directory, and that stayed on their hosts."""
+"""Finds and removes the files that tasks wrote in copies of a directory, and that stayed on their hosts."""
 
+from collections.abc import Callable, Sequence
 from time import monotonic
+from typing import Any
 
 from zmesh._api.cluster import host_name
 from zmesh._api.connection import require_running
@@ -10,31 +12,58 @@ from zmesh.exceptions import MeshError
 
 TIMEOUT_S = 60.0
 
-
-def on_this_host() -> list[tuple[str, str, int]]:
-    """Return the (host, path, size) of each such file in this user's cache."""
-    host, files = host_tasks.leftovers()
-    return [(host, path, size) for path, size in files]
+Row = tuple[str, str, int]  # (host, path, size)
 
 
-def in_mesh() -> tuple[list[tuple[str, str, int]], list[str]]:
-    """Return the (host, path, size) of each such file, and a line about each member that could not be searched.
+def on_this_host(*, remove: bool = False) -> list[Row]:
+    """Return each such file in this user's cache, after removing those that are not in use if `remove` is set."""
+    if remove:
+        host_tasks.remove_leftovers(())
+    return _rows(host_tasks.leftovers())
+
+
+def in_mesh(*, remove: bool = False) -> tuple[list[Row], list[str]]:
+    """Like `on_this_host`, for all hosts. Also return a line about each member that could not be asked.
 
     The session no longer sends the program's files afterwards.
     """
-    session = require_running()
-    tasks, requests = PinnedTasks(session), []
-    for member in session.status(brief=True)["members"]:
-        if member["total"] and member["state"] != "left":
-            function = host_tasks.leftovers_on_old_host() if is_old(member) else host_tasks.leftovers
-            requests.append((host_name(member), tasks.submit(bytes.fromhex(member["node"]), function)))
-    rows, problems = set(on_this_host()), []
+    members = require_running().status(brief=True)["members"]
+    members = [member for member in members if member["total"] and member["state"] != "left"]
+    problems: list[str] = []
+    if remove:
+        current = [member for member in members if not (is_old(member) or member["version"].startswith("0.4."))]
+        # Hosts may share a cache, so each must spare the programs of all.
+        jobs, problems = _run([(member, running_jobs) for member in current])
+        if not problems:
+            running = sorted({job for listed in jobs for job in listed})
+            _, problems = _run([(member, host_tasks.remove_leftovers) for member in current], running)
+            host_tasks.remove_leftovers(running)
+    found, failures = _run(
+        [(member, host_tasks.leftovers_on_old_host() if is_old(member) else host_tasks.leftovers) for member in members]
+    )
+    return sorted({row for listed in (*found, host_tasks.leftovers()) for row in _rows(listed)}), sorted(
+        {*problems, *failures}
+    )
+
+
+def running_jobs() -> list[str]:
+    """Return the IDs of the programs that will fetch files from this task's node. Later releases call this by name."""
+    return list(require_running().status(brief=True).get("jobs_with_files", ()))
+
+
+def _rows(listed: host_tasks.Leftovers) -> list[Row]:
+    host, files = listed
+    return [(host, path, size) for path, size in files]
+
+
+def _run(calls: Sequence[tuple[dict[str, Any], Callable[..., Any]]], *args: Any) -> tuple[list[Any], list[str]]:
+    """Run a function on each member. Return the results, and a line about each failure."""
+    tasks, results, problems = PinnedTasks(require_running()), [], []
+    requests = [(member, tasks.submit(bytes.fromhex(member["node"]), function, *args)) for member, function in calls]
     deadline = monotonic() + TIMEOUT_S
-    for address, request in requests:
+    for member, request in requests:
         try:
-            host, files = tasks.result(request, deadline)
+            results.append(tasks.result(request, deadline))
         except MeshError as error:
-            problems.append(f"{address} was not searched, because {error}")
-        else:
-            rows.update((host, path, size) for path, size in files)
-    return sorted(rows), problems
+            problems.append(f"{host_name(member)} was not searched, because {error}")
+    return results, problems

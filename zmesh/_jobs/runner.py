@@ -18,7 +18,7 @@ from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR, Order
-from zmesh._options.job_directories import suffix_for
+from zmesh._options.job_directories import hold, suffix_for
 from zmesh._options.variables import GPUS, HOST_PATHS
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
@@ -91,6 +91,7 @@ class JobRunner:
             uploaded_s = int(time.time()) - 1
             # The name is unique, because actors may still use the files of a deleted job with the same ID.
             directory = tempfile.mkdtemp(suffix_for(uploaded_s), f"{os.path.basename(log)}-", os.path.dirname(log))
+            hold(directory)
             with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
                 for file in archive.infolist():
                     os.chmod(path := archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
+from zmesh._base.log import warn
 from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE, Exclusions
 from zmesh.exceptions import ConfigError
 
@@ -38,8 +39,6 @@ NOT_A_PROJECT, PERHAPS_IGNORED = "not a project", "perhaps ignored"
 _NAMED_FILES = 5  # number of files listed in the error for an oversized package
 _DIGEST_BYTES = 16
 _EXECUTABLE = 0o111  # the execute bits of a file's mode
-
-_reported: set[str] = set()  # the `.rayignore` files that the user was warned about
 
 
 class File(NamedTuple):
@@ -308,16 +307,14 @@ def _despite_rayignore(
                 return []
     except (OSError, ConfigError):
         return []
-    if rayignores and rayignores[0] not in _reported:
+    if rayignores:
         with contextlib.suppress(OSError, ConfigError):
             if added := {file.name for file in files} - {file.name for file in walk(None)}:
-                import logging
-
-                _reported.add(rayignores[0])
-                logging.getLogger("zmesh").warning(
-                    "%s applies only with Ray's semantics, so files that it lists, such as %r, are sent to workers. "
-                    "To exclude them, list them in %s",
-                    *(rayignores[0], min(added), IGNORE_FILES[0]),
+                warn(
+                    "files.rayignore",
+                    f"{rayignores[0]} applies only with Ray's semantics, so files that it lists, such as "
+                    f"{min(added)!r}, are sent to workers. To exclude them, list them in {IGNORE_FILES[0]}",
+                    key=rayignores[0],
                 )
     return files
 

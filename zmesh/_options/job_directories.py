@@ -91,13 +91,29 @@ def _written_files(directory: str) -> Iterator[tuple[str, int]]:
 
 def leftovers() -> Iterator[tuple[str, int]]:
     """Yield the path and size of each file that this user's jobs have written in their directories on this host."""
+    return (file for directory in _own_directories() for file in _written_files(directory))
+
+
+def remove_leftovers() -> None:
+    """Delete the directories that have such files, except those of running jobs and actors."""
+    import shutil
+
+    for directory in _own_directories():
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            stack.callback(os.close, descriptor := os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if any(_written_files(directory)):
+                shutil.rmtree(directory, ignore_errors=True)
+
+
+def _own_directories() -> Iterator[str]:
     import tempfile
 
     top = glob.escape(tempfile.gettempdir())
     for directory in glob.glob(f"{top}/{LOGS_PREFIX}*/*{FILES_SUFFIX}") + glob.glob(f"{top}/{KEPT_PREFIX}*"):
         with contextlib.suppress(OSError):
             if os.lstat(directory).st_uid == os.getuid():
-                yield from _written_files(directory)
+                yield directory
 
 
 def _files(directory: str) -> Iterator[tuple[str, os.stat_result]]:

@@ -22,6 +22,10 @@ def test_matches_equal_those_of_glob(seed, tmp_path):
             pattern += "/*"
         expected = glob.glob(pattern, root_dir=tmp_path, recursive=True, include_hidden=has_hidden)
         assert listings.take(str(tmp_path), pattern, has_hidden=has_hidden).names == sorted(set(expected)), pattern
+        shown = [
+            path for path in tmp_path.rglob("*") if listings.would_show(str(tmp_path), pattern, has_hidden, str(path))
+        ]
+        assert {str(path.relative_to(tmp_path)) for path in shown} == set(expected), pattern
 
 
 def test_links_that_form_cycles_are_not_followed(tmp_path):

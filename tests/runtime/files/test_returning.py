@@ -9,16 +9,17 @@ import types
 
 import pytest
 
+from tests.runtime.files.test_edits import held_open
 from zmesh._options import archives
 from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.written_files import Host
 from zmesh._runtime.files import cache as caches
-from zmesh._runtime.files import copies, host_tasks, merge
+from zmesh._runtime.files import copies, downloads, host_tasks, merge
 from zmesh._runtime.files.cache import Cache
 from zmesh._runtime.files.copies import Change, Kind
 from zmesh._runtime.files.layout import Layout
 from zmesh._runtime.files.originals import Originals
-from zmesh._runtime.files.sent import links_of
+from zmesh._runtime.files.sent import _folders_of, links_of
 from zmesh._runtime.worker.environments import unzip
 from zmesh.exceptions import MeshError
 
@@ -44,7 +45,7 @@ class Lab:
         """Create or update a host's copy, and return its path."""
         self.revision += 1
         selection = self.selection = archives.select_beside(str(self.root), [], previous=self.selection)
-        self.originals.add(selection.files)
+        self.originals.add(selection.files, _folders_of(str(self.root), selection))
         digest, data = archives.pack(selection.files)
         times, links = {file.name: file.changed_ns for file in selection.files}, links_of(str(self.root), selection)
         layout = Layout(self.revision, directories=selection.directories, modified_ns=times, links=links)
@@ -62,6 +63,10 @@ class Lab:
         self.hosts[host.encode()] = Host(host, {copy: str(self.root)}, has_written=True)
         return pathlib.Path(copy)
 
+    def restart(self):
+        """Begin the next run."""
+        self.originals, self.selection, self.hosts = Originals(), None, {}
+
     def submit(self, node, function, *args):
         return node, function, args
 
@@ -71,7 +76,7 @@ class Lab:
         return function(*args)
 
     def fetch(self):
-        returning_files.fetch(self, self.hosts, was_announced=True)
+        returning_files.fetch(self, self.hosts, "")
         return tree(self.root)
 
 
@@ -114,9 +119,10 @@ def act(rng, top, text):
 
 
 @pytest.mark.parametrize("seed", range(150))
+@pytest.mark.expects_warnings("files.conflict", "files.left_on_host", "files.not_deleted", "files.several_versions")
 def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
-    monkeypatch.setattr(merge, "FILE_BYTES_MAX", 20)
+    monkeypatch.setattr(downloads, "TOTAL_BYTES_MAX", 1000)
     monkeypatch.setattr(returning_files, "BATCH_BYTES_MAX", rng.choice([3, 100]))
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     lab = Lab(tmp_path, {name: f"sent {name}" for name in rng.sample(NAMES[:1] + NAMES[2:5], 3)})
@@ -128,7 +134,7 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
     for step in range(rng.randint(1, 25)):
         host, choice = rng.choice(list(hosts)), rng.random()
         if choice < 0.6:
-            act(rng, hosts[host], rng.choice(["task: same", f"task {step:4}", f"task {step:4}", f"task {step:30}"]))
+            act(rng, hosts[host], rng.choice(["task: same", f"task {step:4}", f"task {step:4}", f"task {step:1000}"]))
         elif choice < 0.85:
             act(rng, lab.root, f"local {step:3}")
         else:
@@ -142,6 +148,7 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
     local, remaining = tree(lab.root), {host: tree(copy) for host, copy in hosts.items()}
     changed = {h: {n: text for n, text in tree(copy).items() if text.startswith("task")} for h, copy in hosts.items()}
 
+    deleted = {name for name in NAMES if lab.originals.missing_ancestor(str(lab.root / name))}
     after = lab.fetch()
 
     assert os.listdir(tmp_path / "outside") == []
@@ -149,9 +156,8 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
     for name, text in local.items():
         versions = {files[name] for files in changed.values() if name in files}
         was_sent = any(sent[host].get(name) == text for host in hosts if name in changed[host])
-        is_replaced = was_sent and len(versions) == 1 and len(min(versions)) <= 20
         if name in after:
-            assert after[name] == (min(versions) if is_replaced else text)
+            assert after[name] == text or (was_sent and versions == {after[name]})
         else:
             assert not versions
             assert any(sent[host].get(name) == text and name not in remaining[host] for host in hosts)
@@ -160,17 +166,17 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
         stayed = kept(hosts[host])
         assert hosts[host].exists() or not stayed
         for name, text in files.items():
-            parents = list(map(str, pathlib.Path(name).parents))
-            is_blocked = any(one in after for one in parents) or ("out" in parents and (lab.root / "out").is_symlink())
-            if len(text) > 20 or (is_blocked and name in stayed):
-                assert name in stayed
+            if name in stayed:
                 assert read(hosts[host] / name) == text
+                is_blocked = any(
+                    str(one) in after or (lab.root / one).is_symlink() for one in pathlib.Path(name).parents
+                )
+                assert is_blocked or len(text) > 1000
             else:
-                stem = os.path.splitext(name)[0]
-                assert name not in stayed
-                assert text in [after[other] for other in after if other.startswith(stem)]
+                assert text in [after[other] for other in after if os.path.splitext(name)[0] in other]
                 is_alone = all(other.get(name, text) == text for other in changed.values())
-                if is_alone and name not in local and not (lab.root / name).is_dir():
+                is_new = not (name in local or name in deleted)
+                if is_alone and is_new and not (lab.root / name).is_dir():
                     assert after[name] == text
 
 
@@ -198,6 +204,7 @@ def test_bytecode_and_permissions_other_than_execute_are_no_changes(tmp_path):
 
 
 @pytest.mark.parametrize("retry", ["other host", "silent host", "here", "here, and sent again"])
+@pytest.mark.expects_warnings("files.conflict", "files.left_on_host", "files.several_versions")
 def test_the_partial_file_of_a_crashed_attempt_does_not_replace_an_equal_result_of_the_retry(tmp_path, retry):
     def fail(node, function):
         if node == b"b" and retry == "silent host":
@@ -211,16 +218,19 @@ def test_the_partial_file_of_a_crashed_attempt_does_not_replace_an_equal_result_
     if retry.endswith("again"):
         lab.send("a")
     lab.before_call = fail
-    assert lab.fetch() == {"out.csv": "complete", "out.a.csv": "comp"}
+    partial = "out.a.csv" if retry == "other host" else ".zmesh-returned/a/out.csv"
+    assert lab.fetch() == {"out.csv": "complete", partial: "comp"}
 
 
+@pytest.mark.expects_warnings("files.conflict")
 def test_a_write_protected_file_is_not_replaced(tmp_path):
     lab = Lab(tmp_path, {"raw.csv": "sent"})
     (lab.root / "raw.csv").chmod(0o444)
     write(lab.send("h") / "raw.csv", "task")
-    assert lab.fetch() == {"raw.csv": "sent", "raw.h.csv": "task"}
+    assert lab.fetch() == {"raw.csv": "sent", ".zmesh-returned/h/raw.csv": "task"}
 
 
+@pytest.mark.expects_warnings("files.left_on_host")
 def test_installed_packages_stay_on_their_host(tmp_path):
     lab, names = Lab(tmp_path, {}), {".venv/pyvenv.cfg", "venv/bin/python", "web/node_modules/a/index.js"}
     copy = lab.send("h")
@@ -231,9 +241,10 @@ def test_installed_packages_stay_on_their_host(tmp_path):
 
 
 @pytest.mark.parametrize(("total", "free", "reason"), [(6, 1 << 40, "fetches at most"), (100, 12, "too full")])
+@pytest.mark.expects_warnings("files.left_on_host")
 def test_the_largest_files_stay_if_all_do_not_fit(tmp_path, monkeypatch, caplog, total, free, reason):
     usage = shutil.disk_usage(tmp_path)._replace(free=free)
-    monkeypatch.setattr(merge, "TOTAL_BYTES_MAX", total)
+    monkeypatch.setattr(downloads, "TOTAL_BYTES_MAX", total)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     lab = Lab(tmp_path, {})
     first, second = lab.send("h1"), lab.send("h2")
@@ -252,6 +263,7 @@ def test_an_earlier_revision_does_not_undo_a_later_one(tmp_path):
     assert tree(lab.send("h")) == {"a": "new"}
 
 
+@pytest.mark.expects_warnings("files.conflict", "files.not_deleted", "files.several_versions")
 def test_conflicts_and_deletions_are_reported(tmp_path, caplog):
     lab = Lab(tmp_path, {"gone": "", "edited.txt": "sent"})
     first, second = lab.send("h1"), lab.send("h2")
@@ -270,16 +282,18 @@ def test_conflicts_and_deletions_are_reported(tmp_path, caplog):
         "gone": "local",
         "edited.txt": "local",
         "edited.h1.txt": "earlier",
-        "edited.h1.2.txt": "task",
+        ".zmesh-returned/h1/edited.txt": "task",
     }
-    assert "kept as both.h1.txt, both.h2.txt, edited.h1.2.txt" in caplog.text
-    assert "tasks on h2 deleted gone, which stays" in caplog.text
-    assert "only files that were sent" not in caplog.text
+    assert "kept as both.h1.txt, both.h2.txt" in caplog.text
+    assert "edited.txt was also changed here" in caplog.text
+    assert "tasks on h2 deleted or renamed gone, which stays" in caplog.text
+    assert "was not sent" not in caplog.text
 
 
 @pytest.mark.parametrize(
     "obstacle", ["", "other version", "silent host", "protected", "link", "unreadable", "too large", "module"]
 )
+@pytest.mark.expects_warnings("files.left_on_host", "files.not_deleted")
 def test_a_renamed_file_is_moved_aside_unless_it_may_be_needed(tmp_path, monkeypatch, caplog, obstacle):
     def fail(node, function):
         if node == b"b" and obstacle == "silent host":
@@ -299,7 +313,7 @@ def test_a_renamed_file_is_moved_aside_unless_it_may_be_needed(tmp_path, monkeyp
         changes = copies.changes
         monkeypatch.setattr(copies, "changes", lambda copy: [*changes(copy), Change("inbox", Kind.UNREADABLE)])
     elif obstacle == "too large":
-        monkeypatch.setattr(merge, "FILE_BYTES_MAX", 4)
+        monkeypatch.setattr(downloads, "TOTAL_BYTES_MAX", 4)
         write(first / "copy", "renamed")
     elif obstacle == "module":
         monkeypatch.setitem(sys.modules, "inbox", types.SimpleNamespace(__file__=str(lab.root / "inbox/1")))
@@ -307,21 +321,21 @@ def test_a_renamed_file_is_moved_aside_unless_it_may_be_needed(tmp_path, monkeyp
     assert lab.fetch().items() >= {"done": "sent", "other": "sent"}.items()
     assert (lab.root / "inbox/1").exists() == bool(obstacle)
     assert [read(path) for path in lab.root.glob(f"{merge.DELETED}/*/inbox/1")] == ([] if obstacle else ["sent"])
-    assert ("which stays here" if obstacle else f"moved to {lab.root / merge.DELETED}") in caplog.text
+    assert ("which stays here" in caplog.text) == bool(obstacle)
 
 
-def test_the_report_explains_old_versions_and_files_that_were_not_sent(tmp_path, caplog):
+@pytest.mark.expects_warnings("files.conflict")
+def test_the_report_explains_files_that_were_not_sent(tmp_path, caplog):
     lab = Lab(tmp_path, {".gitignore": "*.log", "a.log": "old", "out": "old"})
     copy = lab.send("h")
     for name in ("a.log", "out", "new"):
         write(copy / name, "task")
     lab.fetch()
-    assert "replaced out only now" in caplog.text
-    assert "your a.log keeps its contents, because only files that were sent" in caplog.text
+    (message,) = caplog.messages
+    assert "wrote a.log, but a.log was not sent" in message
 
 
-@pytest.mark.parametrize("has_links", [True, False])
-def test_modes_empty_files_and_empty_directories_come_back(tmp_path, monkeypatch, has_links):
+def test_modes_empty_files_and_empty_directories_come_back(tmp_path):
     lab = Lab(tmp_path, {"script": "sent", "private": "sent"})
     (lab.root / "private").chmod(0o600)
     copy = lab.send("h")
@@ -330,8 +344,6 @@ def test_modes_empty_files_and_empty_directories_come_back(tmp_path, monkeypatch
     write(copy / "new", "")
     for name in ("script", "new"):
         (copy / name).chmod(0o755)
-    if not has_links:
-        monkeypatch.setattr(os, "link", lambda *paths: os.rmdir("/"))
     assert lab.fetch() == {"script": "sent", "private": "new", "new": ""}
     modes = [(lab.root / name).stat().st_mode & 0o777 for name in ("script", "new", "private")]
     assert modes == [0o755, 0o755, 0o600]
@@ -339,6 +351,7 @@ def test_modes_empty_files_and_empty_directories_come_back(tmp_path, monkeypatch
     assert sorted(os.listdir(lab.root)) == ["empty", "new", "private", "script"]
 
 
+@pytest.mark.expects_warnings("files.conflict", "files.left_on_host")
 def test_links_are_not_followed_out_of_either_directory(tmp_path):
     write(tmp_path / "outside/secret", "secret")
     write(tmp_path / "outside/linked", "sent")
@@ -352,7 +365,7 @@ def test_links_are_not_followed_out_of_either_directory(tmp_path):
     write(copy / "linked", "task")
     write(copy / "alias", "task")
     write(copy / ".git/HEAD", "task")
-    assert lab.fetch() == {"real": "task", "linked.h": "task"}
+    assert lab.fetch() == {"real": "task", ".zmesh-returned/h/linked": "task"}
     assert tree(tmp_path / "outside") == {"secret": "secret", "linked": "sent"}
     assert os.readlink(lab.root / "latest") == os.readlink(lab.root / "alias") == "real"
     assert kept(copy) == {"absolute", "relative", ".git/HEAD"}
@@ -362,10 +375,10 @@ def test_links_are_not_followed_out_of_either_directory(tmp_path):
 @pytest.mark.parametrize("kind", [Kind.FILE, Kind.DIRECTORY, Kind.LINK])
 def test_names_that_lead_out_of_the_directory_are_refused(tmp_path, name, kind):
     lab = Lab(tmp_path, {})
-    with merge.Merge(Originals()) as merging:
+    with downloads.Downloads() as merging:
         version = merging.add("h", str(lab.root), Change(name.replace("ABSOLUTE", f"{tmp_path}/x"), kind, target="a"))
         merging.append(version, b"")
-        merging.finish()
+        merge.Merge(str(lab.root), merging.versions, Originals(), has_all_versions=True).run()
     assert version.problem == "its name is invalid"
     assert list(tmp_path.rglob("*")) == [lab.root]
 
@@ -391,11 +404,12 @@ def test_nodes_that_share_a_cache_return_each_file_once(tmp_path, caplog):
     write(lab.send("h") / "a", "task")
     lab.hosts[b"other"] = Host("other", lab.hosts[b"h"].copies)
     assert lab.fetch() == {"a": "task"}
-    assert caplog.messages[:-1] == ["zmesh: fetched 1 file that tasks wrote on h: a"]
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("error", [MeshError("that host is gone"), KeyboardInterrupt()])
 @pytest.mark.parametrize("step", [host_tasks.list_changes, host_tasks.read])
+@pytest.mark.expects_warnings("files.left_on_host")
 def test_files_stay_on_their_host_if_fetching_fails(tmp_path, caplog, step, error):
     def fail(node, function):
         if node == b"h2" and function is step:
@@ -417,6 +431,7 @@ def test_files_stay_on_their_host_if_fetching_fails(tmp_path, caplog, step, erro
 
 
 @pytest.mark.parametrize(("step", "local"), [(host_tasks.read, {}), (host_tasks.release, {"log": "1"})])
+@pytest.mark.expects_warnings("files.left_on_host")
 def test_a_file_that_changes_while_it_is_fetched_stays_on_its_host(tmp_path, step, local):
     lab = Lab(tmp_path, {})
     write((copy := lab.send("h")) / "log", "1")
@@ -517,6 +532,7 @@ def test_a_write_through_a_link_reaches_its_target(tmp_path):
 
 
 @pytest.mark.parametrize("has_other_file", [False, True])
+@pytest.mark.expects_warnings("files.not_deleted")
 def test_a_renamed_directory_stays_only_if_it_has_other_files(tmp_path, caplog, has_other_file):
     lab = Lab(tmp_path, {"old/inner/a": "sent"})
     copy = lab.send("h")
@@ -525,11 +541,12 @@ def test_a_renamed_directory_stays_only_if_it_has_other_files(tmp_path, caplog, 
         write(lab.root / "old/later", "local")
     assert lab.fetch()["new/inner/a"] == "sent"
     assert list(lab.root.glob("old/*")) == [lab.root / "old/later"] * has_other_file
-    assert (lab.root / "old").exists() == has_other_file == ("deleted old, which stays" in caplog.text)
+    assert (lab.root / "old").exists() == has_other_file == ("renamed old, which stays" in caplog.text)
 
 
 @pytest.mark.parametrize("has_same_disk", [True, False])
 @pytest.mark.parametrize("has_run_tasks", [True, False])
+@pytest.mark.expects_warnings("files.left_on_host")
 def test_files_of_a_restarted_node_are_fetched_through_its_successor(tmp_path, caplog, has_same_disk, has_run_tasks):
     lab = Lab(tmp_path, {})
     write((copy := lab.send("h")) / "a", "task")
@@ -541,3 +558,98 @@ def test_files_of_a_restarted_node_are_fetched_through_its_successor(tmp_path, c
     lab.nodes_by_host = lambda: {"h": b"new"}
     assert lab.fetch() == ({"a": "task"} if has_same_disk else {})
     assert ("no longer connected" in caplog.text) != has_same_disk
+
+
+CONFLICT = pytest.mark.expects_warnings("files.conflict")
+
+
+def visible(files):
+    return {name: text for name, text in files.items() if not name.startswith(".")}
+
+
+@CONFLICT
+@pytest.mark.parametrize("resends", [False, True])
+@pytest.mark.parametrize(
+    ("of_tasks", "of_program"),
+    [
+        (["a.db-wal"], "a.db"),
+        (["a.db.wal"], "a.db"),
+        (["a.db"], "a.db-wal"),
+        (["a.db", "a.db-wal"], "a.db"),
+        (["a.dat", "a.dir"], "a.dir"),
+    ],
+)
+def test_related_files_are_never_mixed(tmp_path, of_tasks, of_program, resends):
+    sent = dict.fromkeys(["a.db", "a.dat", "a.dir"], "sent")
+    lab = Lab(tmp_path, sent)
+    copy = lab.send("h")
+    for name in of_tasks:
+        write(copy / name, "task")
+    write(lab.root / of_program, "program")
+    if resends:
+        assert visible(tree(lab.send("h"))) == sent | {of_program: "program"}
+    after = lab.fetch()
+    assert visible(after) == sent | {of_program: "program"}
+    assert sorted(os.path.basename(name) for name, text in after.items() if text == "task") == of_tasks
+
+
+def test_files_that_merely_have_similar_names_come_back(tmp_path):
+    lab = Lab(tmp_path, {"run.csv": "sent", "run.py": "sent", "raw.txt": "sent"})
+    copy, names = lab.send("h"), ["run.csv", "run.0.json", "raw.txt.gz"]
+    for name in names:
+        write(copy / name, "task")
+    for name in ("run.py", "run.json", "run.csv.png"):
+        write(lab.root / name, "program")
+    (lab.root / "raw.txt").unlink()
+    with open(lab.root / "run.log", "w"):
+        assert lab.fetch().items() >= dict.fromkeys(names, "task").items()
+
+
+@CONFLICT
+@pytest.mark.parametrize("holder", ["reader", "writer", "subprocess"])
+def test_an_open_file_is_not_replaced(tmp_path, caplog, holder):
+    lab = Lab(tmp_path, {"a": "sent"})
+    write(lab.send("h") / "a", "task")
+    with held_open(
+        lab.root / "a", "pipeline" if holder == "subprocess" else "program", "r" if holder == "reader" else "a"
+    ):
+        assert lab.fetch() == {"a": "sent", ".zmesh-returned/h/a": "task"}
+    assert "a is still open here" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "case", ["untouched", *(pytest.param(case, marks=CONFLICT) for case in ("edited", "appended", "read", "database"))]
+)
+def test_an_earlier_output_that_was_not_sent_is_replaced_unless_it_is_needed(tmp_path, monkeypatch, case):
+    monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "cache"))
+    lab, header = Lab(tmp_path, {".gitignore": "out"}), "SQLite format 3\0" * (case == "database")
+    write(lab.send("h") / "out/a", header + "first")
+    lab.fetch()
+    if case == "edited":
+        write(lab.root / "out/a", "edited")
+    before = visible(tree(lab.root))
+    lab.restart()
+    write(lab.send("h") / "out/a", header + "second")
+    if case in ("appended", "read"):
+        getattr(lab.hosts[b"h"], case).add(str(lab.root / "out/a"))
+    assert visible(lab.fetch()) == ({"out/a": "second"} if case == "untouched" else before)
+    assert list(tree(tmp_path / "cache").values()) == ["first"] * (case == "untouched")
+
+
+@pytest.mark.expects_warnings("files.several_versions")
+def test_each_run_has_only_its_own_files_with_host_names(tmp_path):
+    lab = Lab(tmp_path, {})
+    for run, hosts in enumerate(["ab", "ac", "b"]):
+        lab.restart()
+        for host in hosts:
+            write(lab.send(host) / "result.txt", f"{host}{run}")
+        assert lab.fetch() == {f"result.{host}.txt" if hosts[1:] else "result.txt": f"{host}{run}" for host in hosts}
+
+
+@pytest.mark.expects_warnings("files.left_on_host")
+def test_a_database_does_not_come_back_without_its_journal(tmp_path, monkeypatch):
+    monkeypatch.setattr(downloads, "TOTAL_BYTES_MAX", 10)
+    lab = Lab(tmp_path, {"a.db": "sent"})
+    write((copy := lab.send("h")) / "a.db", "task")
+    write(copy / "a.db-wal", "far too large")
+    assert (lab.fetch(), kept(copy)) == ({"a.db": "sent"}, {"a.db", "a.db-wal"})

@@ -23,7 +23,7 @@ def events_after(tmp_path, written):
         watcher.watch_own(str(own))
     write(copy / written, "task")
     assert watcher.finish()
-    events = [report.event for report in reports]
+    events = [report.event for report in reports if report.detail or report.event != CopyEvent.READ]
     assert (events[:2], events[-1]) == ([CopyEvent.OPENED] * 2, CopyEvent.CLOSED)
     return events[2:-1]
 
@@ -33,25 +33,12 @@ def events_after(tmp_path, written):
     [
         ("sent", [CopyEvent.WRITTEN]),
         ("__pycache__/a.pyc", []),
-        ("../../../own/out/0", [CopyEvent.WRITTEN_OUTSIDE]),
+        ("../../../own/out/0", [CopyEvent.CONTENTS, CopyEvent.WRITTEN_OUTSIDE]),
         ("../../../own/.hidden/0", []),
     ],
 )
 def test_the_last_check_finds_a_write(tmp_path, written, events):
     assert events_after(tmp_path, written) == events
-
-
-def test_a_directory_that_is_too_large_to_search_is_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr(copy_watcher, "ENTRIES_MAX", 1)
-    assert events_after(tmp_path, tmp_path / "own/out/0") == [CopyEvent.UNSEARCHED]
-
-
-@pytest.mark.parametrize("is_current", [False, True])
-def test_a_directory_that_all_can_write_is_reported_only_if_tasks_run_there(tmp_path, is_current):
-    reports = []
-    tmp_path.chmod(0o777)
-    copy_watcher.CopyWatcher(reports.append).watch_own(str(tmp_path), is_current=is_current)
-    assert [report.event for report in reports] == ([CopyEvent.OPENED, CopyEvent.UNSEARCHED] if is_current else [])
 
 
 def test_a_clone_of_a_directory_is_not_shared_despite_its_inode_number(tmp_path, monkeypatch):

@@ -289,6 +289,8 @@ class NodeStatus:
 
     def _ask_status(self, peer: PeerID, m: StatusRequest, now: float) -> None:
         status = self.brief() | {"accepts_work": self._accepts_work(now)} if m.brief else self.all()
+        if m.brief and self._files.jobs:
+            status["jobs_with_files"] = [job.hex() for job in self._files.jobs]
         if m.packages:
             status["packages"] = self._host.packages()
         self._effects.append(Send(peer, StatusReply(m.request, status)))

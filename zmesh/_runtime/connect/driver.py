@@ -23,7 +23,7 @@ from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.reactor.warning_routes import log_here
 from zmesh._runtime.session.session import Session, unset_current
 from zmesh._runtime.values import change_detection
-from zmesh._wire.messages import Goodbye
+from zmesh._wire.messages import CopyEvent, Goodbye
 from zmesh.exceptions import MeshError, NotRunningError
 
 if TYPE_CHECKING:
@@ -132,10 +132,14 @@ class DriverSession(Session):
                 self._written.edited(names)
 
     def _copy_reported(self, effect: fx.CopyReported) -> None:
+        self._written.reported(effect)
         if effect.event in host_differences.EVENTS:
             self._differences.add(effect)
-        else:
-            self._written.reported(effect)
+        elif effect.event == CopyEvent.OPENED and effect.detail and self.environments.sent:
+            accesses, seqs = self.environments.sent.accesses, self.core.references.seqs
+            accesses.calls = seqs.__repr__  # the only way to read a counter without advancing it
+            accesses.on_miss = lambda: self._written.check_misses(accesses)
+            accesses.watch(os.fsdecode(effect.detail))
 
     def _dial_node(self, effect: fx.DialNode) -> None:
         """Open the driver's first direct connection to a remote node.
@@ -192,6 +196,8 @@ class DriverSession(Session):
             if self._kind == "driver" and self._node is not None and self.information.get("relay"):
                 _warn_of_unreported_counts()
         finally:
+            if self.environments.sent:
+                self.environments.sent.accesses.reset()
             self._disconnect()
 
     def _disconnect(self) -> None:

@@ -4,21 +4,27 @@ Workers report what they have found. Comparing that with this host reads its dis
 the reactor's lock. The thread exists only while there are reports.
 """
 
+import contextlib
 import os
 import threading
 from collections import deque
 
 from zmesh._base import stamps
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._core import effects as fx
-from zmesh._runtime.connect.written_files import some, warn
+from zmesh._runtime.connect.written_files import some
 from zmesh._runtime.program.package_versions import VersionWarnings
 from zmesh._wire.messages import CopyEvent
 
-EVENTS = (CopyEvent.VARIABLE_READ, CopyEvent.WRITTEN_ELSEWHERE, CopyEvent.LISTED, CopyEvent.WRITTEN_BY_DETACHED)
+EVENTS = (
+    CopyEvent.VARIABLE_READ,
+    CopyEvent.CONTENTS,
+    CopyEvent.WRITTEN_OUTSIDE,
+    CopyEvent.WRITTEN_ELSEWHERE,
+    CopyEvent.LISTED,
+    CopyEvent.WRITTEN_BY_DETACHED,
+)
 FINISH_TIMEOUT_S = 5.0
-
-_log = Log("zmesh.connect")
 
 
 class HostDifferences:
@@ -26,7 +32,8 @@ class HostDifferences:
 
     def __init__(self) -> None:
         self._versions = VersionWarnings()
-        self._warned: set[tuple[int, bytes]] = set()  # (event, the name of a variable)
+        self._arrived: set[str] = set()  # the files of tasks that are here, through a mount that changes inode numbers
+        self._has_missing = False
         self._lock = threading.Lock()
         self._reports: deque[fx.CompareVersions | fx.CopyReported] = deque()
         self._thread: threading.Thread | None = None
@@ -58,44 +65,58 @@ class HostDifferences:
                 report = self._reports.popleft()
             if isinstance(report, fx.CompareVersions):
                 if warning := self._versions.warning(report.host, report.differences):
-                    _log.warning("%s", warning)
-                continue
-            kind = report.event, report.path if report.event == CopyEvent.VARIABLE_READ else b""
-            if kind not in self._warned and (warning := _warning(report)):
-                self._warned.add(kind)
-                warn(warning)
+                    warn("connect.package_versions", warning)
+            else:
+                self._compare(report.event, report.host, os.fsdecode(report.path), os.fsdecode(report.detail))
+
+    def _compare(self, event: int, host: str, path: str, detail: str) -> None:
+        import json
+
+        from zmesh._runtime.files import copies, listings
+
+        if event == CopyEvent.VARIABLE_READ:
+            warn(
+                "files.shell_variable",
+                f"a task on the host {host} read the environment variable {path}, which is missing or different there. "
+                "Other hosts do not get the variables of your shell. To pass it, call "
+                f'zmesh.init(runtime_env={{"env_vars": {{"{path}": os.environ["{path}"]}}}})',
+                key=path,
+            )
+        elif event == CopyEvent.WRITTEN_BY_DETACHED:
+            warn_written_by_detached(host, os.path.join(path, detail))
+        elif event == CopyEvent.CONTENTS:
+            nbytes, modified_s, digest = json.loads(detail)
+            with contextlib.suppress(OSError):
+                if os.stat(path).st_mtime >= modified_s and copies.digest_of(path, nbytes) == digest:
+                    self._arrived.add(path)
+        elif event == CopyEvent.LISTED:
+            listing = listings.Listing(*json.loads(detail))
+            if not self._has_missing and (lacking := listings.lacked_by(listing, os.path.expanduser(path))):
+                self._has_missing = True
+                action = "" if listing.taken_ns else f" listed {os.path.join(path, listing.pattern)}, and"
+                warn(
+                    "files.not_sent",
+                    f"a task on the host {host}{action} did not find {some(lacking)}. Hidden, ignored, large and later "
+                    "files are not sent, nor those of a home directory or outside the program's. Pass their contents "
+                    "as arguments, or use a file system that all hosts share; see docs/guides/files.md",
+                )
+        elif path not in self._arrived and (
+            event == CopyEvent.WRITTEN_OUTSIDE or not any(map(stamps.is_shared, json.loads(detail)))
+        ):
+            warn(
+                "files.written_outside",
+                f"{path} was written on the host {host}, outside its copy of the program's directory. Such files stay "
+                "on their host, and this program does not see them. Use a file system that all hosts share, or "
+                "relative paths inside the script's directory, at whose path the host must have no files of its own",
+                key="",
+            )
 
 
-def _warning(report: fx.CopyReported) -> str:
-    import json
-
-    host, path = report.host, os.fsdecode(report.path)
-    if report.event == CopyEvent.VARIABLE_READ:
-        return (
-            f"a task on the host {host} read the environment variable {path}, which is missing or different there. "
-            "Other hosts do not get the variables of your shell. To pass it, call "
-            f'zmesh.init(runtime_env={{"env_vars": {{"{path}": os.environ["{path}"]}}}})'
-        )
-    if report.event == CopyEvent.WRITTEN_BY_DETACHED:
-        return (
-            f"a Serve replica or detached actor wrote {os.path.join(path, os.fsdecode(report.detail))} on the host "
-            f"{host}. Such files do not come back: `zmesh leftovers` lists them"
-        )
-    if report.event == CopyEvent.WRITTEN_ELSEWHERE:
-        warning = (
-            f"{path} was written on the host {host}, outside the program's directory. Such files stay on their host, "
-            "and this program does not see them. Use a relative path inside the directory, or a file system that all "
-            "hosts share"
-        )
-        return "" if any(map(stamps.is_shared, json.loads(report.detail))) else warning
-    from zmesh._runtime.files import listings
-
-    listing = listings.Listing(*json.loads(report.detail))
-    lacking = listings.lacked_by(listing, os.path.expanduser(path))
-    action = "" if listing.taken_ns else f" listed {os.path.join(path, listing.pattern)}, and"
-    warning = (
-        f"a task on the host {host}{action} did not find {some(lacking)}. "
-        "Hidden, ignored and later files are not sent, nor those of a home directory or outside the program's. Pass "
-        "their contents as arguments, or use a file system that all hosts share; see docs/guides/files.md"
+def warn_written_by_detached(host: str, path: str) -> None:
+    """Warn of a file in a copy that no program will fetch."""
+    warn(
+        "files.written_by_detached",
+        f"a Serve replica or detached actor wrote {path} on the host {host}. Such files do not come back, and "
+        "`zmesh leftovers` lists them. Write to a file system that all hosts share",
+        key="",
     )
-    return warning if lacking else ""

@@ -5,18 +5,24 @@ the driver has the files on disk. Every wait has a timeout, and the user is told
 """
 
 import contextlib
+import math
 import os
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from time import monotonic
-from typing import Any
+from time import monotonic, time_ns
+from typing import Any, NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
+from zmesh._base.log import warn
+from zmesh._base.status_line import StatusLine
 from zmesh._runtime.connect.pinned_tasks import DISCONNECTED, PinnedTasks
-from zmesh._runtime.connect.written_files import Host, some, warn
-from zmesh._runtime.files import host_tasks
-from zmesh._runtime.files.copies import Kind
-from zmesh._runtime.files.merge import Merge, Version
+from zmesh._runtime.connect.return_report import missed_by_tasks, report_merge
+from zmesh._runtime.connect.written_files import Host, some, warn_read_too_early
+from zmesh._runtime.files import host_tasks, program_accesses
+from zmesh._runtime.files.copies import TICK_NS, Kind
+from zmesh._runtime.files.downloads import Downloads, Version
+from zmesh._runtime.files.merge import Merge
+from zmesh._runtime.files.program_accesses import Moment
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import NodeID
@@ -26,9 +32,18 @@ TIMEOUT_S = 30.0  # for the list of a host's changes, and for each batch
 BRIEF_TIMEOUT_S = 5.0  # for a host that is not known to have files, and for removing copies
 BATCH_BYTES_MAX, BATCH_PARTS_MAX = 1 << 20, 1000  # a batch arrives in time at 35 kB/s
 BATCHES_IN_FLIGHT = 2
-ANNOUNCED_BYTES, ANNOUNCED_FILES = 32 << 20, 500  # the user is told why a larger transfer delays the exit
+ANNOUNCED_BYTES, ANNOUNCED_FILES = 32 << 20, 500  # a terminal shows why a larger transfer delays the exit
+CLOCK_READINGS = 3  # of a host's clock; the fastest counts
+DRIFT_MAX = 1e-4  # by how much the rates of two clocks may differ
 
 Part = tuple[Version, int, int]  # (file, offset, length)
+
+
+class _Interval(NamedTuple):
+    """When something happened on a host, by this host's clock."""
+
+    earliest_ns: float = -math.inf
+    latest_ns: float = math.inf
 
 
 @dataclass(slots=True)
@@ -39,45 +54,50 @@ class _Copy:
     host: Host
     path: str
     versions: list[Version] = field(default_factory=list)
+    sharers: set[str] = field(default_factory=set)  # the hosts that use this very copy, through a shared cache
     problem: str = "the program was interrupted"  # why its changes are unknown, or "" once they have been listed
 
 
-def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], *, was_announced: bool) -> None:
+def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str) -> None:
     """Fetch the files of these hosts, and report the outcome.
 
     Args:
-        was_announced: Whether the user already knows that the files were not here while the program ran.
+        last_calls: What `ProgramAccesses.calls` returned after the program's last submission.
     """
-    copies = _copies_of(hosts)
+    unsettled = {node: host for node, host in hosts.items() if host.is_unsettled}
+    copies, missed = _copies_of(unsettled), dict[str, list[Version]]()
     try:
-        with Merge(tasks.originals) as merge:
-            _list(tasks, hosts, copies, merge)
-            merge.apply_limits()
-            sizes = [version.change.metadata.size for copy in copies for version in _to_download(copy)]
-            if sum(sizes) > ANNOUNCED_BYTES or len(sizes) > ANNOUNCED_FILES:
-                amount = f"{_files(len(sizes))} ({sum(sizes) / (1 << 20):,.1f} MiB)"
-                warn(f"fetching {amount} that tasks wrote. Ctrl-C leaves the rest on their hosts")
+        with Downloads() as downloads:
+            _list(tasks, unsettled, copies, downloads)
+            missed["the program"] = [version for copy in copies for version in _order(tasks, copy, last_calls)]
+            missed["a task"] = _missed_by_tasks(copies, hosts.values())
+            downloads.apply_limits()
             try:
-                for copy in copies:
-                    _download(tasks, copy, merge)
+                _download_all(tasks, copies, downloads)
             finally:  # Ctrl-C keeps the files that have arrived
-                unknown = [copy for copy in copies if copy.problem and copy.host.has_written]
-                merge.finish(has_all_versions=not any(copy.host.copies[copy.path] for copy in unknown))
+                unknown = {copy.host.copies[copy.path] for copy in copies if copy.problem and copy.host.has_written}
+                for root in {version.root for version in downloads.versions}:
+                    versions = [version for version in downloads.versions if version.root == root]
+                    Merge(root, versions, tasks.originals, has_all_versions=root not in unknown).run()
         _release(tasks, copies)
     finally:
-        _report(copies, was_announced=was_announced)
+        for reader, versions in missed.items():
+            if news := [version for version in versions if version.is_news and not version.conflict]:
+                warn_read_too_early(reader, (one.change.name for one in news), (one.host for one in news))
+        report_merge([version for copy in copies for version in copy.versions])
+        _report_what_stays(copies)
 
 
 def abandon(hosts: Mapping[NodeID, Host]) -> None:
     """Say where files stay, because the program was interrupted before it could fetch them."""
-    _report([copy for copy in _copies_of(hosts) if copy.host.has_written], was_announced=True)
+    _report_what_stays(_copies_of(hosts))
 
 
 def _copies_of(hosts: Mapping[NodeID, Host]) -> list[_Copy]:
     return [_Copy(node, host, path) for node, host in hosts.items() for path in host.copies]
 
 
-def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Copy], merge: Merge) -> None:
+def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Copy], downloads: Downloads) -> None:
     began_s = monotonic()
     requests = {node: tasks.submit(node, host_tasks.list_changes, list(host.copies)) for node, host in hosts.items()}
     # A node that was restarted, as by `zmesh up --install`, has left its copies to the new node of its host.
@@ -87,6 +107,9 @@ def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Co
     for node, successor in successors.items():
         requests[node] = tasks.submit(successor, host_tasks.list_changes, list(hosts[node].copies))
     by_node = {node: [copy for copy in copies if copy.node == node] for node in hosts}
+    read = {path for host in hosts.values() for path in host.read}
+    appended = {path for host in hosts.values() for path in host.appended}
+    sharers: dict[str, set[str]] = {}
     seen: set[tuple[str, str]] = set()
     for node, host in sorted(hosts.items(), key=lambda item: item[1].name):
         own = by_node[node]
@@ -101,15 +124,101 @@ def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Co
                 copy.problem = DISCONNECTED
                 continue
             root, copy.node = host.copies[copy.path], successors.get(node, node)
+            copy.sharers = sharers.setdefault(copy_id or f"{host.name}:{copy.path}", set())
+            copy.sharers.add(host.name)
             for change in changes:
                 if (copy_id or f"{host.name}:{copy.path}", change.name) in seen:
                     continue  # nodes that share a cache use the same copy
                 seen.add((copy_id or f"{host.name}:{copy.path}", change.name))
                 if root in tasks.roots:
-                    copy.versions.append(merge.add(host.name, root, change))
+                    copy.versions.append(version := downloads.add(host.name, root, change))
+                    version.is_read, version.is_appended = version.local in read, version.local in appended
                 else:
                     copy.versions.append(Version(host.name, "", change, "it is in a working_dir"))
             copy.problem = ""
+
+
+def _order(tasks: PinnedTasks, copy: _Copy, last_calls: str) -> list[Version]:
+    """Order a copy's changes against the program's deletions, and return those that preceded a read of the program."""
+    accesses, affected = program_accesses.of_process, []
+    for version in copy.versions:
+        if version.root:
+            is_listed = os.path.lexists(version.local) != version.change.holds_data
+            use = None if version.change.is_directory else accesses.last_use(version.local, is_listed=is_listed)
+            deletion = accesses.last_deletion(version.local)
+            gone_ns = tasks.originals.gone_ns.get(tasks.originals.missing_ancestor(version.local))
+            if use or deletion or gone_ns:
+                affected.append((version, use, deletion, deletion.time_ns if deletion else gone_ns))
+
+    def is_after(moment: Moment | None, event: _Interval) -> bool:
+        return moment is not None and (moment.calls == last_calls or moment.time_ns > event.latest_ns)
+
+    missed, outdated = [], []
+    times = _times(tasks, copy, [version.change.name for version, *_ in affected])
+    for (version, use, deletion, deleted_ns), (changed, accessed) in zip(affected, times, strict=True):
+        if is_after(use, changed):
+            missed.append(version)
+        if deleted_ns is not None:
+            version.follows_deletion = deleted_ns < changed.earliest_ns
+            version.precedes_deletion = is_after(deletion, changed) and not version.follows_deletion
+            # The atime is that of a file's creation, or of its first read after a write.
+            was_extended = version.is_appended and accessed.latest_ns < deleted_ns < changed.latest_ns
+            was_read = changed.latest_ns < deleted_ns < accessed.earliest_ns
+            if version.change.kind is Kind.FILE and (was_read or (was_extended and not version.precedes_deletion)):
+                outdated.append(version.change.name)
+    if outdated:
+        warn(
+            "files.deleted_only_here",
+            f"the program deleted {some(outdated)}, but tasks on {copy.host.name} still had it, and used it again. "
+            "Use a new directory for each round, or a file system that all hosts share",
+        )
+    return missed
+
+
+def _times(tasks: PinnedTasks, copy: _Copy, names: Sequence[str]) -> list[tuple[_Interval, _Interval]]:
+    """Return the ctime and atime of each name in a copy."""
+    least_ns, most_ns = -math.inf, math.inf  # how far this clock is ahead
+    function, times_ns = host_tasks.change_times(), list[tuple[int, int]]()
+    try:
+        for reading in range(CLOCK_READINGS if names else 0):
+            began_ns, request = time_ns(), tasks.submit(copy.node, function, copy.path, () if reading else names)
+            now_ns, listed = tasks.result(request, monotonic() + TIMEOUT_S)
+            least_ns, most_ns = max(least_ns, began_ns - now_ns), min(most_ns, time_ns() - now_ns)
+            times_ns += listed
+    except MeshError:
+        return [(_Interval(), _Interval())] * len(names)
+
+    def here(theirs_ns: int) -> _Interval:
+        drift_ns = abs(now_ns - theirs_ns) * DRIFT_MAX
+        return _Interval(theirs_ns + least_ns - drift_ns, theirs_ns + most_ns + drift_ns + TICK_NS)
+
+    return [(here(changed_ns), here(accessed_ns)) for changed_ns, accessed_ns in times_ns]
+
+
+def _missed_by_tasks(copies: Sequence[_Copy], hosts: Iterable[Host]) -> list[Version]:
+    writers: dict[str, set[str]] = {}  # the hosts that have each changed path, including those that share their cache
+    for copy in copies:
+        for version in copy.versions:
+            writers.setdefault(version.local, set()).update(copy.sharers)
+    readers = [host for host in hosts if host.read or host.listed]
+    return [
+        version
+        for copy in copies
+        for version in copy.versions
+        if version.root and version.change.holds_data
+        if missed_by_tasks(version, (host for host in readers if host.name not in writers[version.local]))
+    ]
+
+
+def _download_all(tasks: PinnedTasks, copies: Sequence[_Copy], downloads: Downloads) -> None:
+    sizes, line = [version.change.metadata.size for copy in copies for version in _to_download(copy)], StatusLine()
+    if line.is_live and (sum(sizes) > ANNOUNCED_BYTES or len(sizes) > ANNOUNCED_FILES):
+        line.show(f"Fetching {sum(sizes) / (1 << 20):,.1f} MiB that tasks wrote. Ctrl-C leaves the rest on their hosts")
+    try:
+        for copy in copies:
+            _download(tasks, copy, downloads)
+    finally:
+        line.hide()
 
 
 def _to_download(copy: _Copy) -> list[Version]:
@@ -134,13 +243,13 @@ def _batches(versions: Iterable[Version]) -> Iterator[list[Part]]:
         yield batch
 
 
-def _download(tasks: PinnedTasks, copy: _Copy, merge: Merge) -> None:
+def _download(tasks: PinnedTasks, copy: _Copy, downloads: Downloads) -> None:
     in_flight: deque[tuple[list[Part], ObjectRef[Any] | None]] = deque()
 
     def receive() -> None:
         batch, request = in_flight.popleft()
         for (version, _, _), data in zip(batch, tasks.result(request, monotonic() + TIMEOUT_S), strict=True):
-            merge.append(version, data)
+            downloads.append(version, data)
 
     try:
         for batch in _batches(_to_download(copy)):
@@ -168,79 +277,15 @@ def _release(tasks: PinnedTasks, copies: Sequence[_Copy]) -> None:
             tasks.result(request, deadline)
 
 
-def _report(copies: Sequence[_Copy], *, was_announced: bool) -> None:
-    versions = [version for copy in copies for version in copy.versions]
-    lines = []
-    if placed := [version for version in versions if version.path]:
-        hosts = some({version.host for version in placed})
-        count = _files(len({version.path for version in placed}))
-        late = "" if was_announced else " (not here while the program ran)"
-        lines.append(f"fetched {count} that tasks wrote on {hosts}{late}: {some(map(_local_name, placed))}")
-    if replaced := [version for version in placed if version.has_replaced]:
-        lines.append(
-            f"replaced {some(map(_local_name, replaced))} only now. The program, and tasks on all hosts but the one "
-            "that wrote a file, saw its old version, so whatever they computed from it is outdated. To pass data on "
-            "during a run, return it from the task"
-        )
-    files = [one for one in placed if one.change.kind is Kind.FILE and one.digest != one.change.sent]
-    writers = Counter(path for path, _ in {(one.path, one.host) for one in files if one.change.metadata.size})
-    if merged := [one for one in files if writers[one.path] > 1]:
-        lines.append(
-            f"tasks on {some(one.host for one in merged)} left the same contents in {some(map(_local_name, merged))}, "
-            "so one copy is kept. If they appended to it, it lacks the lines of the other hosts"
-        )
-    if renamed := [version for version in placed if version.is_renamed]:
-        lines.append(
-            f"there are different versions of {some(version.change.name for version in renamed)}, here or on several "
-            f"hosts. Nothing was overwritten: those of the tasks are kept as {some(map(_local_name, renamed))}"
-        )
-    if unsent := [one.change.name for one in renamed if not one.change.sent and _exists_here(one)]:
-        lines.append(
-            f"your {some(unsent)} keeps its contents, because only files that were sent are replaced, and ignored, "
-            "hidden, large or later ones are not sent. Delete such outputs before a run, or rename the tasks' versions"
-        )
-    deleted = [version for version in versions if version.change.kind is Kind.DELETED]
-    if moved := [version for version in deleted if version.moved_to]:
-        lines.append(
-            f"tasks on {some(one.host for one in moved)} deleted or renamed {some(one.change.name for one in moved)}. "
-            f"Yours were moved to {some(one.moved_to for one in moved)}, which you can remove"
-        )
-    if kept := [version for version in deleted if _exists_here(version)]:
-        lines.append(
-            f"tasks on {some(one.host for one in kept)} deleted {some(one.change.name for one in kept)}, which stays "
-            "here, as it is protected or may have another version. Delete it if later runs must not read it"
-        )
+def _report_what_stays(copies: Sequence[_Copy]) -> None:
     for copy in copies:
-        lines += _what_stays(copy)
-    for line in lines:
-        warn(line)
-
-
-def _what_stays(copy: _Copy) -> list[str]:
-    location = f"{copy.host.name}:{copy.path}"
-    if copy.problem:
-        what = "files that tasks wrote stay" if copy.host.has_written else "if tasks wrote files, they stay"
-        return [f"{what} in {location}, because {copy.problem}"]
-    reasons: dict[str, list[str]] = {}
-    for version in copy.versions:
-        if version.change.holds_data and not version.path:
-            reasons.setdefault(version.problem or "the program was interrupted", []).append(version.change.name)
-    return [
-        f"{some(names)} stays in {location}, because {reason}. See `zmesh leftovers`"
-        for reason, names in reasons.items()
-    ]
-
-
-def _exists_here(version: Version) -> bool:
-    return os.path.lexists(os.path.join(version.root, version.change.name))
-
-
-def _local_name(version: Version) -> str:
-    return os.path.relpath(version.path, os.path.realpath(version.root))
-
-
-def _files(count: int) -> str:
-    return "1 file" if count == 1 else f"{count:,} files"
+        reasons = {copy.problem: ["what tasks wrote"]} if copy.problem and copy.host.has_written else {}
+        for version in copy.versions:
+            if version.change.holds_data and not (version.path or version.precedes_deletion):
+                reasons.setdefault(version.problem or "the program was interrupted", []).append(version.change.name)
+        for reason, names in reasons.items():
+            location = f"{copy.host.name}:{copy.path}"
+            warn("files.left_on_host", f"{some(names)} stays in {location}, because {reason}. See `zmesh leftovers`")
 
 
 def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> None:
@@ -252,13 +297,11 @@ def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> 
     requests = [(member, tasks.submit(bytes.fromhex(member["node"]), function)) for member in members]
     deadline = monotonic() + BRIEF_TIMEOUT_S
     for member, request in requests:
-        try:
+        with contextlib.suppress(MeshError):
             host, files = tasks.result(request, deadline)
-        except MeshError as error:
-            warn(f"if tasks wrote files on {member['address']}, they stay in its cache, because {error}")
-            continue
-        if files:
-            warn(
-                f"the host {host} runs zmesh {member['version']}, which does not return what tasks write, and deletes "
-                f"it in time. Copy these files from there: {some(path for path, _ in files)}"
-            )
+            if files:
+                warn(
+                    "files.old_host",
+                    f"the host {host} runs zmesh {member['version']}, which does not return what tasks write, and "
+                    f"deletes it in time. Upgrade it, and copy these from there: {some(path for path, _ in files)}",
+                )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic
 from typing import TypeVar
 
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
 from zmesh._core.effects import Send
 from zmesh._core.records import END_S, Creation, Entry, Task
@@ -23,8 +23,6 @@ ACTORS_END_S = 5.0  # actors get this long to finish their calls, and the same t
 # How long actor calls may keep running after Ctrl-C. They are then interrupted and get ACTORS_END_S to clean up.
 CTRL_C_TIMEOUT_S = 0.5
 REPLY_TIMEOUT_S = 1.0  # how long to wait for the node to confirm that all workers have exited
-
-_log = Log("zmesh.session")
 
 T = TypeVar("T", bound=Entry)
 
@@ -51,10 +49,11 @@ def end_work(session: Session, other_nodes: Collection[NodeID] = ()) -> None:
 
 def end_work_and_fetch(session: Session, written: WrittenFiles) -> None:
     """Call `end_work`, and then fetch the files that tasks wrote on other hosts."""
-    edited = session.environments.sent.edits.at_exit() if session.environments.sent else []
+    sent = session.environments.sent
+    edited, last_calls = (sent.edits.at_exit(), sent.accesses.calls()) if sent else ([], "")
     with session.reactor.lock:
-        written.edited(edited)
         written.is_ending = True
+        written.edited(edited)
         used_nodes = session.core.output.flush(session.core.node, [])  # lists those that may have workers of the job
     is_ended = False
     try:
@@ -62,14 +61,14 @@ def end_work_and_fetch(session: Session, written: WrittenFiles) -> None:
         is_ended = True
     finally:
         with session.reactor.lock:
-            hosts = written.unsettled()
+            hosts = written.take_hosts()
             silent = {peer[:NODE_ID_BYTES] for peer in used_nodes.value} if used_nodes.status == INLINE else set()
-            silent -= written.hosts.keys()
-        if hosts:
+            silent -= hosts.keys()
+        if any(host.is_unsettled for host in hosts.values()):
             from zmesh._runtime.connect import returning_files  # most programs do not need it
 
             if is_ended:
-                returning_files.fetch(PinnedTasks(session), hosts, was_announced=written.has_announced)
+                returning_files.fetch(PinnedTasks(session), hosts, last_calls)
             else:
                 returning_files.abandon(hosts)
     with contextlib.suppress(MeshError):  # the node has died
@@ -135,7 +134,7 @@ def _warn_dropped(dropped: list[Task], what: str) -> None:
     if dropped and not ended_by_error():
         names = ", ".join(f"{count} of {name}" for name, count in Counter(task.spec.name for task in dropped).items())
         advice = "To wait for them, keep their refs and call zmesh.get(refs) at the end"
-        _log.warning("zmesh: the program exited, and %s dropped: %s. %s", what, names, advice)
+        warn("session.dropped_work", f"the program exited, and {what} dropped: {names}. {advice}")
 
 
 def _end_workers(session: Session, other_nodes: Collection[NodeID]) -> None:

@@ -1,27 +1,27 @@
-"""Tracks the hosts on which a driver's tasks run in a copy of its files, and warns when tasks write there.
+"""Tracks the hosts on which a driver's tasks run in a copy of its files, and what they do there.
 
 A worker reports when it opens a copy, when it first finds a write, and when it exits. If all workers of a host have
 exited without finding a write, the driver has nothing to fetch there. Otherwise returning_files.py asks that host.
 """
 
 import os
+import sys
 from collections.abc import Iterable
+from time import time_ns
+from typing import TYPE_CHECKING
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._base.escaping import escape_unprintable
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._core import effects as fx
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
 
+if TYPE_CHECKING:
+    from zmesh._runtime.files.program_accesses import ProgramAccesses
+
 NAMED_MAX = 3  # how many files a message names
-
-_log = Log("zmesh.files")
-
-
-def warn(text: str) -> None:
-    """Log one line, which may contain any file name."""
-    _log.warning("zmesh: %s", escape_unprintable(text))
+LISTINGS_MAX = 100  # how many patterns of each host are compared with the files of the others
+FIRST_WRITES_MAX = 8  # how many of the files that workers have reported are compared with each miss of the program
 
 
 def some(names: Iterable[str]) -> str:
@@ -29,6 +29,17 @@ def some(names: Iterable[str]) -> str:
     ordered = sorted(set(names))
     more = f" and {len(ordered) - NAMED_MAX:,} more" if len(ordered) > NAMED_MAX else ""
     return ", ".join(ordered[:NAMED_MAX]) + more
+
+
+def warn_read_too_early(reader: str, names: Iterable[str], hosts: Iterable[str]) -> None:
+    """Warn that the program or a task has read or looked for files while their changes were on other hosts."""
+    warn(
+        "files.read_too_early",
+        f"{reader} read or looked for {some(names)} without the changes of tasks on {some(hosts)}. What tasks write on "
+        "such hosts comes back only when the program ends or calls zmesh.shutdown(). Read it after that, return the "
+        "data from the task, or use a file system that all hosts share",
+        key=reader,
+    )
 
 
 @dataclass(slots=True)
@@ -39,6 +50,16 @@ class Host:
     copies: dict[str, str] = field(default_factory=dict)  # {path: the program's directory, or "" for a `working_dir`}
     workers: set[PeerID] = field(default_factory=set)  # those that have not reported their last check
     has_written: bool = False
+    reports_reads: bool = False  # a host of 0.4.0 does not
+    # What tasks there have read as it was sent or not found, appended to, and listed, by the program's paths.
+    read: set[str] = field(default_factory=set)
+    appended: set[str] = field(default_factory=set)
+    listed: set[tuple[str, str, bool]] = field(default_factory=set)  # (directory, pattern, has_hidden)
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether tasks have written files there, or may have."""
+        return self.has_written or bool(self.workers and self.copies)
 
 
 class WrittenFiles:
@@ -47,108 +68,72 @@ class WrittenFiles:
     def __init__(self) -> None:
         self.hosts: dict[NodeID, Host] = {}
         self.is_ending = False  # if so, the files are about to be fetched, and need no notice
-        self.has_announced = False  # whether the user was told that files are on other hosts
-        self._warned: set[str] = set()  # the kinds of warnings that the user has had
         self._edited: set[str] = set()  # the files that were edited here after they had been sent
+        self._first_writes: list[tuple[str, str, str, int]] = []  # (host, directory, name, when it was reported)
 
     def reported(self, effect: fx.CopyReported) -> None:
         """Handle a worker's report."""
         path, detail = os.fsdecode(effect.path), os.fsdecode(effect.detail)
         host = self.hosts.setdefault(effect.worker[:NODE_ID_BYTES], Host(effect.host))
+        root = host.copies.get(path, "")
         if effect.event == CopyEvent.OPENED:
             if path:
                 host.copies[path] = detail
             host.workers.add(effect.worker)
-            self.edited(())
         elif effect.event == CopyEvent.CLOSED:
             host.workers.discard(effect.worker)
         elif effect.event == CopyEvent.WRITTEN:
             host.has_written = True
-            if not (self.has_announced or self.is_ending):
-                self.has_announced = True
-                warn(_notice(host, path, detail))
-        else:
-            self._warn_once(*_warning(effect.event, host, path, detail))
+            if root and detail and len(self._first_writes) < FIRST_WRITES_MAX:
+                self._first_writes.append((host.name, root, detail, time_ns()))
+            if root and detail and hasattr(sys, "ps1") and not self.is_ending:
+                warn(
+                    "files.not_here_yet",
+                    f"a task on the host {host.name} wrote {detail}, which is not here yet. In an interactive session, "
+                    "call zmesh.shutdown() to fetch what tasks have written",
+                    key="",
+                )
+        elif effect.event in (CopyEvent.READ, CopyEvent.APPENDED):
+            host.reports_reads = True
+            paths = host.read if effect.event == CopyEvent.READ else host.appended
+            paths.update(os.path.join(root, name) for name in detail.split("\0") if root and name)
+            self._check_edits(host)
+        elif effect.event == CopyEvent.LISTED:
+            import json
+
+            _, pattern, has_hidden = json.loads(detail)[:3]
+            if len(host.listed) < LISTINGS_MAX:
+                host.listed.add((os.path.expanduser(path), pattern, has_hidden))
 
     def edited(self, names: Iterable[str]) -> None:
-        """Warn that a function was called after these files had changed, as soon as any host uses a copy."""
-        self._edited.update(names)
-        if self._edited and any(root for host in self.hosts.values() for root in host.copies.values()):
-            self._warn_once(
-                "edited",
-                f"{some(self._edited)} changed here between calls of a remote function. Files are sent only at a "
-                "function's first call, so tasks on other hosts may read the old version. If they need the new one, "
-                "pass its contents as an argument",
+        """Record that a function was called after these files had changed. Warn once a task has read one of them."""
+        if not self._edited.issuperset(names) or self.is_ending:
+            self._edited.update(names)
+            for host in self.hosts.values():
+                self._check_edits(host)
+
+    def _check_edits(self, host: Host) -> None:
+        roots = set(host.copies.values()) - {""}
+        is_unknown = self.is_ending and not host.reports_reads
+        if names := [
+            name for root in roots for name in self._edited if is_unknown or os.path.join(root, name) in host.read
+        ]:
+            evidence = "runs zmesh 0.4.0, which does not tell whether tasks read" if is_unknown else "has read"
+            warn(
+                "files.edited",
+                f"{some(names)} changed here between calls of a remote function, and the host {host.name} {evidence} "
+                "the old version. Files are sent only at a function's first call: pass the contents as an argument",
+                key="",
             )
 
-    def _warn_once(self, kind: str, warning: str) -> None:
-        if warning and kind not in self._warned:
-            self._warned.add(kind)
-            warn(warning)
+    def check_misses(self, accesses: "ProgramAccesses") -> None:
+        """Warn at once if the program looks for a file that is on a host, as it may wait forever. Needs no lock."""
+        for host, root, name, reported_ns in self._first_writes:
+            moment = accesses.last_use(path := os.path.join(root, name), is_listed=True)
+            if moment and moment.time_ns > reported_ns and not os.path.lexists(path):
+                warn_read_too_early("the program", [name], [host])
 
-    def unsettled(self) -> dict[NodeID, Host]:
-        """Return a snapshot of the hosts on which tasks have written files, or may have."""
-        hosts = [
-            (node, host) for node, host in self.hosts.items() if host.has_written or (host.workers and host.copies)
-        ]
-        return {node: Host(host.name, dict(host.copies), set(), host.has_written) for node, host in hosts}
-
-
-def _warning(event: int, host: Host, path: str, detail: str) -> tuple[str, str]:
-    """Return the kind and the text of the warning for an event. The text is empty if there is none."""
-    advice = (
-        "Files come back if the program runs in its script's directory, and tasks use relative paths in a copy of it; "
-        "see docs/guides/files.md"
-    )
-    if event == CopyEvent.WRITTEN_OUTSIDE and detail in map(os.path.dirname, host.copies):
-        return "parent", (
-            f"a task on the host {host.name} wrote {os.path.join(os.pardir, os.path.relpath(path, detail))}, outside "
-            f"its copy of the program's directory. Such files do not come back: they stay in {detail}, where other "
-            "programs may overwrite them, and `zmesh leftovers` lists them. Start the program in a directory that "
-            "contains both the script and these files"
-        )
-    if event == CopyEvent.WRITTEN_OUTSIDE and detail in host.copies.values():
-        return "outside", (
-            f"{path} was written on the host {host.name}, in its own directory at that path. Files there stay on their "
-            "host, and this program does not see them. Either a task used an absolute path, so use a relative one, or "
-            "the file or its directory was there before and was linked into the tasks' copy, so delete it there"
-        )
-    if event == CopyEvent.WRITTEN_OUTSIDE:
-        return "outside", (
-            f"{path} was written on the host {host.name}, which does not share the directory {detail}. Files there "
-            f"stay on their host, and this program does not see them. {advice}"
-        )
-    if event == CopyEvent.UNSEARCHED:
-        return "unsearched", (
-            f"the host {host.name} has a directory {detail} of its own, which has too many other files to be "
-            f"watched. If tasks write there, their files stay on that host. {advice}"
-        )
-    if event == CopyEvent.INCOMPLETE and detail == os.curdir:
-        from zmesh._options.archives import has_entries  # most programs do not need it
-
-        cwd = host.copies.get(path, "")
-        warning = (
-            f"the files of the working directory {cwd} were not sent to the host {host.name}, as it is not the "
-            "program's directory. Tasks there can write files, but do not find yours; see docs/guides/files.md"
-        )
-        return "cwd", warning if has_entries(cwd) else ""
-    if event == CopyEvent.INCOMPLETE:
-        names = some(detail.split("\0"))
-        return "incomplete", (
-            f"the files of {names} are too large or ignored, and were not sent to the host {host.name}. Tasks there "
-            "do not find them, also not if they list or match them; see docs/guides/files.md"
-        )
-    return "", ""
-
-
-def _notice(host: Host, copy: str, name: str) -> str:
-    if host.copies.get(copy):
-        return (
-            f"a task on the host {host.name} changed {name} in its copy of this directory. What tasks write on such "
-            "hosts is not here yet: it comes back when the program ends or calls zmesh.shutdown(). If the program is "
-            "killed, as by SIGTERM, it stays there, and `zmesh leftovers` lists it"
-        )
-    return (
-        f"a task on the host {host.name} wrote {name} in its copy of the working_dir. Such files are not here, and "
-        "stay on their host: `zmesh leftovers` lists them"
-    )
+    def take_hosts(self) -> dict[NodeID, Host]:
+        """Return the hosts, which later reports no longer change."""
+        hosts, self.hosts = self.hosts, {}
+        return hosts

@@ -197,8 +197,12 @@ class Cache:
             if should_evict and self.remove(entry.name):
                 total_bytes -= entry.nbytes
 
-    def remove(self, name: str) -> bool:
-        """Delete a cache entry, unless it is in use or has files that tasks wrote. Return whether it was deleted."""
+    def remove(self, name: str, *, with_data: bool = False) -> bool:
+        """Delete a cache entry, unless it is in use. Return whether it was deleted.
+
+        Args:
+            with_data: Whether to delete it even if it has files that tasks wrote.
+        """
         path = os.path.join(self._root, name)
         with contextlib.ExitStack() as locks:
             for suffix in (MAKING, _LOCK):
@@ -207,7 +211,8 @@ class Cache:
                 except OSError:
                     return False
                 locks.callback(os.close, fd)
-            if os.fstat(fd).st_size and holds_data(path):  # no task has run in an entry without a size
+            # No task has run in an entry without a size.
+            if not with_data and os.fstat(fd).st_size and holds_data(path):
                 return False
             os.truncate(fd, 0)  # invalidate the cache entry first, in case this process is killed while deleting it
             _delete(path)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
+from zmesh._runtime.files import related
 from zmesh._runtime.files.layout import Layout
 from zmesh._runtime.program import outdated_files
 
@@ -28,6 +29,8 @@ AUTOMATIC = "-project"  # ends the name of a copy that has a record
 # The subdirectory of the cache for such copies. A node of zmesh 0.3 that shares the cache evicts whatever it finds.
 PROJECTS = "projects"
 RECORD, MAKING = ".sent", ".making"  # appended to the path of a copy; see cache.py
+RETURNED = ".zmesh-returned"  # in a program's directory or a copy: the files of tasks that have lost a conflict
+TICK_NS = 10_000_000  # the times of files may lag behind the clock by this much
 
 # A file keeps its time, unless that is so recent that a write may leave it unchanged. The second value is for file
 # systems with coarse times.
@@ -69,6 +72,11 @@ class Change(NamedTuple):
     def holds_data(self) -> bool:
         """Whether removing the copy would lose something."""
         return self.kind not in (Kind.DIRECTORY, Kind.DELETED)
+
+    @property
+    def is_directory(self) -> bool:
+        """Whether a directory was created or deleted."""
+        return self.kind is Kind.DIRECTORY or (self.kind is Kind.DELETED and not self.sent)
 
 
 @dataclass(slots=True)
@@ -152,6 +160,17 @@ def names_for_host(path: str, host: str) -> Iterator[str]:
     yield f"{stem}.{host}{suffix}"
     for number in itertools.count(2):
         yield f"{stem}.{host}.{number}{suffix}"
+
+
+def new_directory(parent: str, name: str) -> str:
+    """Create the first of NAME, NAME.2 and so on that does not exist in `parent`, and return its path."""
+    first = path = os.path.join(parent, re.sub(r"[^\w.-]", "_", name))
+    for number in itertools.count(2):
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(path)
+            break
+        path = f"{first}.{number}"
+    return path
 
 
 # Finding changes.
@@ -238,14 +257,27 @@ def _changes_without_record(copy: str, package: str) -> Iterator[Change]:
                 yield entry
 
 
+def read_files(copy: str) -> Iterator[str]:
+    """Yield the unchanged files that have been read since they were sent, if the file system records that."""
+    for name, (_, before) in read_record(copy).files.items():
+        with contextlib.suppress(OSError):
+            status = os.lstat(os.path.join(copy, name))
+            # A module is read once, so a worker on the program's host would not see a change either.
+            if status.st_atime_ns != status.st_mtime_ns == before.mtime_ns and not name.endswith(".py"):
+                yield name
+
+
 def holds_data(copy: str) -> bool:
     """Return whether a cache entry has files that exist nowhere else."""
     return any(change.holds_data for change in changes(copy))
 
 
 def links(copy: str) -> list[str]:
-    """Return the names of the links in a copy."""
-    return sorted(entry.name for entry in _entries(copy) if entry.kind is Kind.LINK)
+    """Return the names of the links in a copy that lead to the host's own directory."""
+    record = read_record(copy)
+    return sorted(
+        entry.name for entry in _entries(copy) if entry.kind is Kind.LINK and _is_own_link(copy, entry.name, record)
+    )
 
 
 def strays(directory: str) -> Iterator[Change]:
@@ -289,6 +321,9 @@ def update(copy: str, package: str, root: str, layout: Layout, *, link: bool = F
     for name in (*(_resolve(name, links) for name in folders), *map(os.path.dirname, (*files, *links))):
         wanted.update(itertools.accumulate(name.split(os.sep), os.path.join) if name not in ("", os.curdir) else ())
 
+    record.revision = layout.revision
+    digests = {name: digest_of(os.path.join(package, entry.name)) for name, entry in files.items()}
+    renamed = _set_aside_conflicts(copy, digests, record)
     for name in record.files.keys() - files.keys() - links.keys():
         if _is_as_recorded(copy, name, record):
             os.unlink(os.path.join(copy, name))
@@ -299,10 +334,9 @@ def update(copy: str, package: str, root: str, layout: Layout, *, link: bool = F
                 os.rmdir(os.path.join(copy, name))
     record.directories = sorted(wanted)
 
-    renamed: list[tuple[str, str]] = []
     for name, entry in files.items():
         source = os.path.join(package, entry.name)
-        digest, (sent, before) = digest_of(source), record.files.get(name, ("", Metadata()))
+        digest, (sent, before) = digests[name], record.files.get(name, ("", Metadata()))
         if sent != digest or (
             (before.mode ^ entry.metadata.mode) & stat.S_IXUSR and _is_as_recorded(copy, name, record)
         ):
@@ -316,8 +350,32 @@ def update(copy: str, package: str, root: str, layout: Layout, *, link: bool = F
         renamed += _make_directories(copy, name, record)
     if record.is_linked:
         outdated_files.link_other_entries(root, copy)
-    record.revision = layout.revision
     write_record(copy, record)
+    return renamed
+
+
+def _set_aside_conflicts(copy: str, digests: Mapping[str, str], record: Record) -> list[tuple[str, str]]:
+    """Undo the tasks' changes to each group of related files of which the program has changed any.
+
+    Args:
+        digests: Of the program's files as they are now.
+    """
+    before = {name: digest for name, (digest, metadata) in record.files.items() if stat.S_ISREG(metadata.mode)}
+    edited = {name for name in before.keys() | digests.keys() if before.get(name) != digests.get(name)}
+    if not (before and edited):
+        return []
+    edited_mains = edited & before.keys() & digests.keys()
+    edited |= {main for name in edited for main in related.main_files(name, "-") if main in before}
+    renamed = []
+    for names in related.groups({change.name: "" for change in changes(copy) if not change.is_directory}):
+        if any(
+            (name in edited or not edited_mains.isdisjoint(related.main_files(name)))
+            and digest_of(os.path.join(copy, name)) != digests.get(name, "")
+            for name in names
+        ):
+            for name in names:
+                renamed += _make_way(copy, name, record) if _is_reached_directly(copy, name) else []
+                record.files.pop(name, None)
     return renamed
 
 
@@ -347,14 +405,17 @@ def _is_as_recorded(copy: str, name: str, record: Record) -> bool:
 
 
 def _make_way(copy: str, name: str, record: Record) -> list[tuple[str, str]]:
-    """Free a name in a copy. If a task has used it, rename the task's file."""
+    """Free a name in a copy. If a task has used it, move the task's file into a hidden directory."""
     path = os.path.join(copy, name)
     if _is_own_link(copy, name, record):
         os.unlink(path)
     elif os.path.lexists(path):
-        free = next(other for other in names_for_host(path, os.uname().nodename) if not os.path.lexists(other))
-        os.rename(path, free)
-        return [(name, os.path.relpath(free, copy))]
+        aside = os.path.join(RETURNED, f"{os.uname().nodename}.{record.id[:6]}.{record.revision}", name)
+        names = itertools.chain([aside], names_for_host(aside, os.uname().nodename))
+        free = next(other for other in names if not os.path.lexists(os.path.join(copy, other)))
+        os.makedirs(os.path.dirname(os.path.join(copy, free)), exist_ok=True)
+        os.rename(path, os.path.join(copy, free))
+        return [(name, free)]
     return []
 
 

@@ -6,12 +6,14 @@ Drivers of later releases call these functions by name, so keep their names, arg
 import contextlib
 import glob
 import os
+import shutil
+import time
 from collections.abc import Callable, Iterable, Sequence
 
 from zmesh._options import job_directories
 from zmesh._runtime.files import copies
 from zmesh._runtime.files.cache import Cache, cache_root
-from zmesh._runtime.files.copies import Change, Kind
+from zmesh._runtime.files.copies import TICK_NS, Change, Kind
 
 Leftovers = tuple[str, list[tuple[str, int]]]  # (host name, [(path, size)])
 
@@ -52,13 +54,57 @@ def release(copy: str, returned: Iterable[tuple[Change, str]]) -> None:
         Cache(os.path.dirname(copy)).remove(os.path.basename(copy))
 
 
-def leftovers() -> Leftovers:
-    """List the files that tasks have written in or beside this host's copies or a job's, and that nobody fetched."""
+def change_times() -> Callable[[str, Sequence[str]], tuple[int, list[tuple[int, int]]]]:
+    """Return a task that is pickled by value, so that hosts of 0.4.0 can run it."""
+
+    def change_times(copy: str, names: Sequence[str]) -> tuple[int, list[tuple[int, int]]]:
+        """Return the present, and the ctime and atime of each name, by the clock of the copy's file system."""
+        times_ns = []
+        for name in names:
+            path = os.path.join(copy, name)
+            while not os.path.lexists(path):
+                path = os.path.dirname(path)
+            status = os.lstat(path)
+            times_ns.append((status.st_ctime_ns, status.st_atime_ns))
+        os.utime(probe := os.path.dirname(copy))
+        stamp_ns, now_ns = os.stat(probe).st_ctime_ns, time.time_ns()
+        return min(max(now_ns, stamp_ns), stamp_ns + TICK_NS), times_ns
+
+    return change_times
+
+
+def _all_copies() -> list[str]:
     roots = [glob.escape(cache_root()), f"{glob.escape(cache_root())}/{copies.PROJECTS}"]
     patterns = [f"{root}/{folder}{copies.WORK}*" for root in roots for folder in ("", "unlocked/*.*/")]
-    paths = [path for pattern in patterns for path in glob.glob(pattern)]
+    return [path for pattern in patterns for path in glob.glob(pattern) if os.path.isdir(path)]
+
+
+def remove_leftovers(running_jobs: Sequence[str]) -> None:
+    """Delete the files that `leftovers` lists, except those of running programs and actors.
+
+    Args:
+        running_jobs: The hexadecimal IDs of programs that will fetch files, although their workers may have exited.
+    """
+    projects, is_idle = os.path.join(cache_root(), copies.PROJECTS), True
+    for copy in _all_copies():
+        folder, name = os.path.split(copy)
+        if any(job in name for job in running_jobs):
+            is_idle = False
+        elif not os.path.exists(copy + copies.MAKING):  # the cache has no locks
+            if copies.holds_data(copy):
+                shutil.rmtree(copy, ignore_errors=True)
+        elif folder == projects or copies.holds_data(copy):
+            is_idle &= Cache(folder).remove(name, with_data=True)
+    for change in list(copies.strays(projects)) if is_idle else ():  # any program may have written these
+        with contextlib.suppress(OSError):
+            os.unlink(os.path.join(projects, change.name))
+    job_directories.remove_leftovers()
+
+
+def leftovers() -> Leftovers:
+    """List the files that tasks have written in or beside this host's copies or a job's, and that nobody fetched."""
     projects = os.path.join(cache_root(), copies.PROJECTS)
-    found = [(projects, copies.strays(projects)), *((copy, copies.changes(copy)) for copy in paths)]
+    found = [(projects, copies.strays(projects)), *((copy, copies.changes(copy)) for copy in _all_copies())]
     files = [
         (os.path.join(directory, change.name), change.metadata.size if change.kind is Kind.FILE else 0)
         for directory, changes in found

@@ -61,6 +61,21 @@ def _entries(directory: str, limit: int) -> list[tuple[str, bool]]:
     return []
 
 
+def would_show(directory: str, pattern: str, has_hidden: bool, path: str) -> bool:
+    """Return whether a pattern matches a path below `directory`, or one above it that does not exist here."""
+
+    def matches(parts: list[str], names: list[str]) -> bool:
+        if not (parts and names):
+            return not parts and not (names and os.path.lexists(path.rsplit(os.sep, len(names))[0]))
+        is_visible = has_hidden or parts[0].startswith(".") or not names[0].startswith(".")
+        if parts[0] == "**" and (matches(parts[1:], names) or (is_visible and matches(parts, names[1:]))):
+            return True
+        return is_visible and fnmatch.fnmatchcase(names[0], parts[0]) and matches(parts[1:], names[1:])
+
+    inside = path.removeprefix(directory + os.sep)
+    return inside != path and matches(pattern.rstrip(os.sep).split(os.sep), inside.split(os.sep))
+
+
 def take(directory: str, pattern: str, *, has_hidden: bool) -> Listing | None:
     """List the matches on this host. Return None if there are too many, or too many places to look."""
     stamp = stamps.read(directory)

@@ -1,270 +1,272 @@
-"""Puts the files that tasks wrote on other hosts into the program's directory, without losing any version.
+"""Puts the files that tasks wrote on other hosts into the program's directory, without harming what is there.
 
-A file gets its own name if the hosts have only one new version of it, and the program's directory either has no such
-file or still has the one that was sent, writable and untouched. Otherwise each new version is kept under a name that
-includes its host.
-Files are downloaded into a hidden directory first, and renamed when they are complete. A file that a task deleted
-is moved into another hidden directory, if it could have been replaced and no host has a new version. Only empty
-directories are deleted, and nothing is written outside the program's directory.
+Each group of related files has one of three outcomes:
+
+- It conflicts with the program's directory (conflicts.py), and each host's files go into a hidden directory.
+- The hosts disagree, and each host's files get names that include the host.
+- Otherwise its files take their own names, and those that tasks deleted are moved into another hidden directory.
+
+Only a file that the hosts had is overwritten. An earlier output that was not sent is moved into the cache instead.
 """
 
 import contextlib
-import math
 import os
 import shutil
 import stat
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 
-from zmesh._base.dataclass import dataclass
-from zmesh._runtime.files import copies
-from zmesh._runtime.files.copies import Change, Kind
+from zmesh._runtime.files import copies, outputs, related
+from zmesh._runtime.files.cache import cache_root
+from zmesh._runtime.files.conflicts import Conflicts, builds_on_earlier
+from zmesh._runtime.files.copies import RETURNED, Kind
+from zmesh._runtime.files.downloads import OutsideError, Version, noting_errors
 from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.program.files import is_below
 
-FILE_BYTES_MAX = 100 << 20  # a larger file stays on its host
-TOTAL_BYTES_MAX = 2 << 30  # of all the files that one program fetches
-FREE_BYTES_MIN = 100 << 20  # downloads leave this much of the disk free, or half of what is free if that is less
 DELETED = ".zmesh-deleted"  # in the program's directory; has one subdirectory for each run
-_ENVIRONMENTS = frozenset({".venv", "venv", "node_modules"})
-
-
-@dataclass(slots=True)
-class Version:
-    """One host's version of one file, and what has become of it."""
-
-    host: str
-    root: str  # the program's directory
-    change: Change
-    problem: str = ""  # why it stays on its host
-    staged: str = ""  # the temporary file into which it is downloaded
-    digest: str = ""  # set when the download is complete
-    path: str = ""  # where it is now; set when it is on disk
-    is_renamed: bool = False  # whether `path` includes the name of the host
-    has_replaced: bool = False  # whether it took the place of the file that was sent
-    moved_to: str = ""  # of a deletion: the directory that now has the local file
+SUPERSEDED = ".superseded"  # beside the copies in the cache; has the files of one run for each directory
 
 
 class Merge:
-    """The files that return at the end of one program. Leaving the `with` block removes unfinished downloads."""
+    """Merges the changes of all hosts into one directory of the program.
 
-    def __init__(self, originals: Originals) -> None:
-        self._originals = originals
-        self._staging: dict[str, str] = {}  # the directory for downloads, by the program's directory
-        self._by_path: dict[str, list[Version]] = {}
-        self._deletions: list[Version] = []
-        self._count = 0
+    Args:
+        has_all_versions: False if the changes of a host are unknown. No local file is replaced then.
+    """
 
-    def __enter__(self) -> "Merge":
-        return self
+    def __init__(self, root: str, versions: Sequence[Version], originals: Originals, *, has_all_versions: bool) -> None:
+        self._root, self._real_root = root, os.path.realpath(root)
+        self._versions = versions
+        self._began_ns = originals.began_ns
+        self._conflicts = Conflicts(root, originals, has_all_versions=has_all_versions)
+        self._files: dict[str, list[Version]] = {}  # by name, including deletions
+        for version in versions:
+            if not (version.change.is_directory or version.precedes_deletion):
+                self._files.setdefault(version.change.name, []).append(version)
+        self._returned: dict[str, str] = {}  # the hidden directory of each host
+        self._deleted = self._superseded = ""  # the other directories, once they exist
+        self._removed: list[str] = []  # the names of the files that were moved into `_deleted`
 
-    def __exit__(self, *exception: object) -> None:
-        for directory in self._staging.values():
-            shutil.rmtree(directory, ignore_errors=True)
+    def run(self) -> None:
+        """Move the complete downloads to their places, and wait until they are on disk."""
+        agreed, disputed = self._decide()
+        directories = [
+            version
+            for version in self._versions
+            if version.change.kind is Kind.DIRECTORY
+            and not (version.problem or version.precedes_deletion or self._conflicts.deleted_path(version))
+        ]
+        for version in directories:
+            with noting_errors(version):
+                os.makedirs(self._resolved(version.change.name), exist_ok=True)
+        for group in filter(_arrived, agreed):
+            self._take_own_names(group)
+        for group in disputed:  # these come later, so that they do not take a name that another returning file has
+            self._take_host_names(group)
+        for version in _arrived(self._versions):
+            with noting_errors(version):
+                if version.precedes_deletion:
+                    version.path = self._supersede(
+                        version.staged, next(copies.names_for_host(version.change.name, version.host))
+                    )
+                elif version.conflict:
+                    self._set_aside(version)
+        self._apply_deletions([version for group in agreed for version in group if not version.change.holds_data])
+        self._record()
 
-    def add(self, host: str, root: str, change: Change) -> Version:
-        """Register a change. If the result has no `problem` and is a file, the caller must `append` its contents."""
-        version = Version(host, root, change)
-        parts = change.name.split(os.sep)
-        if "\0" in change.name or {"", os.curdir, os.pardir}.intersection(parts):
-            version.problem = "its name is invalid"
-            return version
-        if change.kind is Kind.DELETED:
-            self._deletions.append(version)
-            return version
-        self._by_path.setdefault(os.path.join(root, change.name), []).append(version)
-        if ".git" in map(str.lower, parts):
-            version.problem = "it belongs to a Git repository"
-        elif _ENVIRONMENTS.intersection(parts):
-            version.problem = "it belongs to the packages that were installed there"
-        elif change.kind is Kind.UNREADABLE:
-            version.problem = "it cannot be read"
-        elif change.kind is Kind.FILE and change.metadata.size > FILE_BYTES_MAX:
-            version.problem = f"it is larger than {FILE_BYTES_MAX >> 20} MiB"
-        elif change.kind is Kind.LINK and _leads_outside(change):
-            version.problem = "it is a link that leads out of the directory"
-        elif change.kind is not Kind.DIRECTORY:
-            with _noting_errors(version):
-                if root not in self._staging:
-                    self._staging[root] = tempfile.mkdtemp(prefix=".zmesh-", dir=root)
-                self._count += 1
-                version.staged = os.path.join(self._staging[root], str(self._count))
-                if change.kind is Kind.LINK:
-                    os.symlink(change.target, version.staged)
-                    version.digest = copies.digest_of(version.staged)
-        return version
-
-    def apply_limits(self) -> None:
-        """Give a `problem` to the largest files, until the others fit within the total limit and the free space."""
-        files = [version for versions in self._by_path.values() for version in versions if version.staged]
-        total_bytes, free_bytes = 0, {root: _free_bytes(root) for root in self._staging}
-        for version in sorted(files, key=lambda version: version.change.metadata.size):
-            size = version.change.metadata.size
-            if total_bytes + size > TOTAL_BYTES_MAX:
-                version.problem = f"a program fetches at most {TOTAL_BYTES_MAX >> 30} GiB"
-            elif total_bytes + size > max(free_bytes[version.root] - FREE_BYTES_MIN, free_bytes[version.root] / 2):
-                version.problem = "the disk here is too full"
+    def _decide(self) -> tuple[list[list[Version]], list[list[Version]]]:
+        """Mark the groups that conflict, and return the others: those on which the hosts agree, and the rest."""
+        hosts = {name: frozenset(version.host for version in versions) for name, versions in self._files.items()}
+        directories = {version.change.name for version in self._versions if version.change.kind is Kind.DIRECTORY}
+        agreed, disputed = list[list[Version]](), list[list[Version]]()
+        for names in related.groups(hosts):
+            files = {name: self._files[name] for name in names}
+            group = [version for versions in files.values() for version in versions]
+            _hold_back_incomplete(group)
+            is_disputed = not directories.isdisjoint(names) or any(
+                len({version.digest for version in versions if version.change.holds_data}) > 1
+                # Each host's sidecar fits only that host's version of the main file.
+                or any(
+                    files[main][0].change.sent and hosts[name] - hosts[main]
+                    for main in related.main_files(name)
+                    if main in files
+                )
+                for name, versions in files.items()
+            )
+            if reason := self._conflicts.of_group(files, keeps_names=not is_disputed):
+                for version in group:
+                    version.conflict = reason
             else:
-                total_bytes += size
+                (disputed if is_disputed else agreed).append(group)
+        return agreed, disputed
 
-    @staticmethod
-    def append(version: Version, data: bytes | None) -> None:
-        """Store the next part of a file. None means that the host could not provide it."""
-        if version.problem:
-            return
-        if data is None:
-            version.problem = "it cannot be read, or is still being written"
-            return
-        with _noting_errors(version):
-            with open(version.staged, "ab") as file:
-                file.write(data)
-                if file.tell() < version.change.metadata.size:
-                    return
-                file.flush()
-                os.fsync(file.fileno())
-            version.digest = copies.digest_of(version.staged)
-            os.chmod(version.staged, version.change.metadata.mode & 0o777 | stat.S_IRUSR)
+    def _take_own_names(self, group: Sequence[Version]) -> None:
+        # An old journal must be gone before its database is replaced, and a new one must not come first.
+        for version in sorted(group, key=lambda version: version.change.holds_data):
+            if version.problem:
+                continue
+            with noting_errors(version):
+                if version.change.holds_data:
+                    self._supersede_host_names(self._files[version.change.name])
+                    self._take_own_name(version)
+                else:
+                    self._delete(version)
+            if version.problem:
+                for other in group:
+                    other.problem = other.problem or version.problem
 
-    def finish(self, *, has_all_versions: bool = True) -> None:
-        """Move the complete downloads to their places, and wait until they are on disk.
+    def _take_own_name(self, version: Version) -> None:
+        name, path = version.change.name, self._destination(version.change.name)
+        if version.change.kind is Kind.FILE and version.change.sent and os.path.islink(path):
+            path = self._resolved(name)  # the link's target was sent in its place
+        local = copies.digest_of(path)
+        if local and version.change.kind is Kind.FILE and not os.path.islink(path):
+            os.chmod(version.staged, mode := _merged_mode(path, version))
+            if local == version.digest == version.change.sent:
+                os.chmod(path, mode)
+        if local != version.digest:
+            if local and local not in (other.change.sent for other in self._files[name]):
+                self._supersede(path, name)
+            os.replace(version.staged, path)
+        version.path = path
 
-        Args:
-            has_all_versions: False if the changes of a host are unknown. No local file is replaced then.
-        """
+    def _take_host_names(self, group: Sequence[Version]) -> None:
+        for name in {version.change.name for version in _arrived(group)}:
+            with contextlib.suppress(OSError):
+                self._supersede_host_names(self._files[name])
+        kept: dict[tuple[tuple[str, str], ...], list[str]] = {}  # the paths of each distinct set of files
+        for host in dict.fromkeys(version.host for version in _arrived(group)):
+            own = [version for version in _arrived(group) if version.host == host]
+            contents = tuple((version.change.name, version.digest) for version in own)
+            is_renamed = any(version.is_news for version in own)
+            with noting_errors(own[0]):
+                paths = [self._destination(version.change.name) for version in own]
+                if is_renamed:
+                    paths = kept[contents] = kept.get(contents) or _free_host_names(paths, own)
+                for version, path in zip(own, paths, strict=True):
+                    if not os.path.lexists(path):
+                        os.rename(version.staged, path)
+                    version.path, version.is_renamed = path, is_renamed
 
-        def may_replace(path: str, digest: str) -> bool:
-            is_writable = os.stat(path).st_mode & 0o222 and os.access(path, os.W_OK)
-            return has_all_versions and bool(is_writable) and not self._originals.is_rewritten(path, digest)
+    def _supersede_host_names(self, versions: Sequence[Version]) -> None:
+        """Remove the `result.HOST.txt` of earlier runs, unless this run would have added to them on one host."""
+        names = self._conflicts.host_names(versions[0].change.name)
+        if names and not any(map(builds_on_earlier, versions)):
+            for name in names:
+                if name not in self._files:
+                    self._supersede(self._destination(name), name)
 
-        conflicts: list[Version] = []
-        for _, versions in sorted(self._by_path.items()):
-            for version in versions:
-                if version.change.kind is Kind.DIRECTORY and not version.problem:
-                    with _noting_errors(version):
-                        os.makedirs(_resolved(version, version.change.name), exist_ok=True)
-            files = [version for version in versions if version.change.kind is not Kind.DIRECTORY]
-            for version in files:
-                if version.digest and not version.problem:
-                    with _noting_errors(version):
-                        if not _take_own_name(version, files, may_replace):
-                            conflicts.append(version)
-        # These come last, so that they do not take a name that another returning file has.
-        for version in conflicts:
-            with _noting_errors(version):
-                _keep_beside(version, self._by_path[os.path.join(version.root, version.change.name)])
-        self._apply_deletions(may_replace)
-        placed = [version.path for versions in self._by_path.values() for version in versions if version.path]
-        for directory in set(map(os.path.dirname, placed)):
+    def _supersede(self, path: str, name: str) -> str:
+        """Move a file that one host would no longer have into the cache, and return its new path."""
+        if not self._superseded:
+            top = os.path.join(cache_root(), copies.PROJECTS, SUPERSEDED, outputs.key_of(self._root))
+            shutil.rmtree(top, ignore_errors=True)
+            for directory in (cache_root(), os.path.join(cache_root(), copies.PROJECTS), top):
+                os.makedirs(directory, mode=0o700, exist_ok=True)
+            self._superseded = top
+        return _move(path, os.path.join(self._superseded, name))
+
+    def _set_aside(self, version: Version) -> None:
+        if version.host not in self._returned:
+            os.makedirs(parent := self._resolved(RETURNED), exist_ok=True)
+            self._returned[version.host] = copies.new_directory(parent, version.host)
+        version.path = _move(version.staged, os.path.join(self._returned[version.host], version.change.name))
+
+    def _delete(self, version: Version) -> None:
+        name, path = version.change.name, os.path.join(self._real_root, version.change.name)
+        has_version = any(other.change.holds_data for other in self._files[name])
+        if (
+            os.path.lexists(path) and self._resolved(name) == path and not has_version
+        ):  # a link's target has other users
+            if not self._deleted:
+                os.makedirs(parent := self._resolved(DELETED), exist_ok=True)
+                self._deleted = tempfile.mkdtemp(prefix=time.strftime("%Y-%m-%d-"), dir=parent)
+            _move(path, os.path.join(self._deleted, name))
+            self._removed.append(name)
+
+    def _apply_deletions(self, deletions: Sequence[Version]) -> None:
+        if any(version.change.holds_data and not version.path for version in self._versions):
+            return  # a file that has not arrived may be a renamed one, or a directory that cannot be read
+        modules = {getattr(module, "__file__", None) for module in sys.modules.copy().values()}
+        if any(version.change.kind is Kind.DELETED and version.local in modules for version in self._versions):
+            return  # no task would delete the program, so something has cleaned the host's cache
+        arrived = {version.path.lower() for version in self._versions}  # a file system may ignore the case of a name
+        for version in deletions:
+            if os.path.join(self._real_root, version.change.name).lower() not in arrived:
+                with noting_errors(version):
+                    self._delete(version)
+        # The program may be about to use a directory that was empty anyway, so only those that were emptied here go.
+        emptied = {str(parent) for name in self._removed for parent in PurePath(name).parents}
+        emptied &= {version.change.name for version in self._versions if version.change.kind is Kind.DELETED}
+        emptied -= {version.change.name for version in self._versions if version.change.kind is Kind.DIRECTORY}
+        for name in sorted(emptied, reverse=True):
+            with contextlib.suppress(OSError):  # only an empty directory is removed
+                if self._resolved(name) == (path := os.path.join(self._real_root, name)):
+                    os.rmdir(path)
+
+    def _record(self) -> None:
+        """Sync the directories, and remember the outputs of this run."""
+        for directory in {os.path.dirname(version.path) for version in self._versions if version.path}:
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # some file systems do not support it
                 fd = os.open(directory, os.O_RDONLY)
                 stack.callback(os.close, fd)
                 os.fsync(fd)
-
-    def _apply_deletions(self, may_replace: Callable[[str, str], bool]) -> None:
-        others = [one for versions in self._by_path.values() for one in versions]
-        if any(one.change.kind is not Kind.DIRECTORY and not one.path for one in others):
-            return  # a file that has not arrived may be a renamed one, or a directory that cannot be read
-        modules = {getattr(module, "__file__", None) for module in sys.modules.copy().values()}
-        if any(os.path.join(one.root, one.change.name) in modules for one in self._deletions):
-            return  # no task would delete the program, so something has cleaned the host's cache
-        arrived = {one.path.lower() for one in others}  # a file system may ignore the case of a new name
-        directories: dict[str, str] = {}  # by the program's directory
-        for version in self._deletions:
-            root, name = version.root, version.change.name
-            with _noting_errors(version):
-                path = _resolved(version, name)
-                is_direct = path == os.path.join(os.path.realpath(root), name)  # a link's target has other users
-                is_as_sent = is_direct and version.change.sent and copies.digest_of(path) == version.change.sent
-                has_version = os.path.join(root, name) in self._by_path or path.lower() in arrived
-                if has_version or not (is_as_sent and may_replace(path, version.change.sent)):
-                    continue
-                if root not in directories:
-                    os.makedirs(parent := _resolved(version, DELETED), exist_ok=True)
-                    directories[root] = tempfile.mkdtemp(prefix=time.strftime("%Y-%m-%d-"), dir=parent)
-                target = os.path.join(directories[root], name)
-                os.makedirs(os.path.dirname(target), exist_ok=True)
-                os.rename(path, target)
-                version.moved_to = directories[root]
-        # The program may be about to use a directory that was empty anyway, so only those that were emptied here go.
-        emptied = {
-            (one.root, str(name))
-            for one in self._deletions
-            if one.moved_to
-            for name in PurePath(one.change.name).parents
+        origins = {
+            os.path.relpath(version.path, self._real_root): name
+            for name, versions in self._files.items()
+            for version in versions
+            if version.path and not (version.conflict or is_below(name, RETURNED))
         }
-        for version in sorted(self._deletions, key=lambda one: one.change.name, reverse=True):
-            path = os.path.join(os.path.realpath(version.root), version.change.name)
-            is_wanted = os.path.join(version.root, version.change.name) in self._by_path
-            if (version.root, version.change.name) in emptied and not is_wanted and os.path.realpath(path) == path:
-                with contextlib.suppress(OSError):  # only an empty directory is removed
-                    os.rmdir(path)
+        # Tasks on this host have written their files in place, and may run on another host next time.
+        for folder in set(map(os.path.dirname, origins)):
+            with contextlib.suppress(OSError), os.scandir(os.path.join(self._root, folder)) as entries:
+                for entry in entries:
+                    name, status = os.path.join(folder, entry.name), entry.stat(follow_symlinks=False)
+                    if stat.S_ISREG(status.st_mode) and status.st_mtime_ns > self._began_ns and name not in self._files:
+                        origins.setdefault(name, "")
+        if origins:
+            outputs.add(self._root, origins)
+
+    def _resolved(self, name: str) -> str:
+        """Return the real path of a name in the program's directory."""
+        path = os.path.realpath(os.path.join(self._root, name))
+        if not is_below(path, self._real_root):
+            raise OutsideError
+        return path
+
+    def _destination(self, name: str) -> str:
+        os.makedirs(folder := self._resolved(os.path.dirname(name)), exist_ok=True)
+        return os.path.join(folder, os.path.basename(name))
 
 
-class _OutsideError(OSError):
-    """A path leads out of the program's directory."""
+def _arrived(versions: Iterable[Version]) -> list[Version]:
+    return [version for version in versions if version.digest and not version.problem]
 
 
-@contextlib.contextmanager
-def _noting_errors(version: Version) -> Iterator[None]:
-    try:
-        yield
-    except _OutsideError:
-        version.problem = "its directory here is a link that leads out of the program's directory"
-    except OSError as error:
-        version.problem = f"it cannot be written here: {error.strerror}"
+def _hold_back_incomplete(group: Sequence[Version]) -> None:
+    """Leave all of a host's related files there if one of them has not arrived."""
+    lacking = {version.host for version in group if version.change.holds_data and not _arrived([version])}
+    for version in group:
+        if version.host in lacking and (version.digest or not version.change.holds_data):
+            version.problem = version.problem or "a related file has not arrived"
 
 
-def _free_bytes(directory: str) -> float:
-    with contextlib.suppress(OSError):
-        usage = shutil.disk_usage(directory)
-        if usage.total:  # some file systems do not tell
-            return usage.free
-    return math.inf
+def _free_host_names(paths: Sequence[str], versions: Sequence[Version]) -> list[str]:
+    """Return names with one number for a host's related files, so that they meet none of an earlier run."""
+    mains = [main for path in paths for main in related.main_files(path, "-")]
+    for names in zip(*(copies.names_for_host(path, versions[0].host) for path in (*paths, *mains)), strict=True):
+        if not any(map(os.path.lexists, names)):
+            break
+    return list(names[: len(paths)])
 
 
-def _leads_outside(link: Change) -> bool:
-    target = os.path.normpath(os.path.join(os.path.dirname(link.name), link.target))
-    return os.path.isabs(target) or target.split(os.sep)[0] == os.pardir
-
-
-def _resolved(version: Version, name: str) -> str:
-    """Return the real path of a name in the program's directory."""
-    path = os.path.realpath(os.path.join(version.root, name))
-    if not is_below(path, os.path.realpath(version.root)):
-        raise _OutsideError
-    return path
-
-
-def _destination(version: Version) -> str:
-    folder, name = os.path.split(version.change.name)
-    folder = _resolved(version, folder)
-    os.makedirs(folder, exist_ok=True)
-    return os.path.join(folder, name)
-
-
-def _take_own_name(version: Version, all_versions: Sequence[Version], may_replace: Callable[[str, str], bool]) -> bool:
-    """Store a version under the name that the task gave it. Return False if that would lose or hide another."""
-    path = _destination(version)
-    if version.change.kind is Kind.FILE and version.change.sent and os.path.islink(path):
-        with contextlib.suppress(_OutsideError):  # the link's target was sent in its place
-            path = _resolved(version, version.change.name)
-    local = copies.digest_of(path)
-    is_only = all(other.digest == version.digest for other in all_versions)
-    if local == version.digest:
-        if is_only and local == version.change.sent and not os.path.islink(path):
-            os.chmod(path, _merged_mode(path, version))
-    elif is_only and local and local in (other.change.sent for other in all_versions) and may_replace(path, local):
-        if version.change.kind is Kind.FILE:
-            os.chmod(version.staged, _merged_mode(path, version))
-        os.replace(version.staged, path)
-        version.has_replaced = True
-    elif not (is_only and _create(version, path)):
-        return False
-    version.path = path
-    return True
+def _move(source: str, target: str) -> str:
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    return shutil.move(source, target)
 
 
 def _merged_mode(path: str, version: Version) -> int:
@@ -273,30 +275,3 @@ def _merged_mode(path: str, version: Version) -> int:
     if not (mode ^ version.change.metadata.mode) & stat.S_IXUSR:
         return mode
     return mode & ~0o111 if mode & stat.S_IXUSR else mode | (mode & 0o444) >> 2
-
-
-def _keep_beside(version: Version, all_versions: Sequence[Version]) -> None:
-    """Store a version under a name that includes its host, unless another host's equal version is stored already."""
-    path = next((other.path for other in all_versions if other.path and other.digest == version.digest), "")
-    version.path = path or next(
-        path
-        for path in copies.names_for_host(_destination(version), version.host)
-        if copies.digest_of(path) == version.digest or _create(version, path)
-    )
-    version.is_renamed = True
-
-
-def _create(version: Version, path: str) -> bool:
-    """Give a download a name, unless that name is taken."""
-    try:
-        if version.change.kind is Kind.LINK:
-            os.symlink(version.change.target, path)
-        else:
-            os.link(version.staged, path)
-    except FileExistsError:
-        return False
-    except OSError:  # the file system may not have hard links
-        if os.path.lexists(path):
-            return False
-        os.rename(version.staged, path)
-    return True

@@ -1,27 +1,48 @@
-"""Remembers when a driver's files were written, so that one which was rewritten with equal contents is recognized.
+"""Remembers what a driver has sent, to tell what it has changed or deleted since.
 
-That happens if a task crashes on another host while it writes a file, and its retry on this host produces the same
-bytes as the previous run did. The other host's partial file must not replace them.
+A file that was rewritten with equal contents counts as changed. That happens if a task crashes on another host while
+it writes a file, and its retry on this host produces the same bytes as the previous run did. The other host's partial
+file must not replace them.
 """
 
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from time import time_ns
 
 from zmesh._options.archives import File
 from zmesh._runtime.files.copies import digest_of
 
 
+def with_ancestors(path: str) -> Iterator[str]:
+    """Yield an absolute path, and then the directories above it except "/"."""
+    while path:
+        yield path
+        path = path.rpartition(os.sep)[0]
+
+
 class Originals:
-    """The files that one driver has sent."""
+    """The files that one driver has sent.
+
+    Attributes:
+        began_ns: When it first sent any.
+        gone_ns: When each file or directory that it had sent was found to be gone.
+    """
 
     def __init__(self) -> None:
+        self.began_ns = time_ns()
+        self.gone_ns: dict[str, int] = {}
+        self._first: dict[str, File | None] = {}  # the first version that was sent of each path; None for a directory
         self._digests: dict[File, str] = {}
         self._written_ns: dict[tuple[str, str], int] = {}  # by (real path, digest), as of the first time it was sent
 
-    def add(self, files: Iterable[File]) -> None:
-        """Record that these files are being sent."""
+    def add(self, files: Iterable[File], directories: Iterable[str] = ()) -> None:
+        """Record that these files and directories are being sent."""
+        self.gone_ns = {path: self.gone_ns.get(path) or time_ns() for path in self._first if not os.path.lexists(path)}
+        for path in directories:
+            self._first.setdefault(os.path.normpath(path), None)
         for file in files:
+            self._first.setdefault(file.path, file)
             if file not in self._digests:
                 path = os.path.realpath(file.path)
                 digest = self._digests[file] = digest_of(path, file.nbytes)
@@ -36,5 +57,25 @@ class Originals:
 
     def is_rewritten(self, path: str, digest: str) -> bool:
         """Return whether the file at a real path has been written since it was first sent with these contents."""
-        written_ns = os.stat(path).st_mtime_ns
-        return self._written_ns.get((path, digest), written_ns) != written_ns
+        with contextlib.suppress(OSError, KeyError):
+            return self._written_ns[path, digest] != os.stat(path).st_mtime_ns
+        return False
+
+    def was_sent(self, path: str) -> bool:
+        """Return whether any version of a file was sent."""
+        return self._first.get(path) is not None
+
+    def is_changed(self, path: str) -> bool:
+        """Return whether a file has been written since it was first sent, or else since the run began."""
+        with contextlib.suppress(OSError):
+            status, file = os.stat(path), self._first.get(path)
+            if file is not None:
+                return (status.st_size, status.st_mtime_ns) != (file.nbytes, file.changed_ns)
+            return status.st_ctime_ns > self.began_ns
+        return True
+
+    def missing_ancestor(self, path: str) -> str:
+        """Return the topmost part of a path that was sent and no longer exists, or ""."""
+        return min(
+            (part for part in with_ancestors(path) if part in self._first and not os.path.lexists(part)), default=""
+        )

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pathlib
+import stat
 import sys
 from collections.abc import Callable, Mapping
 from time import time_ns
@@ -12,7 +13,8 @@ from zmesh._base import stamps
 from zmesh._options import archives
 from zmesh._options.environments import Package
 from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE
-from zmesh._runtime.files import layout
+from zmesh._options.limits import is_text
+from zmesh._runtime.files import layout, outputs, program_accesses
 from zmesh._runtime.files.edits import Edits
 from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.host.processes import current_directory
@@ -32,6 +34,7 @@ class SentDirectories:
     def __init__(self) -> None:
         self.packages: dict[str, Package] = {}
         self.originals = Originals()
+        self.accesses = program_accesses.of_process
         self.edits = Edits(self.originals)
         self._selections: dict[str, archives.Selection] = {}
         self._links: dict[str, dict[str, str]] = {}
@@ -73,13 +76,14 @@ class SentDirectories:
         selection = archives.select_beside(
             root, filter(None, modules), as_ray=ray_mode.has_semantics(), previous=previous
         )
+        _add_outputs(root, selection)
         if cwd != root and is_below(cwd, root):  # tasks start there, even if none of its files are sent
             selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
         names = [file.name for file in selection.files]
         fingerprint = tuple(outdated_files.fingerprint(root, names)) if names else None
         # Even an empty package is sent, because the files of tasks come back only from a copy.
         package = pack(root, selection.files)
-        self.originals.add(selection.files)
+        self.originals.add(selection.files, _folders_of(root, selection))
         self.edits.add(package.digest, selection.files, _folders_of(root, selection))
         links, previous_links = links_of(root, selection), self._links.get(root)
         self._links[root] = links
@@ -102,6 +106,21 @@ class SentDirectories:
             links,
         )
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
+
+
+def _add_outputs(root: str, selection: archives.Selection) -> None:
+    """Also select the untouched files that earlier runs have returned, if all fit, so that tasks can add to them."""
+    selected, files = {file.name for file in selection.files}, list(selection.files)
+    for name, output in outputs.load(root).items():
+        path = os.path.join(root, name)
+        if output.origin == name and name not in selected and outputs.is_untouched(path, output):
+            if len(files) >= archives.BESIDE_FILES_MAX:
+                return
+            with contextlib.suppress(OSError):
+                if stat.S_ISREG(mode := os.lstat(path).st_mode) and is_text(name) and os.access(path, os.R_OK):
+                    files.append(archives.File(name, path, output.size, output.mtime_ns, mode))
+    if sum(file.nbytes for file in files) <= archives.BESIDE_BYTES_MAX:
+        selection.files = sorted(files)
 
 
 def links_of(root: str, selection: archives.Selection) -> dict[str, str]:

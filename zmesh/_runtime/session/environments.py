@@ -5,7 +5,6 @@ driver keeps that object until exit, because workers that start later need it to
 """
 
 import contextlib
-import functools
 import os
 import sys
 import threading
@@ -13,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._options.limits import is_text
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context, program_root
@@ -33,15 +32,6 @@ PACKAGES_BYTES_MAX = 256 << 20
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
 _packing = threading.Lock()
-
-
-@functools.cache
-def _warn_of_name(root: str) -> None:
-    Log("zmesh").warning(
-        "the files in %a are not sent to other hosts, because that path is not valid UTF-8. Rename the directory, "
-        "unless all hosts share it",
-        root,
-    )
 
 
 class Environments:
@@ -211,8 +201,12 @@ class Environments:
             root = program_root()
             versions = (self._session.job, package_versions.summary())
             options = {"modules": outdated_modules.summary(root), "versions": versions}
-            if not is_text(root):  # even without other hosts, because they may join later
-                _warn_of_name(root)
+            if not is_text(root) and self._session.core.others_lack_files:
+                warn(
+                    "files.invalid_path",
+                    f"the files in {root!a} are not sent to other hosts, because that path is not valid UTF-8. "
+                    "Rename the directory",
+                )
             if not (os.path.isdir(root) and is_text(root)):
                 return options
             self.sent = self.sent or SentDirectories()

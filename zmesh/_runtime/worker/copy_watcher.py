@@ -1,15 +1,18 @@
-"""Tells a driver that this worker uses a copy of its files, and whether tasks have written there."""
+"""Tells a driver that this worker uses a copy of its files, and what tasks have read and written there."""
 
+import contextlib
+import json
 import os
 import re
 import stat
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from time import sleep, thread_time, time_ns  # imported by name, so gevent's monkey-patching cannot replace them
 
 from zmesh._runtime.files import copies
 from zmesh._runtime.files.cache import cache_root
+from zmesh._runtime.files.copies import TICK_NS
 from zmesh._wire.messages import CopyEvent, CopyReport
 
 # The pause between two checks grows from the first value to the second. It is longer if checks would otherwise take
@@ -18,11 +21,12 @@ INTERVAL_MIN_S, INTERVAL_MAX_S = 0.2, 3.0
 CPU_SHARE_MAX = 0.005
 ENTRIES_MAX = 5000  # how much of the host's own directory is searched, as it may hold large data sets
 _SKIPPED = ("__pycache__", "venv", "node_modules", "site-packages")
-TICK_NS = 10_000_000  # the times of files may lag behind the clock by this much
+DIGESTED_BYTES_MAX = 1 << 20  # how much of a file the driver compares with its own
+NAMES_MAX = 1000  # in one report
 
 
 class CopyWatcher:
-    """Checks a worker's copies in a thread until it has found a write, and once more when the worker exits.
+    """Checks a worker's copies in a thread, and once more when the worker exits.
 
     Args:
         send: Sends a report to the driver. Called from any thread.
@@ -30,15 +34,16 @@ class CopyWatcher:
     Attributes:
         roots: The program's directory for each copy, or "" for that of a `working_dir`.
         omitted_directories: The paths in the copies at which the program has directories whose files are not sent.
-        own_directories: The directories of this host's own that are watched.
+        foreign: The links in a copy to files of this host that the program's directory lacks.
         shared_root: The program's directory, if this host shares it.
     """
 
     def __init__(self, send: Callable[[CopyReport], None]) -> None:
         self.roots: dict[str, str] = {}
         self.omitted_directories: list[str] = []
-        self.own_directories: list[str] = []
+        self.foreign: set[str] = set()
         self.shared_root = ""
+        self._read: dict[str, set[str]] = {}  # the names that have been reported, for each copy with a root
         self._send = send
         self._known: set[str] = set()  # the copies and other directories
         self._lock = threading.Lock()  # held during a check
@@ -59,29 +64,24 @@ class CopyWatcher:
             self.roots[copy] = root
             self.report(CopyEvent.OPENED, copy, root)
             with self._lock:
+                if root:
+                    self._read[copy] = set()
+                    self.report(CopyEvent.READ, copy)  # the driver learns that this host reports reads
                 self._unchanged.append(copy)
                 if root and copy.startswith(cache_root()):  # a path such as ../results leads there
                     self._unshared.setdefault(os.path.dirname(copy), time_ns() - TICK_NS)
                 self._start()
         if incomplete:
-            self.omitted_directories = [os.path.join(copy, name) for name in incomplete if name != os.curdir]
-            self.report(CopyEvent.INCOMPLETE, copy, "\0".join(incomplete))
+            self.omitted_directories = [os.path.join(copy, name) for name in incomplete]
 
-    def watch_own(self, directory: str, *, is_current: bool = False) -> None:
-        """Start watching a directory of this host that the program does not share, and that need not exist yet.
-
-        Args:
-            is_current: Whether tasks run there.
-        """
-        is_public = _is_public(directory)  # other programs write there too
-        if directory in self._known or (is_public and not (is_current and os.access(directory, os.W_OK))):
+    def watch_own(self, directory: str) -> None:
+        """Start watching a directory of this host that the program does not share, and that need not exist yet."""
+        if directory in self._known:
             return
         self._known.add(directory)
         self.report(CopyEvent.OPENED)
-        if is_public:
-            self.report(CopyEvent.UNSEARCHED, "", directory)
+        if _is_public(directory):  # other programs write there too
             return
-        self.own_directories.append(directory)
         with self._lock:
             self._unshared[directory] = time_ns() - TICK_NS
             self._start()
@@ -108,6 +108,7 @@ class CopyWatcher:
                 self._check()
                 self._unchanged.clear()
                 self._unshared.clear()
+                self._read.clear()
             self.report(CopyEvent.CLOSED)
         return bool(self._known)
 
@@ -120,21 +121,50 @@ class CopyWatcher:
                 began_s = thread_time()
                 self._check()
                 cost_s = thread_time() - began_s
-                if not (self._unchanged or self._unshared):
+                if not (self._unchanged or self._unshared or self._read):
                     self._is_running = False
                     return
 
-    def _check(self) -> None:
+    def check_writes(self) -> None:
+        """Look for a write now, so that the driver knows of it even if this host dies."""
+        with self._lock:
+            self._check_writes()
+
+    def _check_writes(self) -> None:
         for copy in [copy for copy in self._unchanged if any(copies.changes(copy))]:
             with copies.locked(copy):  # look again, because another worker may have been updating the copy
-                change = next(copies.changes(copy), None)
-            if change is not None:
+                is_changed = any(copies.changes(copy))
+                name = next((change.name for change in copies.changes(copy) if change.holds_data), "")
+            if is_changed:
                 self._unchanged.remove(copy)
-                self.report(CopyEvent.WRITTEN, copy, change.name)
+                self.report(CopyEvent.WRITTEN, copy, name)
+
+    def _check(self) -> None:
+        self._check_writes()
+        for copy, reported in self._read.items():
+            self.report_names(CopyEvent.READ, copy, names := set(copies.read_files(copy)) - reported)
+            reported.update(names)
         for root, since_ns in list(self._unshared.items()):
             if (path := written_file(root, since_ns)) != "":
                 del self._unshared[root]
-                self.report(CopyEvent.WRITTEN_OUTSIDE if path else CopyEvent.UNSEARCHED, path or "", root)
+                if path:
+                    self.report_write(CopyEvent.WRITTEN_OUTSIDE, path, root)
+
+    def report_names(self, event: CopyEvent, copy: str, names: Iterable[str]) -> None:
+        """Report files of a copy, if there are any."""
+        ordered = sorted(names)
+        for start in range(0, len(ordered), NAMES_MAX):
+            self.report(event, copy, "\0".join(ordered[start : start + NAMES_MAX]))
+
+    def report_write(self, event: CopyEvent, path: str, detail: str) -> None:
+        """Report a file outside the copies, and its contents, by which the driver recognizes a mount of its disk."""
+        with contextlib.suppress(OSError):
+            if not path.startswith(cache_root()):  # even a shared cache is not where the program looks for the file
+                nbytes = min((status := os.stat(path)).st_size, DIGESTED_BYTES_MAX)
+                self.report(
+                    CopyEvent.CONTENTS, path, json.dumps([nbytes, int(status.st_mtime), copies.digest_of(path, nbytes)])
+                )
+        self.report(event, path, detail)
 
     def report(self, event: CopyEvent, path: str = "", detail: str = "") -> None:
         """Send a report. Thread-safe."""

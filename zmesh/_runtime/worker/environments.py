@@ -18,6 +18,7 @@ from time import monotonic, tzset
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
+from zmesh._base.log import warn
 from zmesh._options import archives, job_directories
 from zmesh._options import environments as envs
 from zmesh._runtime.files import copies, missing
@@ -36,7 +37,8 @@ if TYPE_CHECKING:
     from zmesh._runtime.worker.file_accesses import FileAccesses
 
 RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before setup is retried
-_FOR_ANY_DRIVER = (CopyEvent.VARIABLE_READ, CopyEvent.WRITTEN_ELSEWHERE, CopyEvent.LISTED)  # also of detached actors
+# These are also sent for detached actors.
+_FOR_ANY_DRIVER = (CopyEvent.VARIABLE_READ, CopyEvent.CONTENTS, CopyEvent.WRITTEN_ELSEWHERE, CopyEvent.LISTED)
 
 
 def prepare_for_other_hosts() -> None:
@@ -96,7 +98,8 @@ class Environment:
             self._watch_accesses(config)
 
     def _watch_accesses(self, config: dict[str, Any]) -> None:
-        from zmesh._runtime.worker import callers, file_accesses, shell_variables  # not needed on one host
+        from zmesh._runtime.files import callers
+        from zmesh._runtime.worker import file_accesses, shell_variables  # not needed on one host
 
         callers.own_modules.update(config.get("own_modules", ()))
         accesses = self.accesses = file_accesses.FileAccesses(self.watcher)
@@ -116,9 +119,9 @@ class Environment:
         if self._serves_driver:
             self._send_report(report)
         elif self._is_detached and report.event == CopyEvent.WRITTEN:
-            path = os.fsdecode(os.path.join(report.path, report.detail))
-            problem = f"a detached actor wrote {path} on the host {report.host}"
-            print(f"zmesh: {problem}. Such files stay on their host: `zmesh leftovers` lists them", file=sys.stderr)
+            from zmesh._runtime.connect.host_differences import warn_written_by_detached
+
+            warn_written_by_detached(report.host, os.fsdecode(os.path.join(report.path, report.detail)))
             self._send_report(CopyReport(CopyEvent.WRITTEN_BY_DETACHED, report.host, report.path, report.detail))
         elif self._is_detached and report.event in _FOR_ANY_DRIVER:
             self._send_report(report)
@@ -239,9 +242,13 @@ class Environment:
         layout = layouts.decode(encoded_layout if self.program.elsewhere else None)
         if self.program.lacks(root):
             try:
-                self._use_copy(digest, self._unpacked(digest, oid), root, encoded_layout, None)
+                self._use_copy(digest, self._unpacked(digest, oid), root, encoded_layout, link=False)
             except RuntimeEnvError as error:  # the task may not need these files
-                print(f"zmesh: continuing without the files next to the script: {error}", file=sys.stderr)
+                warn(
+                    "files.no_copy",
+                    f"continuing without the files next to the script: {error}",
+                    key=socket.gethostname(),
+                )
         elif self.program.elsewhere and (self.program.uses_copy or not layout.is_unchanged(root)):
             summary = None if fingerprint is None else outdated_files.Fingerprint(*fingerprint)
             self._replace_outdated(package, summary, encoded_layout)
@@ -260,12 +267,16 @@ class Environment:
         try:
             copy = self._projects.get(name, lambda path: copies.create_empty(path, cwd))
         except RuntimeEnvError as error:  # the task may not use files
-            print(f"zmesh: continuing in {current_directory()} instead of {cwd}: {error}", file=sys.stderr)
+            warn(
+                "files.no_copy",
+                f"continuing in {current_directory()} instead of {cwd}: {error}",
+                key=socket.gethostname(),
+            )
             return
         self.program.substitutes[cwd] = copy
         self.program.restore_directory()
         if self._serves_driver or self._is_detached:
-            self.watcher.watch(copy, cwd, [os.curdir])
+            self.watcher.watch(copy, cwd)
 
     def _watch_own_directories(self, root: str, layout: layouts.Layout) -> None:
         """Watch the directories of this host in which tasks may write files that the program does not see."""
@@ -277,7 +288,7 @@ class Environment:
         wanted = os.fsdecode(self._config["cwd"])
         is_outside = not (is_below(wanted, root) or wanted in self.program.substitutes)
         if is_outside and (cwd := current_directory()) and not layout.is_shared(cwd):
-            self.watcher.watch_own(cwd, is_current=True)
+            self.watcher.watch_own(cwd)
 
     def _replace_outdated(
         self, package: Sequence[Any], fingerprint: outdated_files.Fingerprint | None, encoded_layout: bytes | None
@@ -296,46 +307,35 @@ class Environment:
         # Use a copy if this host's files differ from the driver's. Also do so if a copy is in use, which must be
         # updated.
         if differing or self.program.uses_copy:
-            self._use_copy(digest, unpacked, root, encoded_layout, differing)
+            self._use_copy(digest, unpacked, root, encoded_layout, link=True)
 
-    def _use_copy(
-        self, digest: str, unpacked: str, root: str, encoded_layout: bytes | None, differing: list[str] | None
-    ) -> None:
+    def _use_copy(self, digest: str, unpacked: str, root: str, encoded_layout: bytes | None, *, link: bool) -> None:
         """Run tasks in this job's copy of the driver's directory, after creating or updating it.
 
         Args:
-            differing: If this host has a directory of its own at `root`, the files that differ there.
+            link: Whether this host has a directory of its own at `root`.
         """
         layout, host = layouts.decode(encoded_layout), socket.gethostname()
-        link = differing is not None
         # What the package lacks, but this host has, is linked into the copy as a whole.
         own = [name for name in layout.incomplete if link and _has_own(root, name)]
         directories = [name for name in layout.directories if not any(is_below(name, top) for top in own)]
 
         def update(path: str) -> None:
-            for old, new in copies.update(path, unpacked, root, layout._replace(directories=directories), link=link):
-                problem = f"both the program and a task on {host} have written {old}"
-                print(f"zmesh: {problem}. Tasks now see the program's version, and the other is {new}", file=sys.stderr)
+            if moved := copies.update(path, unpacked, root, layout._replace(directories=directories), link=link):
+                from zmesh._runtime.connect.written_files import some
 
-        def build(path: str) -> None:
-            update(path)
-            # A directory without the files, such as one that `zmesh exec` created, is not an outdated copy.
-            for name in [name for name in differing or () if os.path.exists(os.path.join(root, name))][:1]:
-                problem = f"{os.path.join(root, name)} on {host} differs from the program's file"
-                print(f"zmesh: {problem}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
-            links = copies.links(path) if link and layout.omitted is not None else []
-            if extra := [name for name in links if not archives.why_omitted(name, layout.omitted or {})[1]]:
-                names = ", ".join(extra[:3]) + (" and others" if extra[3:] else "")
-                problem = f"{root} on {host} has files that the program's directory lacks: {names}"
-                effect = (
-                    "Tasks there see them, and what they write to them stays there. Delete them if they are outdated"
+                warn(
+                    "files.conflict",
+                    f"tasks on {host} wrote {some(old for old, _ in moved)}, but the program has changed that or a "
+                    f"related file. They now see the program's version, and theirs is kept as "
+                    f"{some(new for _, new in moved)}. Let either the program or its tasks write a file",
+                    key=moved[0][0],
                 )
-                print(f"zmesh: {problem}. {effect}", file=sys.stderr)
 
         # Only the revisions of one driver can be compared. Without them, each package gets a copy of its own.
         is_updated = self._serves_driver and encoded_layout is not None
         key = archives.digest_of(os.fsencode(root if is_updated else f"{root} {digest}"))
-        copy = self._projects.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", build)
+        copy = self._projects.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", update)
         if is_updated:
             try:
                 with copies.locked(copy):
@@ -344,6 +344,9 @@ class Environment:
                 error.add_note(f"The host {host} cannot update its copy of the program's files, {copy}")
                 raise
             importlib.invalidate_caches()
+        if link and layout.omitted is not None:
+            extra = [name for name in copies.links(copy) if not archives.why_omitted(name, layout.omitted)[1]]
+            self.watcher.foreign = {os.path.join(copy, name) for name in extra}
         self.program.use_copy(root, copy)
         missing.place = missing.Place(root, copy, layout.omitted)
         if self._serves_driver or self._is_detached:

@@ -5,38 +5,39 @@ caches of libraries do not. The worker cannot know what the program's host has, 
 driver compares (connect/host_differences.py). The wrappers are installed only on hosts other than the program's.
 """
 
-import builtins
 import contextlib
 import glob
-import io
 import json
 import os
-import pathlib
 import re
 import stat
-import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from time import time_ns
 from types import FrameType
 from typing import Any
 
 from zmesh import _system
 from zmesh._base import stamps
+from zmesh._base.log import warn
 from zmesh._options.archives import SCRIPT_SUFFIXES
-from zmesh._runtime.files import copies, listings
+from zmesh._runtime.files import callers, copies, listings
 from zmesh._runtime.files.cache import cache_root
+from zmesh._runtime.files.copies import TICK_NS
+from zmesh._runtime.files.lookups import Lookups, is_named
+from zmesh._runtime.files.observed_calls import observe
+from zmesh._runtime.files.originals import with_ancestors
 from zmesh._runtime.program.files import is_below
-from zmesh._runtime.worker import callers, shell_variables
-from zmesh._runtime.worker.copy_watcher import ENTRIES_MAX, TICK_NS, CopyWatcher, written_file
-from zmesh._runtime.worker.observed_calls import observe
+from zmesh._runtime.worker import shell_variables
+from zmesh._runtime.worker.copy_watcher import ENTRIES_MAX, CopyWatcher, written_file
 from zmesh._wire.messages import CopyEvent
 
 CHECKED_MAX = 32  # how many directories, listings and commands a worker checks of each
 MISSING_MAX = 1000  # how many missing paths it reports
 PENDING_MAX = 100  # how many written paths are remembered until a task ends
+USED_MAX = 100_000  # how many paths in copies are remembered, so that each is reported once
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
 # These libraries write such files without Python's `open`. A worker that has imported one looks for its files at the
@@ -53,7 +54,7 @@ _NATIVE_FORMATS = {
 announced: set[str] = set()  # the directories about whose files a library of zmesh warns itself
 
 
-class FileAccesses:
+class FileAccesses(Lookups):
     """Watches the tasks of one worker.
 
     Args:
@@ -78,24 +79,21 @@ class FileAccesses:
         self._commands: set[str] = set()
         self._looked_up: set[str] = set()  # the paths that tasks have not found
         self._missing: deque[tuple[str, str, int]] = deque()  # those of running tasks: (path, original, when)
-        self._sent: dict[str, tuple[int, set[str]]] = {}  # for each copy, the time of its record and the paths in it
+        self._sent: dict[str, tuple[int, dict[str, int]]] = {}  # {copy: (the time of its record, {path: its time})}
+        self._used: set[tuple[CopyEvent, str]] = set()  # the paths in copies that tasks have read or appended to
+        self._unreported: deque[tuple[CopyEvent, str, str]] = deque()  # some of those, as (event, copy, name)
+        self._removals = 0  # how many deleted paths have been checked
+        self._write_checks = 0  # how often the end of a task has looked for the first write in a copy
+        self._has_written = False  # since the last such check
 
     def install(self) -> None:
-        """Wrap the functions of the standard library that write, list and run."""
-        builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
-        observe(builtins, "open", self._opened, on_missing=self._not_found)
-        observe(os, "stat", None, on_missing=self._not_found)
-        vars(io)["open"] = builtins.open
+        """Also wrap the functions that create, rename and delete."""
+        super().install()
         observe(os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self._written(frame, path))
         for name in ("rename", "replace"):
-            observe(os, name, lambda frame, src, dst: self._written(frame, dst))
-        for name in ("listdir", "scandir"):
-            observe(os, name, self._listed)
-        observe(glob, "iglob", self._globbed)
-        observe(pathlib.Path, "glob", lambda frame, path, pattern, **_: self._matched(frame, path, pattern))
-        observe(pathlib.Path, "rglob", lambda frame, path, pattern, **_: self._matched(frame, path, f"**/{pattern}"))
-        observe(os, "system", self._ran)
-        observe(subprocess.Popen, "__init__", lambda frame, _, *args, **kwargs: self._ran(frame, *args, **kwargs))
+            observe(os, name, self._renamed)
+        for name in ("remove", "unlink"):
+            observe(os, name, self._removed)
 
     def report_soon(self, event: CopyEvent, path: str, detail: str = "") -> None:
         """Queue a report. The calling thread may hold any lock, so it does not send it."""
@@ -111,6 +109,7 @@ class FileAccesses:
         self.has_news = False
         shell_variables.check_interpreter()
         self._report_missing()
+        self._report_uses()
         pending, self._pending = self._pending, {}
         for path, since_ns in pending.copy().items():
             with contextlib.suppress(OSError):
@@ -140,17 +139,79 @@ class FileAccesses:
             while True:
                 self._watcher.report(*self._unsent.popleft())
 
-    # Writes.
+    # Files in a copy whose earlier contents matter.
 
-    def _opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
-        if mode.strip("rbt") and not isinstance(file, int):
+    def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+        """Note a write, or a read of a file that is missing or as it was sent."""
+        if isinstance(file, int):
+            return
+        if mode.strip("rbt"):
             self._written(frame, file)
+        if not (copy := self._copy_of(path := os.path.abspath(os.fsdecode(file)))):
+            return
+        if "a" in mode:
+            self._use(CopyEvent.APPENDED, copy, path)
+        elif "r" in mode and (CopyEvent.READ, path) not in self._used and callers.library_frames(frame) is not None:
+            self._check_foreign([path])
+            if not os.path.lexists(path) or (
+                self._sent_paths(path).get(path) == os.lstat(path).st_mtime_ns and not path.endswith(".py")
+            ):
+                self._use(CopyEvent.READ, copy, path)
+
+    def _renamed(self, frame: FrameType, src: Any, dst: Any) -> None:
+        self._written(frame, dst)
+        self.opened(frame, src)
+        self._removed(frame, src)
+
+    def _removed(self, frame: FrameType, path: Any) -> None:
+        """The program may have a file of that name that was not sent. Most are temporary, so only a few are checked."""
+        if self._removals < CHECKED_MAX and self._copy_of(path := os.path.abspath(os.fsdecode(path))):
+            self._removals += 1
+            self._looked_up.discard(path)
+            self._note_missing(frame, path)
+
+    def _copy_of(self, path: str) -> str:
+        return next((copy for copy, root in self._watcher.roots.items() if root and is_below(path, copy)), "")
+
+    def _use(self, event: CopyEvent, copy: str, path: str) -> None:
+        if (event, path) not in self._used:
+            if len(self._used) >= USED_MAX:
+                self._used.clear()
+            self._used.add((event, path))
+            self._unreported.append((event, copy, path[len(copy) + 1 :]))
+            self.has_news = True
+
+    def _report_uses(self) -> None:
+        batches: dict[tuple[CopyEvent, str], list[str]] = {}
+        with contextlib.suppress(IndexError):
+            while True:
+                event, copy, name = self._unreported.popleft()
+                batches.setdefault((event, copy), []).append(name)
+        for (event, copy), names in batches.items():
+            self._watcher.report_names(event, copy, names)
+        if self._has_written:
+            self._has_written, self._write_checks = False, self._write_checks + 1
+            self._watcher.check_writes()
+
+    def _check_foreign(self, paths: Iterable[str]) -> None:
+        for path in paths if self._watcher.foreign else ():
+            if not self._watcher.foreign.isdisjoint(with_ancestors(path)):
+                warn(
+                    "files.only_on_host",
+                    f"a task found {self._original_of(path)} on the host {os.uname().nodename}, but the program's "
+                    "directory has no such file. Delete it there if it is outdated, or else move it elsewhere",
+                    key="",
+                )
+
+    # Writes.
 
     def _written(self, frame: FrameType, given: Any) -> None:
         path = os.path.abspath(os.fsdecode(given))
+        if self._write_checks < CHECKED_MAX and self._copy_of(path):
+            self._has_written = self.has_news = True
         self._create_parent(path)
         is_candidate = self._is_outside(path) and path not in _common_directories()  # tempfile opens its directory
-        if is_candidate and callers.is_named_by_user(frame, lambda text: _leads_to(text, path)):
+        if is_candidate and is_named(frame, path):
             self._expect(path, time_ns() - TICK_NS)
 
     def _create_parent(self, path: str) -> None:
@@ -160,12 +221,12 @@ class FileAccesses:
             os.makedirs(parent, exist_ok=True)
 
     def _is_outside(self, path: str) -> bool:
-        """Return whether a write may go unnoticed: it is not in a watched, shared or hidden directory."""
+        """Return whether a write may go unnoticed: it is not in a copy, or in a shared or hidden directory."""
         if len(self._directories) >= CHECKED_MAX or not self._directories.isdisjoint((path, os.path.dirname(path))):
             return False
         if is_below(path, cache := cache_root()):  # only a path such as ../../x leads out of the copies
             return not path.startswith((f"{copies.PROJECTS}/", copies.WORK, "unlocked/"), len(cache) + 1)
-        known = (*self._watcher.own_directories, self._watcher.shared_root, *announced)
+        known = (self._watcher.shared_root, *announced)
         is_known = any(directory and is_below(path, directory) for directory in known)
         return not (is_known or f"{os.sep}." in path or path.startswith(_system.KERNEL_DIRECTORIES))
 
@@ -188,72 +249,63 @@ class FileAccesses:
             evidence = [stamps.read(path)]
         else:
             evidence = [stamps.read(path), stamps.stamp(directory)]
-        self._unsent.append((CopyEvent.WRITTEN_ELSEWHERE, path, json.dumps(evidence)))
+        self._watcher.report_write(CopyEvent.WRITTEN_ELSEWHERE, path, json.dumps(evidence))
 
     # Listings.
 
-    def _listed(self, frame: FrameType, path: Any = None) -> None:
-        if len(self._listings) >= CHECKED_MAX or isinstance(path, int):
-            return
-        if not any(map(_is_globbing, callers.library_frames(frame) or ())):
-            self._matched(frame, path or os.curdir, "*")
-
-    def _globbed(self, frame: FrameType, pathname: Any, **options: Any) -> None:
-        parts = os.fsdecode(pathname).split(os.sep)
-        fixed = next((index for index, part in enumerate(parts) if glob.escape(part) != part), len(parts))
-        if fixed < len(parts) and options.get("dir_fd") is None:
-            directory = os.path.join(os.fsdecode(options.get("root_dir") or ""), os.sep.join([*parts[:fixed], ""]))
-            pattern = os.sep.join(parts[fixed:])
-            pattern = pattern if options.get("recursive") else pattern.replace("**", "*")
-            self._matched(frame, directory or os.curdir, pattern, has_hidden=options.get("include_hidden", False))
-
-    def _matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
+    def matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
+        """Report what a pattern matches here."""
         given, pattern = os.fsdecode(given), os.fsdecode(pattern)
         directory = os.path.abspath(given)
         key = directory, pattern, has_hidden
-        if key in self._listings or len(self._listings) >= CHECKED_MAX:
-            return
-
-        def names_it(text: str) -> bool:
-            return _leads_to(text, directory) or glob.escape(text) != text  # or it is the pattern
-
-        if not callers.is_named_by_user(frame, names_it):
+        if key in self._listings or len(self._listings) >= CHECKED_MAX or not is_named(frame, directory):
             return
         original = self._original_of(given)
         shared = self._watcher.shared_root
         if original and not (_is_temporary(directory) or (shared and is_below(directory, shared))):
             self._listings.add(key)
             if (listing := listings.take(directory, pattern, has_hidden=has_hidden)) is not None:
+                self._check_foreign(os.path.join(directory, name) for name in listing.names)
                 inside = (path for path in self._sent_paths(directory) if is_below(path, directory))
                 deleted = [os.path.relpath(path, directory) for path in inside if not os.path.lexists(path)]
                 listing.names.extend(deleted)
                 self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
 
-    def _sent_paths(self, path: str) -> set[str]:
+    def _sent_paths(self, path: str) -> dict[str, int]:
         """Return all that was sent to the copy that contains a path. If any of it is missing, a task has deleted it."""
-        copy = next((copy for copy, root in self._watcher.roots.items() if root and is_below(path, copy)), "")
-        if not copy:
-            return set()
+        if not (copy := self._copy_of(path)):
+            return {}
         recorded_ns = os.lstat(copy + copies.RECORD).st_mtime_ns
         if self._sent.get(copy, (0,))[0] != recorded_ns:
             record = copies.read_record(copy)
-            self._sent[copy] = recorded_ns, {os.path.join(copy, name) for name in (*record.files, *record.directories)}
+            times = dict.fromkeys(record.directories, 0) | {
+                name: sent.mtime_ns for name, (_, sent) in record.files.items()
+            }
+            self._sent[copy] = recorded_ns, {os.path.join(copy, name): ns for name, ns in times.items()}
         return self._sent[copy][1]
 
     # A path that was not found is a listing without matches.
 
-    def _not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
-        if len(self._looked_up) >= MISSING_MAX or mode.strip("rbt") or options.get("dir_fd") is not None:
+    def not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
+        """Note that a task has missed a path."""
+        if "r" not in mode or options.get("dir_fd") is not None:
             return
         given = os.fsdecode(options.get("file", path))
+        # Libraries also check whether a path is free before they overwrite it.
+        frames = callers.library_frames(frame) if (copy := self._copy_of(path := os.path.abspath(given))) else None
+        if frames is not None and {*map(callers.module_of, frames)} <= {"genericpath", "pathlib"}:
+            self._use(CopyEvent.READ, copy, path)
+        self._note_missing(frame, given)
+
+    def _note_missing(self, frame: FrameType, given: str) -> None:
+        if len(self._looked_up) >= MISSING_MAX:
+            return
         path = os.path.abspath(given)
         shared = self._watcher.shared_root
         if path in self._looked_up or (shared and is_below(path, shared)):
             return
         is_in_copy = any(is_below(path, copy) for copy in self._watcher.roots)  # a library's own `.env` counts there
-        if callers.is_named_by_user(frame, lambda text: _leads_to(text, path)) or (
-            is_in_copy and callers.library_frames(frame) is not None
-        ):
+        if is_named(frame, path) or (is_in_copy and callers.library_frames(frame) is not None):
             self._looked_up.add(path)
             if path not in self._sent_paths(path) and (original := self._original_of(given)):
                 self._missing.append((path, original, time_ns()))
@@ -287,15 +339,19 @@ class FileAccesses:
 
     # Subprocesses.
 
-    def _ran(self, frame: FrameType, args: Any, *_: Any, cwd: Any = None, env: Any = None, **__: Any) -> None:
-        line = " ".join(map(os.fsdecode, args if isinstance(args, list | tuple) else [args]))
-        if not callers.is_named_by_user(frame, lambda text: len(text) > 1 and text in line):
-            return
-        names = re.findall(r"""[^\s'"<>|&;()=]+""", os.path.expandvars(line))[:PENDING_MAX]
-        paths = [os.path.abspath(os.path.join(os.fsdecode(cwd or ""), os.path.expanduser(name))) for name in names]
-        for name, path in zip(names, paths, strict=True):
-            if name.startswith((os.sep, "~", os.pardir)) and not os.path.isdir(path):
+    def ran(self, frame: FrameType, line: str, words: Sequence[str], env: Any) -> None:
+        """Note the inputs that a command lacks, and what it may write outside the copy."""
+        paths = list(map(os.path.abspath, words))
+        self._check_foreign(paths)
+        for target in re.findall(r""">>\s*['"]?([^\s'"<>|&;()]+)""", line):
+            self.opened(frame, next((word for word in words if word.endswith(target)), target), "a")
+        for word, path in zip(words, paths, strict=True):
+            if not os.path.isdir(path):
                 self._expect(path, time_ns() - TICK_NS)
+            if glob.escape(word) != word:
+                self.globbed(frame, word)
+            elif not os.path.lexists(path):
+                self._note_missing(frame, word)
         if line not in self._commands and len(self._commands) < CHECKED_MAX:
             self._commands.add(line)
             text = "\n".join([line, *_scripts(paths)])
@@ -314,15 +370,6 @@ def _is_temporary(path: str) -> bool:
     with contextlib.suppress(OSError):
         return bool(re.search(r"[a-z0-9_]{8}", name)) and not os.stat(os.path.join(top, name)).st_mode & 0o077
     return False
-
-
-def _leads_to(text: str, path: str) -> bool:
-    """Return whether an argument is a path, a directory above it, or the path without its suffix."""
-    return text != os.sep and "\0" not in text and path.startswith(os.path.abspath(os.path.expanduser(text)))
-
-
-def _is_globbing(frame: FrameType) -> bool:
-    return callers.module_of(frame) == "glob" or frame.f_code.co_name in ("glob", "rglob")
 
 
 def _scripts(paths: Sequence[str]) -> list[str]:

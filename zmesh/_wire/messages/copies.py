@@ -12,12 +12,14 @@ class CopyEvent(IntEnum):
     WRITTEN = 1  # `path` is the copy, and `detail` one name that differs from what was sent
     WRITTEN_OUTSIDE = 2  # `path` was written below `detail`, a directory of the host's own
     CLOSED = 3  # the worker is exiting, and has reported all that it found
-    UNSEARCHED = 4  # `detail` is a directory of the host's own in which writes may go unnoticed
-    INCOMPLETE = 5  # `path` is the copy, and `detail` names the directories and patterns whose files it lacks
+    # Only workers of 0.4.0 send 4 and 5, which are ignored.
     VARIABLE_READ = 6  # `path` is the name of a variable of the program's shell that differs on this host
     WRITTEN_ELSEWHERE = 7  # `path` is a file outside the program's directory, and `detail` a JSON list of stamps
     LISTED = 8  # `path` is a directory as the program would name it, and `detail` a Listing as JSON
     WRITTEN_BY_DETACHED = 9  # like WRITTEN, to the driver that created a detached actor
+    READ = 10  # `path` is the copy, and `detail` names that tasks have read as sent or not found, separated by NUL
+    APPENDED = 11  # likewise, names that they have opened for appending
+    CONTENTS = 12  # precedes 2 and 7 for a `path`: `detail` is its size, time and digest as JSON
 
 
 @message(150)

@@ -4,7 +4,7 @@ import types
 
 import pytest
 
-from zmesh._runtime.worker.observed_calls import observe
+from zmesh._runtime.files.observed_calls import observe
 
 
 def observed_by_one_that_raises(error):

@@ -20,11 +20,16 @@ def module_of(frame: FrameType) -> str:
 
 
 def library_frames(frame: FrameType | None) -> list[FrameType] | None:
-    """Return the frames of libraries, from this one outwards, up to the user's code. None if zmesh has called them."""
+    """Return the frames of libraries, from this one outwards, up to the user's code.
+
+    Return None if zmesh has called them, or they are part of an import.
+    """
     frames: list[FrameType] = []
     while frame is not None and (module := module_of(frame)) not in ("zmesh", "zmesh_cli"):
         if module in own_modules or not (module in sys.stdlib_module_names or is_installed(frame.f_code.co_filename)):
             return frames
+        if frame.f_code.co_filename.startswith("<frozen importlib."):
+            return None
         frames.append(frame)
         frame = frame.f_back
     return None

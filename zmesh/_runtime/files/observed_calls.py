@@ -1,4 +1,4 @@
-"""Lets a worker see the calls of functions of the standard library, without changing what they do.
+"""Lets a process see the calls of functions of the standard library, without changing what they do.
 
 An audit hook would need no wrappers, but it also runs for each call of `id`, and makes `copy.deepcopy` three times
 slower.

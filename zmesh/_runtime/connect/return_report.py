@@ -1,0 +1,78 @@
+"""Tells the user how the files that have come back differ from those of a run on one host."""
+
+import os
+from collections.abc import Iterable, Sequence
+
+from zmesh._base.log import Log, warn
+from zmesh._runtime.connect.written_files import Host, some
+from zmesh._runtime.files import listings
+from zmesh._runtime.files.conflicts import is_database
+from zmesh._runtime.files.copies import Kind
+from zmesh._runtime.files.downloads import Version
+
+_log = Log("zmesh.files")
+
+
+def report_merge(versions: Sequence[Version]) -> None:
+    """Warn of the changes that could not be applied as the tasks made them."""
+    placed = [version for version in versions if version.path and not version.precedes_deletion]
+    if placed:
+        _log.info("fetched what tasks wrote on %s: %r", _hosts(placed), some(map(_local_name, placed)))
+    if lost := [version for version in placed if version.conflict]:
+        warn(
+            "files.conflict",
+            f"tasks on {_hosts(lost)} wrote {_names(lost)}, but {some(version.conflict for version in lost)}. Your "
+            f"files stay as they are, and those of the tasks are kept as {some(map(_local_name, lost))}. Let either "
+            "the program or its tasks write a file, close it here before they end, and delete old outputs first",
+        )
+    if renamed := [version for version in placed if version.is_renamed]:
+        warn(
+            "files.several_versions",
+            f"there are different versions of {_names(renamed)} on several hosts. They are kept as "
+            f"{some(map(_local_name, renamed))}. Let each task write a file of its own",
+        )
+    updaters: dict[str, list[Version]] = {}
+    for version in placed:
+        if version.is_news and version.change.metadata.size and not version.conflict:
+            updaters.setdefault(version.path, []).append(version)
+    if merged := [one for same in updaters.values() if len(same) > 1 for one in same if _is_update(one)]:
+        warn(
+            "files.equal_updates",
+            f"tasks on {_hosts(merged)} made the same update to their copies of {_names(merged)}, so it has only one "
+            "of them. Let each task write a file of its own",
+        )
+    deleted = [version for version in versions if version.change.kind is Kind.DELETED and not version.precedes_deletion]
+    if kept := [version for version in deleted if os.path.lexists(version.local)]:
+        warn(
+            "files.not_deleted",
+            f"tasks on {_hosts(kept)} deleted or renamed {_names(kept)}, which stays here, as it is protected or may "
+            "have another version. Delete it in the program instead",
+        )
+
+
+def missed_by_tasks(version: Version, others: Iterable[Host]) -> bool:
+    """Return whether tasks on these hosts have read or looked for a file that only other hosts had changed."""
+    return any(
+        version.local in host.read
+        or (
+            not (version.change.sent or os.path.lexists(version.local))
+            and any(listings.would_show(*listed, version.local) for listed in host.listed)
+        )
+        for host in others
+    )
+
+
+def _is_update(version: Version) -> bool:
+    return version.is_appended or (version.is_read and bool(version.change.sent)) or is_database(version.path)
+
+
+def _hosts(versions: Iterable[Version]) -> str:
+    return some(version.host for version in versions)
+
+
+def _names(versions: Iterable[Version]) -> str:
+    return some(version.change.name for version in versions)
+
+
+def _local_name(version: Version) -> str:
+    return os.path.relpath(version.path, os.path.realpath(version.root))

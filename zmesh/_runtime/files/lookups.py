@@ -1,0 +1,91 @@
+"""Sees which paths the user's code opens, looks for, lists and passes to commands, by wrapping the standard library."""
+
+import abc
+import builtins
+import glob
+import io
+import os
+import pathlib
+import re
+import subprocess
+from collections.abc import Sequence
+from types import FrameType
+from typing import Any
+
+from zmesh._runtime.files import callers
+from zmesh._runtime.files.observed_calls import observe
+
+WORDS_MAX = 100  # how much of a command line is searched for paths
+
+
+class Lookups(abc.ABC):
+    """The wrappers that drivers and workers have in common. Each method is given the frame that made the call."""
+
+    def install(self) -> None:
+        """Wrap the functions, for the life of this process."""
+        builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
+        observe(builtins, "open", self.opened, on_missing=self.not_found)
+        vars(io)["open"] = builtins.open
+        observe(os, "stat", None, on_missing=self.not_found)
+        for name in ("listdir", "scandir"):
+            observe(os, name, self._listed)
+        observe(glob, "iglob", self.globbed)
+        observe(pathlib.Path, "glob", lambda frame, path, pattern, **_: self.matched(frame, path, pattern))
+        observe(pathlib.Path, "rglob", lambda frame, path, pattern, **_: self.matched(frame, path, f"**/{pattern}"))
+        observe(os, "system", self._started)
+        observe(subprocess.Popen, "__init__", lambda frame, _, *args, **kwargs: self._started(frame, *args, **kwargs))
+
+    @abc.abstractmethod
+    def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+        """Called before `open`."""
+
+    @abc.abstractmethod
+    def not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
+        """Called after `open` or `stat` has raised FileNotFoundError."""
+
+    @abc.abstractmethod
+    def matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
+        """Called before a directory is searched for a pattern."""
+
+    @abc.abstractmethod
+    def ran(self, frame: FrameType, line: str, words: Sequence[str], env: Any) -> None:
+        """Called before a command of the user's starts, with those of its words that look like paths."""
+
+    def globbed(self, frame: FrameType, pathname: Any, **options: Any) -> None:
+        """Split the argument of `glob` for `matched`."""
+        parts = os.fsdecode(pathname).split(os.sep)
+        fixed = next((index for index, part in enumerate(parts) if glob.escape(part) != part), len(parts))
+        if fixed < len(parts) and options.get("dir_fd") is None:
+            directory = os.path.join(os.fsdecode(options.get("root_dir") or ""), os.sep.join([*parts[:fixed], ""]))
+            pattern = os.sep.join(parts[fixed:])
+            pattern = pattern if options.get("recursive") else pattern.replace("**", "*")
+            self.matched(frame, directory or os.curdir, pattern, has_hidden=options.get("include_hidden", False))
+
+    def _listed(self, frame: FrameType, path: Any = None) -> None:
+        if not isinstance(path, int) and not any(map(_is_globbing, callers.library_frames(frame) or ())):
+            self.matched(frame, path or os.curdir, "*")
+
+    def _started(self, frame: FrameType, args: Any, *_: Any, cwd: Any = None, env: Any = None, **__: Any) -> None:
+        line = " ".join(map(os.fsdecode, args if isinstance(args, list | tuple) else [args]))
+        if callers.is_named_by_user(frame, lambda text: len(text) > 1 and text in line):
+            words = re.findall(r"""[^\s'"<>|&;()=]+""", os.path.expandvars(line))[:WORDS_MAX]
+            paths = [os.path.expanduser(word) for word in words if os.sep in word or os.extsep in word]
+            users_frame = [frame, *(inner.f_back for inner in callers.library_frames(frame) or ())][-1]
+            self.ran(users_frame or frame, line, [os.path.join(os.fsdecode(cwd or ""), path) for path in paths], env)
+
+
+def is_named(frame: FrameType, path: str) -> bool:
+    """Return whether the user's code has named a path, a directory above it, its stem, or a pattern inside it."""
+
+    def leads_to(text: str) -> bool:
+        if text == os.sep or "\0" in text:
+            return False
+        if os.path.basename(fixed := re.split(r"[*?[]", text)[0]) and fixed != text:
+            fixed = os.path.dirname(fixed)
+        return path.startswith(os.path.abspath(os.path.expanduser(fixed)))
+
+    return callers.is_named_by_user(frame, leads_to)
+
+
+def _is_globbing(frame: FrameType) -> bool:
+    return callers.module_of(frame) == "glob" or frame.f_code.co_name in ("glob", "rglob")

@@ -1,0 +1,138 @@
+"""Remembers when a driver has read, listed and deleted files of its directory while hosts had copies of it.
+
+A program that reads a file before it has come back computes with the old version, or with none, and must be told. One
+that deletes a path means to delete what tasks have written there until then.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from time import time_ns
+from types import FrameType
+from typing import Any, NamedTuple
+
+from zmesh._runtime.files import callers, listings
+from zmesh._runtime.files.lookups import Lookups, is_named
+from zmesh._runtime.files.observed_calls import observe
+from zmesh._runtime.files.originals import with_ancestors
+
+PATHS_MAX = 100_000  # how many paths are remembered of each kind
+
+
+class Moment(NamedTuple):
+    """A point in a program's run."""
+
+    time_ns: int
+    calls: str  # differs after each submission
+
+
+class ProgramAccesses(Lookups):
+    """The last access of each kind to each path. Thread-safe.
+
+    Attributes:
+        roots: The directories that are watched, each with a final separator.
+        calls: Returns a value that changes with each submission.
+        on_miss: Called after a path was not found or a directory was listed.
+    """
+
+    def __init__(self) -> None:
+        self._is_installed = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Stop watching, and forget all."""
+        self.roots: tuple[str, ...] = ()
+        self.calls: Callable[[], str] = str
+        self.on_miss: Callable[[], None] = lambda: None
+        self._read: dict[str, Moment] = {}
+        self._deleted: dict[str, Moment] = {}
+        self._listings: dict[str, dict[tuple[str, bool], Moment]] = {}  # {directory: {(pattern, has_hidden): when}}
+
+    def watch(self, root: str) -> None:
+        """Start watching a directory."""
+        self.roots = tuple({*self.roots, os.path.join(root, "")})
+        if not self._is_installed:
+            self._is_installed = True
+            self.install()
+
+    def now(self) -> Moment:
+        """Return the present."""
+        return Moment(time_ns(), self.calls())
+
+    def install(self) -> None:
+        """Also wrap the functions that delete and rename."""
+        super().install()
+        for name in ("remove", "unlink"):
+            observe(os, name, self._deleting)
+        for name in ("rename", "replace"):
+            observe(os, name, lambda frame, src, dst: self.opened(frame, src))
+        # Wrapping `rmtree` itself would miss `from shutil import rmtree`. It ends in one of these.
+        observe(os, "rmdir", self._deleting_tree)
+        observe(os, "lstat", None, on_missing=self._deleting_tree)
+        if "sqlite3" in sys.modules:
+            observe(sys.modules["sqlite3"], "connect", lambda frame, database, *_, **__: self.opened(frame, database))
+
+    def last_use(self, path: str, *, is_listed: bool) -> Moment | None:
+        """Return when the program last read or looked for a file.
+
+        Args:
+            is_listed: Whether the file's change shows in listings, as it was created or deleted.
+        """
+        moments = [self._read.get(path)]
+        for directory in with_ancestors(os.path.dirname(path)) if is_listed else ():
+            if directory in self._read and not os.path.lexists(directory):
+                moments.append(self._read[directory])
+            for (pattern, has_hidden), moment in self._listings.get(directory, {}).copy().items():
+                if listings.would_show(directory, pattern, has_hidden, path):
+                    moments.append(moment)
+        return max(filter(None, moments), default=None)
+
+    def last_deletion(self, path: str) -> Moment | None:
+        """Return when the program last deleted a path or a directory above it, or tried to."""
+        return max(filter(None, map(self._deleted.get, with_ancestors(path))), default=None) if self._deleted else None
+
+    def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+        """Record a read."""
+        if self.roots and "r" in mode and not isinstance(file, int):
+            self._note(self._read, frame, file)
+
+    def not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
+        """Record an attempt to read."""
+        if self.roots and "r" in mode and options.get("dir_fd") is None:
+            self._note(self._read, frame, options.get("file", path))
+            self.on_miss()
+
+    def matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
+        """Record a listing."""
+        directory = os.path.abspath(os.fsdecode(given))
+        if (
+            f"{directory}{os.sep}".startswith(self.roots)
+            and len(self._listings) < PATHS_MAX
+            and is_named(frame, directory)
+        ):
+            self._listings.setdefault(directory, {})[os.fsdecode(pattern), has_hidden] = self.now()
+            self.on_miss()
+
+    def ran(self, frame: FrameType, line: str, words: Sequence[str], env: Any) -> None:
+        """Record the paths and patterns of a command line."""
+        for word in words:
+            self.opened(frame, word)
+            self.globbed(frame, word)
+
+    def _deleting(self, frame: FrameType, path: Any, *, dir_fd: int | None = None) -> None:
+        if self.roots and dir_fd is None:
+            self._note(self._deleted, frame, path)
+
+    def _deleting_tree(self, frame: FrameType, path: Any, *, dir_fd: int | None = None) -> None:
+        if callers.module_of(frame) == "shutil":
+            self._deleting(frame, path, dir_fd=dir_fd)
+
+    def _note(self, moments: dict[str, Moment], frame: FrameType, given: Any) -> None:
+        path = os.path.abspath(os.fsdecode(given))
+        if path.startswith(self.roots) and callers.library_frames(frame) is not None:
+            if len(moments) >= PATHS_MAX:  # the latest accesses matter most
+                moments.clear()
+            moments[path] = self.now()
+
+
+of_process = ProgramAccesses()
