@@ -143,7 +143,7 @@ def test_wait_that_would_deadlock_raises_an_error(monkeypatch: pytest.MonkeyPatc
     assert zmesh.get(gate.nap.remote(0.1)) == 0.1
 
 
-def test_the_thread_of_local_mode_hides_no_deadlock_and_ends_with_the_mesh() -> None:
+def test_local_mode_reports_a_deadlock_and_starts_no_thread() -> None:
     code = """
 import asyncio, threading, zmesh
 from zmesh._runtime.local import session
@@ -158,7 +158,7 @@ with zmesh.init(local=True):
         print(threading.active_count())
 print(threading.active_count())
 """
-    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=HANGS_S) == "2\n1\n"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=HANGS_S) == "1\n1\n"
 
 
 def test_actors_await_each_other() -> None:

@@ -86,6 +86,7 @@ def test_pool_grows_from_zero_and_runs_all_calls(interface, nodes, tmp_path):
         ("Executor", "true", ["waiting for a host of pool spare", "did not join in time"]),
     ],
 )
+@pytest.mark.expects_warnings("pools.no_cpus")
 def test_calls_run_without_cpus_if_the_pool_cannot_deliver(interface, start, messages, nodes, tmp_path, capfd):
     nodes.start(num_cpus=0)
     apply_pool(start)
