@@ -33,6 +33,13 @@ def files_read(command: str, directory: str) -> list[str] | None:
     return names
 
 
+def existing_inputs(command: str, directory: str) -> list[str]:
+    """Return the existing paths in its directory that a command names, other than the targets of redirections."""
+    names = set(_uses(re.sub(r">\s*[^\s;|&'\"]+", "", command), directory))
+    patterns = {"*"} if names == {_ANY} else names - {_ANY}  # as for `ls` or `make`
+    return [match for pattern in patterns for match in glob.glob(pattern, root_dir=directory)]
+
+
 def _uses(command: str, directory: str) -> Iterator[str]:
     """Yield the names and patterns by which a command uses its directory, and `_ANY` for other uses."""
     functions = [os.environ.get(f"BASH_FUNC_{name}%%", "") for name in set(re.findall(r"[\w.:-]+", command))]

@@ -6,12 +6,12 @@ import itertools
 import os
 import pathlib
 import stat
-import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import zmesh
 from zmesh._base import stamps
+from zmesh._base.log import warn
 from zmesh._options.archives import SCRIPT_SUFFIXES
 from zmesh.exceptions import MeshError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -19,6 +19,7 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from . import variables
 
 COMPARED_MAX = 50_000  # how many files of a host's own copy of the directory are compared
+WATCHED_MAX = 5000  # how many of them are checked for what jobs have written
 SURVEY_TIMEOUT_S = 15.0
 NAMES_MAX = 10  # of the hosts in a message
 
@@ -29,7 +30,7 @@ class Host(NamedTuple):
     name: str
     is_shared: bool = False
     problem: str = ""  # why jobs cannot run there at all; it follows "where"
-    changed_ns: int = 0  # when its directory was last changed, or 0 if that is empty or missing
+    changed_ns: int = 0  # when a file in its directory last changed; 1 if none counts, 0 if it is empty or missing
     own_variables: frozenset[bytes] = frozenset()  # the portable variables that have other values there
     files: Mapping[str, tuple[int, int]] = {}  # the size and modification time of those surveyed paths that it has
 
@@ -45,18 +46,32 @@ class Host(NamedTuple):
         return f"{path} is older than here" if is_older else ""
 
 
-def survey(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str] = ()) -> dict[str, Host]:
-    """Look at a directory, and at these paths in it, from each node. Return the findings by node ID."""
+def survey(
+    nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str] = (), sent: frozenset[str] = frozenset()
+) -> dict[str, Host]:
+    """Look at a directory, and at these paths in it, from each node. Return the findings by node ID.
+
+    Files with the names in `sent` do not count as changes.
+    """
     existing, read_stamp = directory, stamps.read
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
     names = variables.portable()  # the values stay here, since a host may be left out
 
-    # This function is pickled by value, so that nodes of earlier releases can run it.
+    # These functions are pickled by value, so that nodes of earlier releases can run them.
+    def visible_files() -> Iterator[str]:
+        for folder, folders, files in os.walk(directory):
+            yield from (os.path.join(folder, name) for name in files if name[0] != "." and name not in sent)
+            folders[:] = [name for name in folders if not name.startswith((".", "__pycache__"))]
+
     def look() -> tuple[Any, ...]:
         ancestor, changed_ns, files = directory, 0, {}
         with contextlib.suppress(OSError), os.scandir(directory) as entries:
-            changed_ns = os.stat(directory).st_mtime_ns * any(entries)
+            changed_ns = int(any(entries))
+        own = read_stamp(existing)
+        for path in itertools.islice(visible_files(), 0 if own == before else WATCHED_MAX):
+            with contextlib.suppress(OSError):
+                changed_ns = max(changed_ns, os.lstat(path).st_ctime_ns)
         while not os.path.lexists(ancestor):
             ancestor = os.path.dirname(ancestor)
         access = os.X_OK if ancestor == directory else os.X_OK | os.W_OK
@@ -67,7 +82,7 @@ def survey(nodes: Sequence[dict[str, Any]], directory: str, paths: Sequence[str]
                 status = os.stat(os.path.join(directory, path))
                 files[path] = status.st_size, status.st_mtime_ns
         digests = {name: hashlib.sha256(value).digest() for name, value in os.environb.items() if name in names}
-        return os.uname().nodename, read_stamp(existing), problem, changed_ns, digests, files
+        return os.uname().nodename, own, problem, changed_ns, digests, files
 
     before = stamps.stamp(existing)
     task = zmesh.remote(num_cpus=0, max_retries=0, name="zmesh map")(look)
@@ -149,7 +164,10 @@ def report_own_variables(hosts: Sequence[Host], names: Iterable[bytes]) -> None:
     for name in sorted(names):
         if some := [host for host in hosts if name in host.own_variables]:
             shown = os.fsdecode(name)
-            _say(f"jobs on {_listed(some)} get that node's value of {shown}. To pass yours, add `--env {shown}`")
+            warn(
+                "map.own_variable",
+                f"jobs on {_listed(some)} get that node's value of {shown}. To pass yours, add `--env {shown}`",
+            )
 
 
 def report_left_out(hosts: Iterable[Host], directory: str) -> None:
@@ -159,36 +177,37 @@ def report_left_out(hosts: Iterable[Host], directory: str) -> None:
         unshared = f"the directory {directory} is not shared. To run jobs there anyway, add `--wd .`"
         reasons.setdefault(host.problem or unshared, []).append(host)
     for reason, some in reasons.items():
-        _say(f"leaving out {_listed(some)}, where {reason}")
+        warn("map.host_left_out", f"leaving out {_listed(some)}, where {reason}")
 
 
 def report_unshared(hosts: Sequence[Host], directory: str) -> None:
     """Warn that jobs run on hosts that do not share the directory."""
     if hosts:
-        _say(
-            f"the directory {directory} is not shared with {_listed(hosts)}: jobs there do not see this host's files, "
-            "and the files that they write stay there. --transferfile and --return copy files, and --env variables"
+        warn(
+            "map.unshared_directory",
+            f"the directory {directory} is not shared with {_listed(hosts)}: jobs there do not see this host's files. "
+            "--transferfile copies them",
         )
 
 
 def report_files_left(hosts: Sequence[Host], directory: str) -> None:
     """Warn that jobs have written to the directory on hosts that do not share it."""
     if hosts:
-        _say(
+        warn(
+            "map.files_left",
             f"jobs have left files in {directory} on {_listed(hosts)}, where that directory is not shared. "
-            "--return copies them"
+            "--return copies them",
         )
 
 
 def report_running_here() -> None:
     """Say that no member runs jobs."""
-    _say("the jobs run on this machine instead. To use the hosts, copy the files with --transferfile and --return")
+    warn(
+        "map.running_here",
+        "the jobs run on this machine instead. To use the hosts, copy the files with --transferfile and --return",
+    )
 
 
 def _listed(hosts: Sequence[Host]) -> str:
     names = sorted({host.name for host in hosts})
     return ", ".join(names[:NAMES_MAX]) + (f" and {len(names) - NAMES_MAX} more" if names[NAMES_MAX:] else "")
-
-
-def _say(message: str) -> None:
-    print(f"zmesh: {message}", file=sys.stderr, flush=True)

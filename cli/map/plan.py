@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import zmesh
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 
 from .amounts import DEFAULT_MAX_SLOTS, parse_bytes
@@ -113,7 +114,7 @@ class Plan:
         for name in dict.fromkeys(self.template.unexpanded):
             if self.template.is_appended or re.search(rf"\b{re.escape(name)}\b", header, re.IGNORECASE):
                 columns = ", ".join(map(repr, self.names))
-                print(f"zmesh: {{{name}}} is not a column; check --colsep. The columns are: {columns}", file=sys.stderr)
+                warn("map.unknown_column", f"{{{name}}} is not a column; check --colsep. The columns are: {columns}")
 
     def jobs(self) -> Iterator[Job]:
         """Return an iterator over the jobs."""
@@ -160,7 +161,7 @@ class Plan:
 
     def _argument_jobs(self) -> Iterator[Job]:
         """Yield a job for each group of arguments."""
-        commands, warned = self._commands, False
+        commands = self._commands
         if self._settings.shuf:
             commands = iter(shuffled(commands))
         templates = [self.template, *filter(None, [self._tag]), *self._input_files, *self._output_files]
@@ -175,13 +176,10 @@ class Plan:
             self.width = max(self.width, len(arguments))
             text = self.template.fill(arguments, number)
             if "\0" in text:
-                if not warned:
-                    warned = True
-                    print(
-                        "zmesh: a command cannot contain a NUL byte, so it was replaced by \\0; use -0 for "
-                        "NUL-delimited input",
-                        file=sys.stderr,
-                    )
+                warn(
+                    "map.nul_byte",
+                    "a command cannot contain a NUL byte, so it was replaced by \\0; use -0 for NUL-delimited input",
+                )
                 arguments = [argument.replace("\0", "\\0") for argument in arguments]
                 text = self.template.fill(arguments, number)
             if self._completed is not None and any(map(self._completed.take, self._as_logged(text))):
@@ -212,10 +210,10 @@ class Plan:
                     earlier = done.get(later.number, "")
                     if earlier in gone and not self._is_done(later) and self._overlaps(later, earlier):
                         # This is no error, because groups may share an argument on purpose, such as a directory.
-                        print(
-                            f"zmesh: job {later.number} repeats arguments that the job log has in another group. To "
+                        warn(
+                            "map.regrouped",
+                            f"job {later.number} repeats arguments that the job log has in another group. To "
                             "avoid that, resume with the same input and -n, -N, -L or -X as before",
-                            file=sys.stderr,
                         )
                         break
                 yield from rest
@@ -239,7 +237,7 @@ class Plan:
         files = {name: copy_of(name) for name in names if os.path.isfile(name)}
         for name in names:
             if name not in files:
-                print(f"zmesh: job {number} runs without {name}, which is not a file on this host", file=sys.stderr)
+                warn("map.missing_input", f"job {number} runs without {name}, which is not a file on this host")
         outputs = _file_names(self._output_files, arguments, number)
         folders = tuple(filter(os.path.isdir, {*map(os.path.dirname, outputs)}))
         cleanup = self._settings.cleanup or bool(self._settings.trc)

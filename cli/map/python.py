@@ -20,6 +20,7 @@ from typing import Any
 
 import zmesh
 from zmesh._api import growth
+from zmesh._base.log import warn
 from zmesh._options.archives import files_of
 from zmesh._options.ignore_files import Exclusions
 from zmesh.exceptions import ConfigError
@@ -141,10 +142,10 @@ def _checked_records(inputs: Inputs) -> Iterator[Record]:
     for record in inputs.records:
         is_too_long = inputs.names and any(record[len(inputs.names) :])
         if is_too_long:
-            print(
-                f"zmesh: {record!r} has more fields than the header; extra fields are dropped. --colsep also splits "
+            warn(
+                "map.extra_fields",
+                f"{record!r} has more fields than the header; extra fields are dropped. --colsep also splits "
                 "inside quotes: read quoted CSV with zmesh.data.read_csv",
-                file=sys.stderr,
             )
         yield record
         if is_too_long:

@@ -5,10 +5,10 @@ import itertools
 import json
 import os
 import re
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from zmesh._base.log import warn
 from zmesh._base.spreadsheets import escape_formula
 
 from .arguments.template import Template
@@ -18,6 +18,7 @@ from .reporting.joblog import HEADER, Entry, closing_on_error
 
 NAME_BYTES_MAX = 255
 _SPACE = re.compile(r"\s")
+_FLAG = re.compile(r"-[\w .,=-]*")  # such a cell cannot call a function
 _NUMBER = re.compile(r"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|inf|nan)", re.IGNORECASE)
 _NAME_ESCAPES = str.maketrans({"/": "\\_", "\\": "\\\\", "\t": "\\t", "\0": "\\0"})
 
@@ -96,7 +97,6 @@ class TableResults:
         self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115
         self._separator = "\t" if path.endswith(".tsv") else ","
         self._names = names
-        self._has_warned = False
         self._has_header = self._file.seekable() and self._file.tell() > 0
         self._min_width, self._width = width, len(names)
         if self._has_header:
@@ -122,12 +122,11 @@ class TableResults:
     def _write(self, fields: Sequence[str]) -> None:
         """Write a row. Fields that contain whitespace are quoted too, as GNU parallel does."""
         cells = [_as_text(field) for field in fields]
-        if not self._has_warned and cells != list(fields):
-            self._has_warned = True
-            print(
-                f"zmesh: in {self._file.name}, cells that a spreadsheet would run as formulas get a leading "
+        if cells != list(fields):
+            warn(
+                "map.escaped_cells",
+                f"in {self._file.name}, cells that a spreadsheet would run as formulas get a leading "
                 "apostrophe; use --results FILE.json to keep them unchanged",
-                file=sys.stderr,
             )
         quoted = (
             '"' + text.replace('"', '""') + '"'
@@ -157,9 +156,9 @@ class JsonResults:
 
 
 def _as_text(cell: str) -> str:
-    """Keep a spreadsheet from running a cell as a formula. Numbers stay as they are."""
+    """Keep a spreadsheet from running a cell as a formula. Numbers and flags such as -O2 stay as they are."""
     escaped = escape_formula(cell)
-    return cell if escaped == cell or all(map(_NUMBER.fullmatch, cell.split())) else escaped
+    return cell if escaped == cell or _FLAG.fullmatch(cell) or all(map(_NUMBER.fullmatch, cell.split())) else escaped
 
 
 def _decoded(*outputs: Data) -> list[str]:

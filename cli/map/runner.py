@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import zmesh
 from zmesh._api import growth
 from zmesh._base.dataclass import dataclass
+from zmesh._base.log import warn
 from zmesh.exceptions import MeshError, NodeDiedError, ObjectLostError, TaskUnschedulableError, WorkerDiedError
 
 from .arguments.template import SLOT
@@ -343,7 +344,7 @@ class Runner:
 
     def _report_lost(self, job: Job, reason: object) -> None:
         """Report that a job will be rerun because its host died and its result was lost. Also log the attempt."""
-        print(f"zmesh: rerunning job {job.number}: {reason}", file=sys.stderr)
+        warn("map.rerun", f"rerunning job {job.number}: {reason}")
         if self._log is not None:
             self._log.add(_entry(job, _unreported_outcome(code=LOST, signal=KILLED)))
 
@@ -412,7 +413,7 @@ class Runner:
                 _write(self._out, job.shown_tag, outcome.out)
                 _write(self._err, job.shown_tag, outcome.err)
         except MeshError as error:
-            print(f"zmesh: job {job.number}: the rest of its output is lost: {error}", file=sys.stderr)
+            warn("map.lost_output", f"job {job.number}: the rest of its output is lost: {error}")
             self._halt.failed += not (outcome.code or outcome.signal)
             outcome = outcome._replace(code=outcome.code or 1)
         if self._log is not None:
@@ -445,7 +446,7 @@ def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int
     """
     for name, copy in outcome.files.items():
         if copy is None:
-            print(f"zmesh: job {job.number} did not create {name} on {outcome.host}", file=sys.stderr)
+            warn("map.missing_output", f"job {job.number} did not create {name} on {outcome.host}")
         elif copy.mtime_ns >= returned.get((outcome.host, name), 0):
             if name not in job.task.made:
                 returned[outcome.host, name] = copy.mtime_ns

@@ -27,6 +27,7 @@ class Selection:
 
     Attributes:
         nodes: The nodes that run jobs.
+        sent: The base names of the files that were sent with jobs.
     """
 
     def __init__(
@@ -44,8 +45,9 @@ class Selection:
         # None until a job uses the directory. Then, the current paths of each node whose own copy is still of use.
         self._copies: dict[str, frozenset[str]] | None = None
         self._reported: set[tuple[str, bool]] = set()  # (node, whether it runs jobs)
-        self._unwarned: list[Node] = []  # nodes that run jobs without the directory, of which the user does not know
+        self._unshared: list[Node] = []  # nodes that run jobs without the directory
         self.nodes: list[Node] = []
+        self.sent: set[str] = set()
 
     @property
     def is_restricted(self) -> bool:
@@ -145,31 +147,30 @@ class Selection:
             self._select()
         return True
 
-    def report(self, variables: Iterable[bytes]) -> None:
-        """Name the hosts that are left out, and those on which jobs might miss files or these variables, once each."""
+    def report(self, variables: Iterable[bytes], command: str) -> None:
+        """Name the hosts that are left out, and those on which a command misses files or these variables, once each."""
         used = {node["NodeID"]: node for node in self.nodes}
         if new := {node: host for node, host in self._hosts.items() if (node, node in used) not in self._reported}:
-            from zmesh._options.archives import has_entries
-
-            from . import hosts
+            from . import file_names, hosts
 
             self._reported |= {(node, node in used) for node in new}
             left_out = [host for node, host in new.items() if node not in used and (host.problem or not host.is_shared)]
             hosts.report_left_out(left_out, self._directory)
             hosts.report_own_variables([host for node, host in new.items() if node in used], variables)
-            copies_files = self._settings.trc or (self._settings.transferfile and self._settings.returned)
-            unshared = [node for node, host in new.items() if node in used and not (host.is_shared or copies_files)]
-            if has_entries(self._directory, counts_hidden=True):
-                hosts.report_unshared([new[node] for node in unshared], self._directory)
-            else:
-                self._unwarned += [used[node] for node in unshared]
+            unshared = [used[node] for node, host in new.items() if node in used and not host.is_shared]
+            self._unshared += unshared
+            if unshared and not (self._settings.trc or self._settings.transferfile) and self._copies is None:
+                names = file_names.existing_inputs(command, self._directory)
+                found = hosts.require_files(unshared, self._directory, names) if names else {}
+                hosts.report_unshared([host for host in found.values() if host.problem], self._directory)
 
     def report_files_left(self) -> None:
-        """After the run, name the hosts on which jobs have left files, unless the user has been warned of them."""
-        if self._unwarned:
+        """After the run, name the hosts on which jobs have left files."""
+        if self._unshared and not (self._settings.trc or self._settings.returned):
             from . import hosts
 
             alive = {node["NodeID"] for node in zmesh.nodes() if node["Alive"]}
-            found = hosts.survey([node for node in self._unwarned if node["NodeID"] in alive], self._directory)
-            changed = [host for node, host in found.items() if host.changed_ns not in (0, self._hosts[node].changed_ns)]
+            nodes = [node for node in self._unshared if node["NodeID"] in alive]
+            found = hosts.survey(nodes, self._directory, sent=frozenset(self.sent))
+            changed = [host for node, host in found.items() if host.changed_ns > max(1, self._hosts[node].changed_ns)]
             hosts.report_files_left(changed, self._directory)

@@ -18,6 +18,7 @@ from typing import Any
 import zmesh
 from zmesh import _system
 from zmesh._api import cluster, connection, growth
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 
 from . import variables
@@ -126,10 +127,11 @@ class Submitter:
             self._reserve_for(self.slots if self._settings.jobs else 1)
             self._submit = None
         if self._submit is None:
-            self._submit = self._prepare()
+            self._submit = self._prepare(tasks[0].command)
+        self._selection.sent.update(os.path.basename(name) for task in tasks for name in task.files)
         return self._submit(tasks)
 
-    def _prepare(self) -> Submit:
+    def _prepare(self, command: str) -> Submit:
         """Return the function that submits a batch to the nodes that are selected now."""
         nodes, on = self._selection.nodes, self._settings.on
         admitted = frozenset([self._job_env.node, *(node["NodeID"] for node in nodes)])
@@ -144,7 +146,7 @@ class Submitter:
             self._admitted = admitted
             self._function = self._job_function()
         has_own = self._selection.own_variables - requested
-        self._selection.report(has_own and has_own & variables.mentioned(self._command_line))
+        self._selection.report(has_own and has_own & variables.mentioned(self._command_line), command)
         function = self._function if self._job_cpus == 1 else self._function.options(num_cpus=self._job_cpus)
         if not (on or self._selection.is_restricted):
             return lambda tasks: function.remote(tasks)
@@ -202,7 +204,7 @@ class Submitter:
     def warn_if_overloaded(self) -> None:
         """Warn if jobs have to wait because of --load or --memfree. GNU parallel waits silently."""
         if (self.on_origin or not self._settings.on) and (reason := process.overload_reason(self._job_env)):
-            print(f"zmesh: no job will start {reason}", file=sys.stderr)
+            warn("map.overloaded", f"no job will start {reason}")
 
     @property
     def on_origin(self) -> bool:

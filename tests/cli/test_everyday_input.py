@@ -68,6 +68,7 @@ def test_items_do_not_depend_on_the_chunks(delimiter):
         (["--header", ":", "--linebuffer", "--group", "--no-notice", "awk {print} ${b} {b}"], b"b\n1\n", None, b""),
     ],
 )
+@pytest.mark.expects_warnings("map.line_endings", "map.unknown_column")
 def test_saved_lists_work_or_cause_a_warning(words, given, output, warning):
     done = run("--dry-run", *words, given=given)
     assert (done.returncode, done.stdout) == (0, output or done.stdout)
@@ -75,19 +76,31 @@ def test_saved_lists_work_or_cause_a_warning(words, given, output, warning):
     assert done.stderr.count(b"\n") == bool(warning)
 
 
-def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path, capsys):
+@pytest.mark.expects_warnings("map.escaped_cells")
+def test_table_of_results_has_aligned_columns_and_no_formulas(tmp_path, caplog):
     path = str(tmp_path / "results.csv")
     for mode, rows in (("w", [["=1+1", "-1.5"], ["a"]]), ("a", [[], ["a", "b"]])):
         results = TableResults(path, [], mode)
         for arguments in rows:
             results.add(Entry(1, ":", 0.0, 0.0, 0, 0, -1, 0, "@x"), arguments, b"-1\n-2\n", b"+cmd|x")
         results._file.close()
-        assert capsys.readouterr().err.count("FILE.json") == 1
+        assert caplog.text.count("FILE.json") == 1
     with open(path, newline="") as file:
         rows = list(csv.DictReader(file))
     assert [(row["V1"], row["V2"]) for row in rows] == [("'=1+1", "-1.5"), ("a", ""), ("", ""), ("a", "b")]
     cells = {(row["Exitval"], row["Command"], row["Stdout"], row["Stderr"]) for row in rows}
     assert cells == {("-1", "'@x", "-1\n-2\n", "'+cmd|x")}
+
+
+@pytest.mark.expects_warnings("map.escaped_cells")
+def test_only_cells_that_cannot_call_a_function_are_unchanged(tmp_path):
+    plain = ["-O2", "--fast", "-0.5,1.2", "-3 dB", "--max_depth=3 -x", "--"]
+    formulas = ["-SUM(A1)", "-1+1", "-cmd|x", "-a!b", "=A1", "+a", "@a", " -a", "-a\t=b", "-a\n=b", "-a;=b"]
+    results = TableResults(str(tmp_path / "results.csv"), [], "w")
+    results.add(Entry(1, ":", 0.0, 0.0, 0, 0, 0, 0, "x"), plain + formulas, b"", b"")
+    results._file.close()
+    with open(tmp_path / "results.csv", newline="") as file:
+        assert list(csv.reader(file))[1][9:-2] == plain + [f"'{cell}" for cell in formulas]
 
 
 def test_every_row_of_results_ends_with_the_outputs(tmp_path, capsys):

@@ -92,6 +92,7 @@ def arguments(path, **options):
 
 
 @saved_in_every_way
+@pytest.mark.expects_warnings("map.byte_order_mark", "map.line_endings")
 def test_map_input_is_decoded_for_python_code_and_stays_bytes_for_shell_commands(saved, encode):
     content = encode("Köln\n\nUlm\n")
     assert arguments(saved(content), decoded=True) == ["Köln", "", "Ulm"]
@@ -140,7 +141,8 @@ def test_json_lines_may_have_byte_order_marks_and_lone_surrogates():
     assert identity('\ufeff{"a":"é\\ud83d"}') == ('{"a": "é\\ud83d"}\n', "")
 
 
-def test_rows_with_more_fields_than_the_header_warn_once(capsys):
+@pytest.mark.expects_warnings("map.extra_fields")
+def test_rows_with_more_fields_than_the_header_warn_once(caplog):
     records = [["a", "1", ""], ['"b', 'c"', "2"], ["d", "3", "4"]]
     assert list(python._checked_records(Inputs(iter(records), ["name", "n"]))) == records
-    assert capsys.readouterr().err.count("more fields than the header") == 1
+    assert caplog.text.count("more fields than the header") == 1

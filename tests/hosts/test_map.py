@@ -162,12 +162,21 @@ def meeting(lab, count):
 
 
 @pytest.mark.parametrize(("host", "flags"), [(MEMBER, ""), (MEMBER, "--wd ."), (MEMBER, "--pipe -N1"), (CLIENT, "")])
-def test_command_lines_that_need_no_directory_use_all_hosts_with_one_warning(lab, host, flags):
+def test_command_lines_that_need_no_directory_use_all_hosts_silently(lab, host, flags):
     project = Project(lab, host)
     done = project.run(f"seq 6 | zmesh map {flags} '{meeting(lab, 3)}; hostname; : {{#}}'")
     assert set(done.stdout.split()) == {"host-0", "host-1", "host-2"}
-    (message,) = done.stderr.splitlines()
-    assert f"the directory {project.path} is not shared with host-" in message
+    assert not done.stderr
+
+
+@pytest.mark.expects_warnings("map.unshared_directory")
+def test_a_file_that_a_command_names_and_a_host_lacks_is_reported_until_it_is_sent(lab):
+    project, line = (
+        Project(lab, MEMBER),
+        f"zmesh map --on {lab.hosts.address(2)} %s 'cat {{}} | wc -l' ::: settings.ini",
+    )
+    assert f"the directory {project.path} is not shared with host-2" in project.run(line % "").stderr
+    assert not project.run(line % "--transferfile {}").stderr
 
 
 def test_files_that_a_command_does_not_name_are_reported_if_they_stay_on_a_host(lab):
@@ -213,7 +222,7 @@ def test_a_client_keeps_using_the_hosts_for_names_that_are_not_its_own_files(lab
 
 def test_files_that_are_copied_in_one_direction_only_cause_the_warning(lab):
     line = f"zmesh map --on {lab.hosts.address(2)} --transferfile {{}} %s 'cp {{}} {{}}.out' ::: 1.gz"
-    assert "stay there" in Project(lab, MEMBER).run(line % "").stderr
+    assert "have left files" in Project(lab, MEMBER).run(line % "").stderr
     assert Project(lab, MEMBER).run(line % "--return {}.out").stderr == ""
 
 
@@ -231,7 +240,7 @@ def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs
     project.on(1, f"mkdir -p {project.path}; echo own > {project.path}/settings.ini")
     done = project.run(line)
     assert done.stdout == "own\nhost-1\n"
-    assert "is not shared with host-1" in done.stderr
+    assert "is not shared" not in done.stderr
     done = project.run(f"echo new > settings.ini; {line}")
     assert done.stdout == "new\nhost-3\n"
     assert "leaving out host-1, where settings.ini is older than here" in done.stderr
@@ -279,8 +288,7 @@ def test_hosts_with_their_own_copy_are_used_until_a_job_names_a_file_that_differ
         project.on(host, f"mkdir -p {project.path}; cd {project.path}; {SETUP}")
     done = project.run(f"zmesh map '{meeting(lab, 3)}; zcat {{}} | wc -l; hostname' ::: *.gz > counts; sort -u counts")
     assert done.stdout.split() == [*"123456", "host-0", "host-1", "host-2"]
-    assert "leaving out" not in done.stderr
-    assert "the files that they write stay there" in done.stderr
+    assert not done.stderr
     project.on(2, f"echo other | gzip > {project.path}/1.gz")
     done = project.run(f"zmesh map '{meeting(lab, 2)}; zcat {{}} | wc -l; hostname' ::: *.gz | sort -u")
     assert done.stdout.split() == [*"123456", "host-0", "host-1"]

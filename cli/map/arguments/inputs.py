@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from zmesh._base.dataclass import dataclass, field
+from zmesh._base.log import warn
 from zmesh._base.text import Decoder, detect_encoding, iter_lines
 from zmesh.exceptions import ConfigError
 
@@ -215,9 +216,9 @@ def _items(file: Any, name: str, options: ReadOptions) -> Iterator[str]:
 
 def _warn_of_windows_text(first: str, name: str, options: ReadOptions) -> None:
     if first.endswith("\r") and "r" not in options.trim:
-        print(f"zmesh: the lines of {name} end in CR LF, so the arguments end in CR: add -d '\\r\\n'", file=sys.stderr)
+        warn("map.line_endings", f"the lines of {name} end in CR LF, so the arguments end in CR: add -d '\\r\\n'")
     if first.startswith(BOM):
-        print(f"zmesh: {name} begins with a byte order mark, which becomes part of the first argument", file=sys.stderr)
+        warn("map.byte_order_mark", f"{name} begins with a byte order mark, which becomes part of the first argument")
 
 
 def _as_file_name(line: str) -> str:
