@@ -50,6 +50,7 @@ def test_naming_a_sample_does_not_select_the_slow_tests_of_a_suite(markers, summ
 
 def test_suites_and_samples_name_files_and_tests_that_exist():
     listed = SUITES | SAMPLES | scope.ONE_HOST | scope.NOT_AS_CLIENT | {"": (*scope.AREAS, *scope.SIDE_CHANNELS)}
+    listed |= scope.EXPECTED_FAILURES | scope.EXPECTED_WARNINGS
     for prefix in (prefix for prefixes in listed.values() for prefix in prefixes):
         path, _, test = prefix.partition("::")
         assert (ROOT / path).exists() or list(ROOT.glob(f"{path}*")), prefix

@@ -1,4 +1,4 @@
-"""Runs a program on one host and on separate hosts, and lists the differences that zmesh does not explain."""
+"""Runs a program on one host and on separate hosts, and lists the differences."""
 
 import contextlib
 import dataclasses
@@ -23,11 +23,6 @@ VOLATILE = re.compile(
     r"|\d[\d,.]* ?([mµun]?s|seconds|times|core-seconds)\b|\d[\d,.]*( \w+)?(/s| (a|per) second)\b"
 )
 WORKER_LINE = re.compile(r"\(\w+ pid=")
-# The messages in which zmesh says that a program relies on something that the hosts do not share.
-EXPLANATION = re.compile(r".*(all hosts share|works only on the host|not on the program's own|is not here yet).*")
-# Those that say what became of a file, which they name.
-FATE_OF_FILES = re.compile(r"zmesh: .*(stays in|stays here|different versions of).*")
-FILES_STAY = "the files that they write stay there"  # of all jobs of `zmesh map`
 
 
 @dataclasses.dataclass
@@ -66,24 +61,24 @@ def run(command, project, *, separate):
 
 
 def differences(one, separate, *, is_reproducible=True):
-    """Return what differs between two outcomes without a message from zmesh.
+    """Return what differs between two outcomes.
 
     Args:
         is_reproducible: False if results depend on timing or chance even on one host. Numbers and the contents of files
             are then ignored.
     """
-    is_explained = EXPLANATION.search(separate.stdout + separate.stderr)
     if separate.status != one.status:
-        return [] if is_explained else [f"exit status {separate.status} instead of {one.status}"]
+        return [f"exit status {separate.status} instead of {one.status}"]
     problems = []
     expected, actual = (_lines(outcome.stdout, is_reproducible) for outcome in (one, separate))
-    if expected != actual and not is_explained:
-        problems.append("\n".join(difflib.unified_diff(expected, actual, "one host", "separate hosts", lineterm="")))
-    messages = [match[0] for match in FATE_OF_FILES.finditer(separate.stderr)]
+    if expected != actual:
+        problems.append(
+            "the output differs\n"
+            + "\n".join(difflib.unified_diff(expected, actual, "one host", "separate hosts", lineterm=""))
+        )
     expected, actual = (_files(outcome.files, is_reproducible) for outcome in (one, separate))
-    may_lack = FILES_STAY in separate.stderr
-    for name in sorted(actual.keys() if may_lack else expected.keys() | actual.keys()):
-        if expected.get(name) != actual.get(name) and not any(name in message for message in messages):
+    for name in sorted(expected.keys() | actual.keys()):
+        if expected.get(name) != actual.get(name):
             state = "is missing" if name not in actual else "differs" if name in expected else "is new"
             problems.append(f"{name} {state}")
     if one.generators != separate.generators:

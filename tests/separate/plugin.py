@@ -10,7 +10,6 @@ import contextlib
 import importlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -20,7 +19,6 @@ from pathlib import Path
 import pytest
 
 from tests.separate import scope
-from tests.separate.comparison import EXPLANATION
 from tests.separate.startup import sitecustomize
 from tests.warning_recorder import recorder_variables
 
@@ -72,16 +70,13 @@ class SeparateHosts:
         excluded = {item for item in items if scope.why_one_host(item)}
         config.hook.pytest_deselected(items=list(excluded))
         items[:] = [item for item in items if item not in excluded]
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self, item):
-        """A test that was written for one host may fail if zmesh says why. It is then reported as xfailed."""
-        report = yield
-        if report.failed and report.when == "call" and not item.nodeid.startswith(scope.OWN_TESTS):
-            errors = re.findall(r"^E .*", report.longreprtext, re.MULTILINE)
-            if explanation := EXPLANATION.search("\n".join([*errors, report.capstderr, report.caplog])):
-                report.outcome, report.wasxfail = "skipped", explanation[0]
-        return report
+        for item in items:
+            for reason, names in scope.EXPECTED_FAILURES.items():
+                if item.nodeid in names:
+                    item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+            for warning, prefixes in scope.EXPECTED_WARNINGS.items():
+                if item.nodeid.startswith(prefixes):
+                    item.add_marker(pytest.mark.expects_warnings(warning))
 
     @pytest.fixture(scope="session", autouse=True)
     @classmethod

@@ -145,6 +145,10 @@ ONE_HOST = {
         f"{EXAMPLE}[{name}]" for name in ("growing_mesh", "rl_sb3", "spot_sweep")
     ),
 }
+# {reason: the full IDs of the tests that must fail}
+EXPECTED_FAILURES = {}
+# {warning: how the IDs of the tests begin that rightly get it, but only on separate hosts}
+EXPECTED_WARNINGS = {}
 # The modules that start no mesh, so that the hosts make no difference to them.
 WITHOUT_MESH = {
     "data": "arithmetic prefetch repr scheduler",

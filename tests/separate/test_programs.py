@@ -1,4 +1,4 @@
-"""Each guide, example and case study gives the same results on separate hosts as on one, or zmesh says what differs."""
+"""Each guide, example and case study gives the same results on separate hosts as on one, except as listed here."""
 
 import dataclasses
 import re
@@ -57,6 +57,8 @@ TIMED_OUTPUT = {
     # Which commands were the fastest.
     "tune_shell": (r"(^ *[\d.]+ s +[\d.]+% +(gzip|bzip2|xz|zstd) -\d+\n)+", "the best commands\n"),
 }
+# {program: the first line of each difference that it must have}
+DIFFERENCES = {}
 PIPELINES = [
     re.findall(r"^\$ (.*)", block, re.MULTILINE)
     for block in re.findall(r"```console\n(.*?)```", shell_guide.GUIDE, re.DOTALL)
@@ -77,8 +79,9 @@ def compare(name, command, project):
     if name in TIMED_OUTPUT:
         for outcome in one, separate:
             outcome.stdout = re.sub(*TIMED_OUTPUT[name], outcome.stdout, flags=re.MULTILINE)
-    if problems := differences(one, separate, is_reproducible=not name.startswith(IRREPRODUCIBLE)):
-        pytest.fail("\n".join(problems), pytrace=False)
+    problems = differences(one, separate, is_reproducible=not name.startswith(IRREPRODUCIBLE))
+    if [problem.partition("\n")[0] for problem in problems] != DIFFERENCES.get(name, []):
+        pytest.fail("\n".join(problems) or "the listed differences are gone", pytrace=False)
 
 
 @pytest.mark.slow
@@ -120,14 +123,11 @@ SAME = Outcome(0, "(f pid=12) hi\n3 rows in 0.25 s\n", "", {"out.txt": "1"}, "0.
         ({"stdout": "3 rows in 0.25 s\n"}, False),
         ({"files": {}}, False),
         ({"files": {"out.txt": "2"}}, False),
-        ({"files": {}, "stderr": "zmesh: other.txt stays in host-1:/work"}, False),
-        ({"files": {}, "stderr": "zmesh: out.txt stays in host-1:/work"}, True),
-        ({"files": {}, "stderr": "zmesh: a task changed out.txt. What tasks write is not here yet"}, False),
-        ({"stdout": "", "stderr": "zmesh: a task changed out.txt. What tasks write is not here yet"}, True),
+        ({"files": {}, "stderr": "zmesh: out.txt stays in host-1:/work"}, False),
         ({"generators": "0.7"}, False),
         ({"status": 1, "stderr": "FileNotFoundError: 'in.txt'"}, False),
-        ({"status": 1, "stderr": "ConfigError: memo= requires a folder that all hosts share"}, True),
+        ({"status": 1, "stderr": "ConfigError: memo= requires a folder that all hosts share"}, False),
     ],
 )
-def test_only_explained_differences_are_accepted(changes, is_accepted):
+def test_no_message_excuses_a_difference(changes, is_accepted):
     assert (not differences(SAME, dataclasses.replace(SAME, **changes))) == is_accepted
