@@ -18,7 +18,6 @@ from concurrent import futures
 from concurrent.futures import process as standard
 from functools import partial
 from itertools import chain, islice
-from multiprocessing import process
 from queue import SimpleQueue
 from threading import Lock, Semaphore
 from time import monotonic
@@ -29,6 +28,7 @@ from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
@@ -106,7 +106,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         with by_value.for_pool(self._destination, is_initializer=True):
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
         self._capturer = Capturer(self._destination)
-        self._initial = bytes(process.current_process().authkey), initial
+        self._initial = Inheritance(self._destination, initial, (initializer, initargs))
         self._placement = Placement(options or {})
         # It starts threads when they are needed, and lets them finish their work before the program ends.
         self._threads = futures.ThreadPoolExecutor(self._limit, "zmesh-executor")
@@ -143,6 +143,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
     def _capture(self, function: Callable[..., Any]) -> Captured:
         if (spec := self._placement.first_spec) is not None and (session := get_current()) is not None:
             session.tasks.check_sent_files(spec)
+        self._initial.prepare_for(function)
         return self._capturer.capture(function)
 
     def _add(self, call: Call) -> None:
@@ -263,6 +264,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             self._idle.clear()
             self._capturer.clear()
             if not self._busy:
+                self._initial.clear()
                 self._threads_finished.set()
             dropped = [call for call in self._calls if not call.is_running] if cancel_futures else []
             if cancel_futures:
@@ -388,7 +390,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         cpus = cpus or self._cpus
         others = [worker.node for worker in (*self._idle, *self._active) if worker.batch_size]
         node = self._placement.choose(cpus, others)
-        start = partial(self._placement.start, self._initial)
+        start = partial(self._placement.start, self._initial.arguments)
         worker = WorkerProxy(start, self._max_tasks_per_child, node, others.count(node) / (cpus.get(node) or 1))
         # Among equal hosts, SPREAD has the same effect, and also avoids those that fail to start workers.
         worker.is_pinned = self._has_grown or len(set(self._cpus.values())) > 1
@@ -406,6 +408,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._busy -= 1
         self._set_aside(worker)
         if self._closed and not self._busy:
+            self._initial.clear()
             self._threads_finished.set()
             self._threads.shutdown(wait=False)
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._options.tasks import TaskOptions, shape
@@ -115,6 +116,7 @@ def _prepare(
         chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
     if not iterables:
         raise TypeError("map() requires at least one iterable, for example zmesh.map(function, items)")
+    internal.check_module_variables(function)
     runner, plain = remote(_run_chunk), function
     if isinstance(function, RemoteFunction):
         options, plain, memo = function._options, function.function, function.memo()

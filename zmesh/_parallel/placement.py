@@ -1,11 +1,12 @@
 """Chooses the hosts of an Executor's workers. They reserve no CPUs, so the scheduler would put them anywhere."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._core.output.lines import POOL_WORKER
 from zmesh._core.records import Spec
 from zmesh._options.actors import as_task
 from zmesh._parallel.parallel_map import needs_of
@@ -47,13 +48,15 @@ class Placement:
         nodes = [node for node in cpus if cpus[node]] if self.is_automatic else []
         return min(nodes, key=lambda node: ((workers[node] + 0.5) / cpus[node], hash(f"{id(self)}{node}")), default="")
 
-    def start(self, arguments: tuple[Any, ...], node: str) -> Any:
+    def start(self, arguments: Callable[[], tuple[Any, ...]], node: str) -> Any:
         """Create a worker, on another node if this one has died."""
         if node not in self._classes:
             self._classes[node] = self._classes[""].options(
                 scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)
             )
-        worker = self._classes[node].remote(*arguments)
+        cls = self._classes[node]
+        cls._description = replace(cls._description, name=POOL_WORKER)
+        worker = cls.remote(*arguments())
         self.first_spec = self.first_spec or (worker._entry.actor.creation.spec if self._is_own else None)
         return worker
 

@@ -1,28 +1,66 @@
 """The actor that runs the calls of an Executor."""
 
+import contextlib
+import pickle
+import sys
+from collections.abc import Callable
 from multiprocessing import process
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
 from zmesh._parallel.callables import Pickled, Rest, Restorer
+from zmesh._runtime.program import warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import pool_globals
-from zmesh.exceptions import ConfigError
+from zmesh._runtime.values import main_module, pool_globals
+from zmesh.exceptions import ConfigError, StoreFullError
 
 
 class WorkerExit(Exception):
     """Carries a SystemExit to the caller. Raised as itself, it would stop the worker."""
 
 
+class Inherited(NamedTuple):
+    """What inheritance.py sends to a new worker."""
+
+    state: tuple[bytes, tuple[Any, ...], tuple[Any, ...]]  # a pickle, the refs of large variables, the refs in any
+    authkey: bytes
+
+    def fetch(self, data: bytes | int) -> bytes:
+        """Return the pickle of a variable."""
+        _, large, _ = self.state
+        stored = data if isinstance(data, bytes) else value_of(large[data])
+        if isinstance(stored, str):
+            raise StoreFullError(stored)
+        return stored
+
+    def install(self) -> Callable[[], contextlib.AbstractContextManager[None]]:
+        """Apply the state to this process. Return the context in which to unpickle the program's code."""
+        filters, modules, home = pickle.loads(self.state[0])
+        warning_filters.install(filters)
+        if not modules:
+            return warning_filters.repeating_imports
+        from zmesh._runtime.values.module_inheritance import Heir
+
+        heir = Heir(modules, self.fetch, home)
+        sys.meta_path.insert(0, heir)
+        return heir.importing
+
+
 class Worker:
     """An Executor's worker actor. It caches the last callable, which is resent only if it changes."""
 
-    def __init__(self, authkey: bytes, initial: "list[ObjectRef[Any]]") -> None:
-        process.current_process().authkey = authkey  # needed to connect to the program's managers
+    def __init__(self, inherited: Inherited | bytes, initial: "list[ObjectRef[Any]]") -> None:
+        # The authkey is needed to connect to the program's managers.
+        process.current_process().authkey = inherited if isinstance(inherited, bytes) else inherited.authkey
         self._number = 0
         self._restorer = Restorer()
         pool_globals.start()
-        for initializer, initargs in api.get(initial):  # after the authkey: they may hold manager proxies
+        self._importing: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        if isinstance(inherited, Inherited) and main_module.is_worker():
+            self._importing = inherited.install()
+        with self._importing():
+            initializers = api.get(initial)  # after the authkey: they may hold manager proxies
+        for initializer, initargs in initializers:
             pool_globals.run_initializer(initializer, initargs)
 
     def call(self, number: int, /, *args: Any, **kwargs: Any) -> Any:
@@ -44,7 +82,8 @@ class Worker:
         """Like `call`, but with keyword arguments, and first cache the callable if one was sent."""
         if sent is not None:
             self._number = 0
-            self._restorer.receive(*sent)
+            with self._importing():
+                self._restorer.receive(*sent)
             self._number = number
         values = {name: value_of(one) for name, one in kwargs.items()}
         return self.call(number, *[value_of(one) for one in args], **values)

@@ -14,11 +14,12 @@ from joblib.parallel import ParallelBackendBase
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._parallel.callables import edited_modules
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.worker import value_of
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values import module_constants
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._memmaps import ByReference, FileView, writable_map_of, written_copies
 from zmesh.util._private_api import private_api
@@ -39,8 +40,6 @@ _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
 _idle_executors: dict[tuple[Any, ...], tuple[Executor, tuple[Any, ...]]] = {}
 _lock = threading.Lock()
 _expiry: threading.Timer | None = None
-_warned: set[str] = set()
-_log = Log("zmesh.joblib")
 
 
 def register() -> None:
@@ -112,17 +111,22 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             options = {"runtime_env": {"env_vars": variables}} if threads else None
             initargs = tuple(ByReference(arg) if writable_map_of(arg) is None else FileView(arg) for arg in initargs)
             self._workers = Executor(workers, initializer=initializer, initargs=initargs, options=options)
+            self._workers._initial.is_wanted = False  # loky's workers are not forked either
         return count
 
     def start_call(self) -> None:
         """Forget the arrays shared by the previous call, which may have been modified since."""
         self._shared: dict[int, tuple[weakref.ref[Any], ObjectRef[Any]]] = {}  # {id of an array: (it, its object)}
+        self._is_checked = False
 
     stop_call = start_call
 
     def submit(self, func: Any, callback: Callable[[Any], Any] | None = None) -> "Future[Any]":
         """Send a batch of calls to a worker."""
         assert self._workers is not None, "configured"
+        if not self._is_checked:
+            self._is_checked = True
+            module_constants.check((func.items, self._given))
         func.items = [
             (function, tuple(map(self._share, args)), {name: self._share(arg) for name, arg in kwargs.items()})
             for function, args, kwargs in func.items
@@ -148,9 +152,8 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def retrieve_result_callback(self, out: "Future[Any]") -> Any:
         """Return the results of a finished batch."""
         results, seconds, *warnings = out.result()
-        for warning in set(warnings) - _warned:
-            _warned.add(warning)
-            _log.warning("zmesh: %s", warning)
+        for warning in warnings:  # workers of all releases return these with the results
+            warn("joblib.lost_write", warning)
         super().batch_completed(len(results), seconds)
         return list(results)
 

@@ -234,6 +234,7 @@ class Pool(SentAsStub, standard.Pool):
             max_tasks_per_child=maxtasksperchild,
             options=options,
         )
+        self._executor._initial.record()
         self._feeders: list[_Feeder] = []
         self._state = standard.RUN
 

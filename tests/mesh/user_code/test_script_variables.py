@@ -159,11 +159,11 @@ def test_assignments_by_the_script_and_by_workers_combine_as_in_serial_python(fi
     command = [sys.executable, str(GENERATOR.with_name("generated_assignments.py")), str(first), str(count)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.stdout == f"{count} of {count} agree\n", done.stdout + done.stderr
-    assert all("an actor keeps its own value" in line for line in done.stderr.splitlines()), done.stderr
+    assert not done.stderr
 
 
-@pytest.mark.parametrize(("change", "instance", "warnings"), [(1, "Meter()", 1), (0, "Meter()", 0), (1, "stored", 0)])
-def test_an_actor_reports_state_that_the_script_may_have_meant_to_reset(run, change, instance, warnings):
+@pytest.mark.parametrize(("change", "instance"), [(1, "Meter()"), (0, "Meter()"), (1, "stored")])
+def test_an_actor_keeps_its_state_when_the_script_changes_another_attribute(run, change, instance):
     stderr = run(f"""
         class Meter:
             total = epoch = 0
@@ -179,7 +179,7 @@ def test_an_actor_reports_state_that_the_script_may_have_meant_to_reset(run, cha
             Meter.epoch += {change}
             assert zmesh.get(runner.add.remote({instance})) == expected
     """)
-    assert stderr.count("keeps its own value of `total`") == len(stderr.splitlines()) == warnings
+    assert not stderr
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import pytest
 INIT = 'zmesh.init("local", num_cpus=1)\n'
 
 
+@pytest.mark.expects_warnings("program.random_generator")
 def test_captured_random_generator_causes_one_warning(run):
     errors = run(f"""
 import random, numpy
@@ -18,6 +19,7 @@ list(zmesh.map(lambda _: mapped.random(), [1]))
     assert [line.split("`")[1] for line in errors.splitlines()] == ["rng", "mapped"]
 
 
+@pytest.mark.expects_warnings("program.random_generator")
 def test_shared_generators_in_closures_and_objects_cause_warnings(run):
     errors = run(f"""
 import random, numpy
@@ -54,20 +56,84 @@ def count():
 """
 
 
+@pytest.mark.expects_warnings("program.module_variable")
 def test_assignment_to_a_constant_of_a_module_causes_one_warning(run):
     script = f"""
 import config
 config.RATE = 5
 setattr(config, "NAME", "b")
-config.count()
+count = config.count
+count()
 {INIT}
-later = zmesh.remote(lambda: config.LATER)
+later = zmesh.remote(lambda: (config.LATER, config.RATE, config.NAME, config.SAME, config.OVERRIDDEN, count()))
 zmesh.get(later.remote())
 config.LATER = 2
 zmesh.get(later.remote())
 """
     lines = run(script, config=CONFIG).splitlines()
-    assert [line.partition("config.")[2].split()[0] for line in lines] == ["RATE", "NAME", "LATER"]
+    assert [line.partition("config.")[2].split()[0] for line in lines] == ["NAME", "RATE", "LATER"]
+
+
+WORK = """
+import config
+def scaled(x): return x * config.RATE
+def passed(x, rate): return x * rate + config.SAME
+def assigned(rate):
+    config.RATE = rate
+    return scaled(1)
+def lazily():
+    from config import RATE
+    return RATE
+class Model:
+    def __call__(self, x=1): return scaled(x)
+"""
+READERS = {
+    "task": "zmesh.get(zmesh.remote(work.scaled).remote(1))",
+    "import": "zmesh.get(zmesh.remote(work.lazily).remote())",
+    "actor": "zmesh.get(zmesh.remote(work.Model).remote().__call__.remote())",
+    "map": "list(zmesh.map(work.scaled, [1]))",
+    "serve": "from zmesh import serve; serve.run(serve.deployment(work.Model).bind(), route_prefix=None)",
+    "data": "import zmesh.data; zmesh.data.range(1).map(lambda row: {'x': work.scaled(1)}).take_all()",
+    "tune": "from zmesh import tune; tune.Tuner(lambda _: {'x': work.scaled(1)}).fit()",
+    "train": "from zmesh import train; train.DataParallelTrainer(lambda: work.scaled(1)).fit()",
+    "joblib": "import joblib, zmesh.util.joblib as j; j.register(); joblib.Parallel(2, 'zmesh')([(work.lazily,(),{})])",
+    "dask": "import dask, zmesh.util.dask as d; dask.delayed(work.scaled)(1).compute(scheduler=d.get)",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warnings("program.module_variable")
+@pytest.mark.parametrize("reader", READERS)
+def test_each_interface_warns_of_a_changed_constant_that_its_code_reads(run, reader):
+    errors = run(f"import config, work\nconfig.RATE = 5\n{INIT}{READERS[reader]}", config=CONFIG, work=WORK)
+    assert errors.count("config.RATE has been changed") == 1
+
+
+def test_changed_constant_is_silent_if_it_is_passed_or_assigned(run):
+    script = f"""
+import config, work
+config.RATE = 5
+{INIT}
+assert zmesh.get(zmesh.remote(work.passed).remote(1, config.RATE)) == 21
+assert zmesh.get(zmesh.remote(work.assigned).remote(config.RATE)) == 5
+"""
+    assert not run(script, config=CONFIG, work=WORK)
+
+
+def test_generator_that_an_initializer_or_a_helper_renews_is_silent(run):
+    assert not run(f"""
+import random
+rng = random.Random(0)
+def reseed(): rng.seed()
+def replace():
+    global rng
+    rng = random.Random()
+def draw(): return rng.random()
+{INIT}
+for renew in reseed, replace:
+    assert zmesh.Executor(1, initializer=renew).submit(draw).result() != random.Random(0).random()
+    zmesh.get(zmesh.remote(lambda: renew() or draw()).remote())
+""")
 
 
 def test_tasks_follow_the_import_path_the_directory_and_reloads(run):
@@ -96,6 +162,7 @@ assert chdir is os.chdir and not hasattr(chdir, "__wrapped__")
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("program.reloaded")
 def test_remote_function_from_before_a_reload_causes_a_warning(run):
     script = f"""
 import importlib, model
@@ -169,6 +236,7 @@ assert zmesh.get(refs) == expected
 
 
 @pytest.mark.parametrize("has_waited", [False, True])
+@pytest.mark.expects_warnings("program.changed_directory")
 def test_change_of_directory_by_c_code_warns_only_if_tasks_of_a_burst_may_have_missed_it(run, has_waited):
     errors = run(f"""{C_CHDIR}
 working_directory.INTERVAL_S = 1000

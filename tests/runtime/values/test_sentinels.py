@@ -26,7 +26,6 @@ def test_files_do_not_depend_on_the_keys_of_a_process():
 
 
 def test_saving_an_unnamed_sentinel_warns_once(monkeypatch, caplog):
-    monkeypatch.setattr(PROCESS, "has_reported_sentinel", False)
     stored.pack([object(), object()], "value")
     assert caplog.text.count("without a name") == 1
 

@@ -9,6 +9,10 @@ _BETWEEN, _END = b"\x1d", b"\x1d\x00"
 LINE_BYTES_MAX = 1024 * 1024  # a longer line is cut into pieces of this size
 TAIL_BYTES_MAX = 4 * 1024
 
+# The standard output of functions whose names begin like this is shown unchanged, as with the original libraries.
+# The name carries this fact, so that it also passes through nodes of earlier releases.
+POOL_WORKER, DASK_TASK = UNPREFIXED = "pool:Worker", "dask:"
+
 Text = tuple[str, bytes]  # (function, lines); the last line may continue in the function's next Text
 
 
@@ -75,15 +79,18 @@ class LogStream:
             cut = LINE_BYTES_MAX
             while self._partial[cut] & 0xC0 == 0x80 and cut > LINE_BYTES_MAX - 4:  # do not split a UTF-8 character
                 cut -= 1
-            shown.append((name, self._partial[:cut] + b"\n"))
+            shown.append((name, self._partial[:cut] + self._ending()))
             self._partial = self._partial[cut:]
         if self._partial.endswith(b"\r"):
             shown += self.rest()  # show a progress bar update without waiting for a newline
 
     def _finish_line(self, shown: list[Text]) -> None:
         if self._partial:
-            shown.append((self._name, self._partial + b"\n"))
+            shown.append((self._name, self._partial + self._ending()))
             self._partial = b""
+
+    def _ending(self) -> bytes:
+        return b"" if self._name.startswith(UNPREFIXED) else b"\n"
 
     def tail(self) -> str:
         """Return the most recent output, including any partial line."""

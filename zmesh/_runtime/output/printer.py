@@ -15,8 +15,9 @@ from typing import Any, TextIO
 from zmesh import _system
 from zmesh._base.escaping import escape_unprintable
 from zmesh._core import effects as fx
+from zmesh._core.output.lines import UNPREFIXED
 from zmesh._core.output.screen import Notebook, Screen, Terminal
-from zmesh._runtime.program import notebook
+from zmesh._runtime.program import notebook, ray_mode
 
 _CHARACTER_BYTES_MAX = 4  # in UTF-8
 POLL_INTERVAL_MS = 200  # how often a thread that waits for a slow reader checks whether the printer was closed
@@ -97,8 +98,12 @@ class Printer:
             return
         screen = self._screen(stream, effect)
         is_new_line = screen.last is None
+        is_plain = effect.stream == 1 and not ray_mode.has_semantics()
         texts = [
-            screen.show((effect.worker, effect.stream, escape_unprintable(label)), text) for label, text in effect.texts
+            screen.end() + text
+            if is_plain and label.removeprefix("(").startswith(UNPREFIXED)
+            else screen.show((effect.worker, effect.stream, escape_unprintable(label)), text)
+            for label, text in effect.texts
         ]
         text = "".join(texts) if texts else screen.end()
         if text and is_new_line and type(screen) is Terminal:

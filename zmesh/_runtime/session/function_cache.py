@@ -8,7 +8,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._base.digest import blake2b
 from zmesh._core.records import Siblings
 from zmesh._runtime.program import preload, surprises
-from zmesh._runtime.values import change_detection, importability, main_module, serialization
+from zmesh._runtime.values import change_detection, main_module, module_constants, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 
 VARIANTS_MAX = 16  # the number of option sets for which a copy of the remote function is cached
@@ -89,14 +89,13 @@ class FunctionCache:
 
 
 def _warn_of_surprises(function: Any, captured: CapturedGlobals, edited: dict[str, int]) -> None:
-    modules = [module for module in change_detection.user_modules() if not importability.is_by_value(module)]
-    surprises.check_constants(module for module in modules if module.__name__ not in edited)
+    module_constants.check(function)
     surprises.check_reloaded(function, edited)
     # Watch the constants that the function names, so that a later assignment is noticed too.
     names = getattr(getattr(function, "__code__", None), "co_names", ())
-    for module in modules:
+    for module in change_detection.user_modules():
         if any(value is module for value in captured.used.values()):
-            captured.add_globals(vars(module), surprises.constants_of(module).keys() & names)
+            captured.add_globals(vars(module), module_constants.literals_of(module).keys() & names)
 
 
 def _variant_key(options: object, given: dict[str, Any]) -> Hashable:

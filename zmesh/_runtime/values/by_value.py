@@ -133,6 +133,9 @@ def _dump(mixin: type, value: Any, out_of_band: bool, *arguments: Any) -> tuple[
     with io.BytesIO() as file:
         pickler = _with_cloudpickle(mixin)(file, buffers.append if out_of_band else None, *arguments)
         pickler.dump(value)
+        if pickler.generators:
+            renewed = {name for function in pickler.generators for name in assigned_names(function.__code__)}
+            surprises.check_generators(pickler.generators, renewed | (THREAD.pool or Pool()).used_by_initializer)
         if pickler.versioned:
             # The versions are known only now. A second dump continues the pickle, because it shares the memo.
             file.seek(-1, io.SEEK_END)
@@ -191,6 +194,7 @@ class _Pickler:
         self.classes: list[type[Any]] = []
         self.in_capsules: list[type[Any]] = []  # further classes, whose instances the receiver may create
         self.lists_subclasses = False
+        self.generators: dict[types.FunctionType, dict[str, Any]] = {}  # the random generators that each one captures
         super().__init__(file, 5, buffer_callback=buffer_callback)  # type: ignore[call-arg]
 
     def reducer_override(self, value: Any) -> Any:
@@ -274,8 +278,10 @@ class _Pickler:
         used = slots["__globals__"] = {name: namespace[name] for name in names if name in namespace}
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
         identity_checks.record(function)
-        if self._reducer is None and PROCESS.main is None and not THREAD.is_initializer:
-            surprises.check_generators(function, used)
+        if self._pool is not None and THREAD.is_initializer:
+            self._pool.used_by_initializer.update(used)
+        elif self._reducer is None and PROCESS.main is None and (shared := surprises.shared_generators(function, used)):
+            self.generators[function] = shared
         if self._captured is not None:
             self._captured.add_function(function, names)
         if self._pool is None:

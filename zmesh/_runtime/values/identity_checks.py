@@ -8,14 +8,12 @@ import sys
 import types
 from typing import Any
 
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._base.pickling import dispatch_table
 from zmesh._runtime.values.code_names import identity_operands
 from zmesh._runtime.values.reducers import is_singleton
 from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.values.versions import objects_in
-
-_log = Log("zmesh")
 
 
 def record(function: types.FunctionType) -> None:
@@ -35,11 +33,10 @@ def check(value: Any) -> None:
         variable = _look_up(name)
         if id(variable) in contained and _is_copied(variable) and (function := PROCESS.compared_names.pop(name, "")):
             PROCESS.reported_names.add(name)
-            _log.warning(
-                "`is %s` in %s may be false in workers, because each argument and result has its own copy of that "
-                "object. Compare by value, or use None, an enum member or object()",
-                name,
-                function,
+            warn(
+                "program.identity",
+                f"`is {name}` in {function} may be false in workers, because each argument and result has its own copy "
+                "of that object. Compare by value, or use None, an enum member or object()",
             )
 
 

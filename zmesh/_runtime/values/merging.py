@@ -12,7 +12,7 @@ import pickle
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeVar
 
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._core.objects.variables import Variable, Version
 from zmesh._runtime.values import classes, definitions, main_module, versions
 from zmesh._runtime.values.snapshots import is_constant
@@ -24,10 +24,6 @@ T = TypeVar("T")
 _DISCARDED = (
     "the script has modified `%s` in place after a task or actor changed its own copy. Later calls get the script's "
     "copy, without those changes. Use two variables if you need both, for example to avoid repeated random numbers"
-)
-_KEPT = (
-    "an actor keeps its own value of `%s` although the script has changed its class; zmesh 0.3 and earlier reset it. "
-    "Giving a variable the value that it already has in the script is no change, so reset it in the actor"
 )
 
 
@@ -51,7 +47,7 @@ def with_updates(updates: Mapping[str, ClassUpdate], read: Callable[..., T], *ar
         for update, cls in {updates.get(PROCESS.by_value_classes[cls]): cls for cls in reversed(loaded)}.items():
             problem = update and (update.problem or _apply(update, value, loaded))
             if problem:
-                warn_once(cls.__name__, "a stored %s may use old script variables, because %s", problem)
+                warn("program.stored_class", f"a stored {cls.__name__} may use old script variables, because {problem}")
     return value
 
 
@@ -98,7 +94,6 @@ class _Merge:
         self._actor = versions.author() if PROCESS.running is None else ""
         self._is_pinned, self._is_private = any(map(definitions.is_pinned, kept)), definitions.is_loading_private()
         self._is_same_call = is_update or self._is_private or any(map((THREAD.loaded or {}).get, kept))
-        self._is_from_script = False  # whether an argument has brought a change by the script
         self._ids_in_value = functools.cache(lambda: versions.objects_in(value).keys())
 
     def run(self) -> list[str]:
@@ -130,8 +125,7 @@ class _Merge:
         variable = _refresh(ours, name) if has_run else variable
         yields = variable.yields_to(offered, PROCESS.depth, self._actor, self._is_same_call, has_run)
         if offered.discards(variable.version) or variable.version.discards(offered):
-            warn_once(name, _DISCARDED)
-        self._is_from_script |= yields and offered.counts[0] > variable.version.counts[0] and not self._is_update
+            warn("program.discarded_change", _DISCARDED % name)
         return yields
 
     def _reconcile(self, ours: Scope, theirs: Scope, name: str, takes_code: bool) -> None:
@@ -144,11 +138,8 @@ class _Merge:
         is_wanted = takes_code and offered.fingerprint.has_code
         if self._actor and not (self._is_update or is_constant(new)):  # an instance may refer to its class's objects
             is_wanted = is_wanted or self._is_in_value([new, *_identity_objects(new)])
-        was_reset = bool(self._actor) and self._is_from_script and not offered.version.author
-        if is_wanted or was_reset or (takes_code and id(old) != variable.fingerprint.identity):
+        if is_wanted or (takes_code and id(old) != variable.fingerprint.identity):
             variable = _refresh(ours, name)
-        if was_reset and new is not UNDEFINED and variable.version.author == self._actor:
-            warn_once(name, _KEPT)
         if is_wanted and variable.version == offered.version:
             self._take(ours, theirs, name)
         elif type(ours.target) is dict and old is not UNDEFINED:
@@ -171,13 +162,6 @@ class _Merge:
             is_expected = self._is_update and not self._actor and PROCESS.by_value_classes[cls] in THREAD.updates
             if not is_expected and (owner := definitions.owner_of(cls)):
                 owner.is_intact = False
-
-
-def warn_once(name: str, message: str, *details: str) -> None:
-    """Log a warning about a variable or class, unless this process has done so before."""
-    if (text := message % (name, *details)) not in PROCESS.reported_variables:
-        PROCESS.reported_variables.add(text)
-        Log("zmesh").warning("%s", text)
 
 
 def _entry(scope: Scope, name: str) -> tuple[str, Any, Variable]:

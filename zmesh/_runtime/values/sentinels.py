@@ -18,14 +18,12 @@ import types
 from collections.abc import Mapping
 from typing import Any
 
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._runtime.values.importability import unimportable
 from zmesh._runtime.values.state import PROCESS, SentinelKey
 
 PRUNE_MIN = 1024  # unused sentinels are removed once the table has grown by this number, and has doubled
 _TOKEN_PREFIX, _TOKEN_BYTES = b"zmesh sentinel", 16
-
-_log = Log("zmesh")
 
 
 def key_of(sentinel: object) -> SentinelKey:
@@ -55,12 +53,11 @@ def load(key: SentinelKey) -> object:
 
 def report_unnamed() -> None:
     """Warn once that a sentinel without a name is part of a cache key or a file."""
-    if not PROCESS.has_reported_sentinel:
-        PROCESS.has_reported_sentinel = True
-        _log.warning(
-            "an object() without a name cannot be recognized in another run: a cached call that takes it runs again, "
-            "and a saved value contains a copy. Assign it to a constant, such as MISSING"
-        )
+    warn(
+        "program.unnamed_sentinel",
+        "an object() without a name cannot be recognized in another run: a cached call that takes it runs again, "
+        "and a saved value contains a copy. Assign it to a constant, such as MISSING",
+    )
 
 
 def without_tokens(data: bytes) -> bytes:

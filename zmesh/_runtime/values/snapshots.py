@@ -17,7 +17,7 @@ from time import perf_counter
 from typing import Any
 
 from zmesh._base import pickling
-from zmesh._base.log import Log
+from zmesh._base.log import warn
 from zmesh._runtime.values import main_module, reducers
 
 CHEAP_S = 0.00025  # a value is checked before every call if comparing it takes less than this
@@ -50,8 +50,6 @@ _SCALARS = frozenset((bool, int, float, complex, str, bytes, range, object, type
 _HANDLE_MODULES = ("zmesh.actor", "zmesh.dag", "zmesh.remote_function")
 # Instances of classes from these modules are compared by identity. A logger is mutable, but only its name is pickled.
 _IMMUTABLE_MODULES = ("pyarrow.lib", "typing", "re", "logging")
-
-_log = Log("zmesh")
 
 
 def is_constant(value: Any) -> bool:
@@ -94,7 +92,6 @@ class Snapshot:
         self.name = name
         self.value = value
         self._budget_s = BUDGET_S
-        self._warned = False
         started_at = perf_counter()
         self._record = _record_of(value, sys.maxsize)
         self._compared_at = perf_counter()
@@ -118,7 +115,13 @@ class Snapshot:
         started_at = perf_counter()
         refilled = self._budget_s + BUDGET_SHARE * (started_at - self._compared_at)
         if refilled <= 0:
-            self._warn()
+            warn(
+                "program.large_variable",
+                f"`{self.name}` is too large to check for changes before every call ({self._cost_s * 1000:.1f} ms "
+                "each), so tasks may not see changes that are made to it in place. Store it with zmesh.put() and "
+                "pass the ref as an argument",
+                key=self.name,
+            )
             return False
         differs = self.differs()
         self._compared_at = perf_counter()
@@ -133,16 +136,6 @@ class Snapshot:
         before = self._record
         now = None if before is None else _record_of(self.value, before.size)
         return before is None or now is None or now.parts != before.parts
-
-    def _warn(self) -> None:
-        if not self._warned:
-            self._warned = True
-            _log.warning(
-                "`%s` is too large to check for changes before every call (%.1f ms each), so tasks may not see changes "
-                "that are made to it in place. Store it with zmesh.put() and pass the ref as an argument",
-                self.name,
-                self._cost_s * 1000,
-            )
 
 
 class _Record:

@@ -31,10 +31,14 @@ class Pool:
     Attributes:
         initialized: The globals that the pool's initializer assigns, as (id() of the namespace, name) pairs. If such a
             global cannot be pickled, it is not sent, because each worker has its own value.
+        used_by_initializer: The names of the script's globals that the initializer refers to.
+        unsent: The (module, name) of each variable that the workers cannot inherit.
     """
 
     def __init__(self) -> None:
         self.initialized: set[tuple[int, str]] = set()
+        self.used_by_initializer: set[str] = set()
+        self.unsent: set[tuple[str, str]] = set()
 
 
 class Capsule(NamedTuple):
@@ -132,7 +136,6 @@ class ProcessState:
         self.sentinel_module_count = 0
         self.sentinel_modules: dict[tuple[int, bool], str] = {}  # the flag marks attributes of classes
         self.searched_for_sentinels = {"__main__", "__mp_main__"}
-        self.has_reported_sentinel = False
 
         # identity_checks.py
         self.compared_names: dict[str, str] = {}  # {variable: a function that compares it with `is`}
@@ -177,7 +180,6 @@ class ProcessState:
         self.variable_changes = 0  # increases whenever a table of variables changes
         self.undo: dict[tuple[int, str], Callable[[], None]] = {}  # reverts the merges of the running task
         self.last_update: tuple[object, ...] = ()  # its digest and classes, and `variable_changes` afterwards
-        self.reported_variables: set[str] = set()  # what has been warned about
 
         # definitions.py
         self.running: Definitions | None = None  # the definitions of the running task or trial

@@ -120,6 +120,7 @@ class ActorPool:
                 options["num_cpus"], _reserved_cpus[self] = cpus, self._max_size * cpus
         options = {"max_restarts": -1, "max_task_retries": ACTOR_TASK_RETRIES} | settings.options_for(options)
         actor_class: Any = remote(type(chain.name, (ChainActor,), {"__preload__": settings.modules})).options(**options)
+        internal.check_module_variables(chain.steps)
         arguments = chain.steps, rows_max, count_live_hosts() > 1
         self._create_actor: Callable[[], Any] = lambda: settings.placed(actor_class, options).remote(*arguments)
         self._starting: dict[Any, Any] = {}  # {readiness ref: actor}

@@ -1,0 +1,212 @@
+"""Workers of Pool and Executor see what forked ones see, and their standard output arrives unchanged."""
+
+import random
+import subprocess
+import sys
+
+import pytest
+
+HEADER = """
+import concurrent.futures, functools, multiprocessing, sys, warnings
+if sys.argv[1] == "fork":
+    warnings.filterwarnings("ignore", "This process")
+    fork = multiprocessing.get_context("fork")
+    Pool, Executor = fork.Pool, functools.partial(concurrent.futures.ProcessPoolExecutor, mp_context=fork)
+else:
+    import zmesh
+    from zmesh import Executor
+    from zmesh.util.multiprocessing import Pool
+    zmesh.init("local", num_cpus=2, ray_semantics=sys.argv[1] == "ray")
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run(mode, script, **modules):
+        for name, text in (modules | {"script": HEADER + script}).items():
+            (tmp_path / f"{name}.py").write_text(text)
+        command = [sys.executable, "script.py", mode]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=200, check=False)
+        assert done.returncode == 0, done.stderr.decode()
+        return done.stdout.decode(), done.stderr.decode()
+
+    return run
+
+
+PRELUDE = """
+import collections, configparser, dataclasses, logging, os, sqlite3, threading, types, numpy
+@dataclasses.dataclass
+class Settings:
+    rate: int = 1
+class Guarded:
+    def __init__(self): self.lock, self.rate = threading.Lock(), 1
+"""
+# How a module defines a variable @, how it is read, and how it is changed to a number #.
+KINDS = [
+    ("@ = 1", "@", "@ = #", "@ += #", "@, _ = #, 0"),
+    ("@: int = int(os.environ.get('UNSET', 1))", "@", "@ = #", "@ *= #"),
+    ("@ = None", "@", "@ = {#: [#]}", "@ = types.SimpleNamespace(n=#)"),
+    ("@ = []", "@", "@.append(#)", "@ = [#]", "list.append(@, #)"),
+    ("@ = {'a': {'b': 1}, 'c': 2}", "@", "@['a']['b'] = #", "@.pop('c', 0)"),
+    ("@ = set('abc')", "sorted(@)", "@.add('#')", "@.clear()"),
+    ("@ = collections.defaultdict(lambda: 7)", "(sorted(@.items()), @.default_factory())", "@[#] += 1"),
+    ("@ = Settings()", "@", "@.rate = #", "@ = type(@)(#)", "setattr(@, 'rate', #)"),
+    ("@ = Guarded()", "(@.rate, @.lock.locked())", "@.rate = #", "@ = type(@)()"),
+    ("@ = {'db': sqlite3.connect(':memory:'), 'n': 1}", "(@['n'], @['db'].total_changes)", "@['n'] = #"),
+    ("@ = numpy.zeros(20_000)", "@.sum()", "@[#] = #", "@ = @ + #"),
+    ("@ = configparser.ConfigParser()", "@.sections()", "@.read_string('[s#]')"),
+    ("class @:\n    rate = 1\n    seen = []", "(@().rate, @.seen)", "@.rate = #", "@.seen.append(#)"),
+    ("def @(): return 1", "@()", "@ = lambda: #"),
+    ("@ = logging.getLogger('@')", "@.name", "@ = logging.getLogger('n#')"),
+]
+
+
+def generate(seed):
+    """Return a script that creates several pools between changes, and its modules."""
+    rng = random.Random(seed)
+    modules = dict.fromkeys(("near", "far", "lazy"), PRELUDE)
+    variables = [(rng.choice(list(modules)), f"v{index}", kind) for index, kind in enumerate(KINDS * 2)]
+    for module in modules:
+        own = [(name, kind) for home, name, kind in variables if home == module]
+        modules[module] += "".join(kind[0].replace("@", name) + "\n" for name, kind in own)
+        modules[module] += f"def read(): return [{', '.join(kind[1].replace('@', name) for name, kind in own)}]\n"
+    copied = [(name, kind[1].replace("@", name)) for home, name, kind in variables if home == "far"][::2]
+    modules["near"] += "".join(f"from far import {name}\n" for name, _ in copied)
+    modules["near"] += "import far\ndef task(_):\n    import lazy\n"
+    modules["near"] += (
+        f"    return [*map(repr, read() + far.read() + lazy.read() + [{', '.join(r for _, r in copied)}])]\n"
+    )
+
+    def change():
+        module, name, (_, _, *changes) = rng.choice(variables)
+        statement = rng.choice(changes).replace("#", str(rng.randrange(2, 1000)))
+        if rng.random() < 0.5:
+            return statement.replace("@", f"{module}.{name}")
+        function = f"change{len(modules[module])}"
+        modules[module] += f"def {function}():\n    global {name}\n    {statement.replace('@', name)}\n"
+        return f"{module}.{function}()"
+
+    lines = ["import logging, types, near, far, lazy", "def task(n): return near.task(n)"]
+    for _ in range(4):
+        lines += [change() for _ in range(10)]
+        lines += ["def start():", f"    {change()}", f"    {change()}"]
+        lines += [f"with {rng.choice(['Pool', 'Executor'])}(2, initializer={rng.choice(['start', None])}) as pool:"]
+        for function in rng.choices(["task", "near.task"], k=2):
+            lines += [f"    {change()}", f"    print(*sum(pool.map({function}, range(2)), []), sep='\\n')"]
+    return "\n".join(lines), modules
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_generated_programs_print_what_they_print_with_forked_workers(run, seed):
+    script, modules = generate(seed)
+    (actual, _), (expected, _) = run("zmesh", script, **modules), run("fork", script, **modules)
+    assert actual.splitlines() == expected.splitlines()
+
+
+def test_modules_that_are_imported_later_see_the_values_that_they_saw_in_the_program(run):
+    script = """
+import base, plugin
+for name, value in {"SIZE": 5, "SCALE": 6}.items(): setattr(base, name, value)
+del base.GONE
+base.OPTIONS["a"] = 1
+import late
+def task():
+    before = base.read()
+    import plugin, late
+    return before, base.NAMES, plugin.size(), late.DOUBLE, hasattr(base, "GONE")
+with Pool(1) as pool: print(pool.apply(task))
+"""
+    modules = {
+        "base": "SIZE = GONE = 1\nSCALE = abs(2)\nNAMES, OPTIONS = [], {}\ndef read(o=OPTIONS): return SIZE, SCALE, o",
+        "plugin": "import base\nbase.NAMES.append('plugin')\ndef size(n=base.SIZE): return n",
+        "late": "import base\nDOUBLE = 2 * base.SIZE",
+    }
+    assert run("zmesh", script, **modules) == run("fork", script, **modules)
+
+
+OWN_VALUES = """
+import os, pathlib, random, sqlite3, tempfile, numpy
+HERE = pathlib.Path(__file__).parent
+OPTIONS = {"input": HERE / "unused.py", "names": [str(HERE / "unused.py")], "rate": 1}
+PID = os.getpid()
+DERIVED = [PID]
+HUGE = numpy.zeros(1 << 27)
+SCRATCH = tempfile.TemporaryDirectory()
+rng = random.Random()
+db, is_open = None, False
+def connect():
+    global db, is_open
+    if not is_open:
+        db, is_open = sqlite3.connect(":memory:"), True
+    return db
+def task(_):
+    assert DERIVED == [PID] == [os.getpid()] and os.path.isdir(SCRATCH.name) and connect().total_changes == 0
+    assert OPTIONS["input"].exists() and os.path.exists(*OPTIONS["names"]) and OPTIONS["rate"] == 2
+    SCRATCH.cleanup()
+    return rng.random()
+"""
+
+
+def test_workers_keep_what_the_import_makes_for_each_process(run):
+    script = """
+import os, own, unused
+own.OPTIONS["rate"], unused.N = 2, 2
+own.connect()
+with Pool(2, maxtasksperchild=1) as pool:
+    assert len(set(pool.map(own.task, range(2)))) == 2
+assert os.path.isdir(own.SCRATCH.name)
+assert zmesh.get(zmesh.remote(lambda: vars(own)["OPTIONS"]["rate"]).remote()) == 1
+"""
+    assert run("zmesh", script, own=OWN_VALUES, unused="N = 1\nprint('imported')") == ("imported\n", "")
+
+
+@pytest.mark.expects_warnings("program.module_variable")
+@pytest.mark.parametrize("initializer", [None, "work.connect"])
+def test_a_variable_that_cannot_be_sent_is_named_unless_the_initializer_sets_it(run, initializer):
+    work = "import sqlite3\ndb = None\ndef connect():\n global db\n db = sqlite3.connect('')\ndef task(): return not db"
+    script = f"import work\nwork.connect()\nwith Pool(1, {initializer}) as pool: print(pool.apply(work.task))"
+    output, errors = run("zmesh", script, work=work)
+    assert (output, "work.db" in errors) == (f"{not initializer}\n", not initializer)
+
+
+NOISY = """
+import warnings
+class Rough(UserWarning): pass
+warnings.warn("at import", DeprecationWarning)
+warnings.simplefilter("always", Rough)
+def task(text):
+    try: warnings.warn(text, Rough)
+    except Rough: return "raised"
+"""
+
+
+@pytest.mark.parametrize("pool", ["Pool", "Executor"])
+def test_workers_have_the_warning_filters_of_the_program(run, pool):
+    script = f"""
+import noisy
+warnings.filterwarnings("error", module="noisy")
+warnings.filterwarnings("ignore", "quiet", noisy.Rough)
+with {pool}(1) as pool: print(*pool.map(noisy.task, ["quiet", "loud"]))
+"""
+    assert run("zmesh", script, noisy=NOISY) == run("fork", script, noisy=NOISY) == ("None raised\n", "")
+
+
+CALLS = {
+    "Pool": "Pool(1).apply(show)",
+    "Executor": "Executor(1).submit(show).result()",
+    "nested": "zmesh.get(zmesh.remote(lambda: Pool(1).apply(show)).remote())",
+    "joblib": "import joblib, zmesh.util.joblib as j; j.register(); joblib.Parallel(2, 'zmesh')([(show, (), {})])",
+    "dask": "import dask, zmesh.util.dask as d; dask.delayed(show)().compute(scheduler=d.get)",
+}
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_standard_output_is_unchanged(run, name):
+    pytest.importorskip(name if name in ("joblib", "dask") else "zmesh")
+    text = "same\nsame\n\n1,2\r\n\rbar\r" + "x" * 1_100_000 + "\nopen"
+    output, _ = run("zmesh", f"def show(): print({text!r}, end='')\n{CALLS[name]}")
+    assert output.split("x" * 1_100_000) == text.split("x" * 1_100_000)
+
+
+def test_standard_output_has_a_prefix_with_the_semantics_of_ray(run):
+    assert "Worker pid=" in run("ray", "Pool(1).apply(print, [1])")[0]
