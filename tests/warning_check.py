@@ -18,7 +18,10 @@ from tests.warning_recorder import DIRECTORY
 from zmesh._base import log
 
 # Any test may get these on a busy machine. {name: how load causes it}
-CAUSED_BY_LOAD = {}
+CAUSED_BY_LOAD = {
+    "connect.still_waiting": "a worker or actor takes seconds to start",
+    "program.large_variable": "comparing a variable has a budget in seconds",
+}
 
 PTH_LINE = (
     f"import os; path = os.environ.get({DIRECTORY!r}, os.devnull) + '/recorder.py'; os.path.exists(path) "

@@ -38,6 +38,8 @@ SIDE_CHANNELS = (
     "tests/mesh/",
     "tests/compat/",
     "tests/data/test_datasink.py",
+    "tests/data/test_failed_writes.py::test_write_sql_inserts_no_row_twice",
+    "tests/data/test_failed_writes.py::test_files_that_appear_during_a_commit",
     "tests/memo/",
     "tests/serve/",
     "tests/train/test_resuming.py",
@@ -146,7 +148,19 @@ ONE_HOST = {
     ),
 }
 # {reason: the full IDs of the tests that must fail}
-EXPECTED_FAILURES = {}
+EXPECTED_FAILURES = {
+    "tasks use a multiprocessing.Manager, whose Unix socket only the program's host has": (
+        "tests/mesh/integrations/test_joblib_upstream.py::test_dispatch_multiprocessing[zmesh]",
+        "tests/mesh/integrations/test_joblib_upstream.py::test_initializer_context[parallel_config-zmesh-2]",
+        "tests/mesh/integrations/test_joblib_upstream.py::test_initializer_parallel[zmesh-2]",
+    ),
+    "a trial on another host runs in a directory of that host, not at the result's path": (
+        "tests/tune/test_processes.py::test_a_trial_runs_in_its_own_directory_which_is_kept_unless_empty",
+    ),
+    "a custom file system refers to a directory that only the program's host has": (
+        "tests/data/test_failed_writes.py::test_overwrite_works_on_a_custom_filesystem",
+    ),
+}
 # {warning: how the IDs of the tests begin that rightly get it, but only on separate hosts}
 EXPECTED_WARNINGS = {}
 # The modules that start no mesh, so that the hosts make no difference to them.
