@@ -13,6 +13,7 @@ from zmesh.job_submission import JobSubmissionClient
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("jobs.ignored_option")
 def test_an_http_address_connects_to_the_node_on_that_host(caplog):
     node = lifecycle.start("submission", {"num_cpus": 1, "port": free_ports()})
     url = f"http://{node.address}"
@@ -31,6 +32,7 @@ def test_an_http_address_connects_to_the_node_on_that_host(caplog):
         lifecycle.stop("submission", now=True)
 
 
+@pytest.mark.expects_warnings("jobs.other_mesh")
 def test_a_connected_program_gets_an_error_for_an_unresponsive_url_and_a_warning_for_a_name(monkeypatch, caplog):
     monkeypatch.setattr(internal, "find_ray_node", lambda address: "other")
     monkeypatch.setattr(lifecycle, "status", Mock(side_effect=NotRunningError("it does not respond")))

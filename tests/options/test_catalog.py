@@ -104,6 +104,7 @@ SETTERS = {
 
 
 @pytest.mark.parametrize("key", sorted(WARNED))
+@pytest.mark.expects_warnings("runtime_env.ignored_option")
 def test_an_ignored_option_warns(key, caplog):
     config._warn_ignored.cache_clear()
     owner, name = key.rstrip(")").split("(")

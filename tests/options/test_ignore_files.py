@@ -95,6 +95,7 @@ def test_a_rayignore_adds_to_the_gitignore(tmp_path):
 
 
 @pytest.mark.parametrize("limit", ["PACKAGE_BYTES_MAX", "BESIDE_BYTES_MAX", "BESIDE_FILES_MAX"])
+@pytest.mark.expects_warnings("files.rayignore")
 def test_without_rays_semantics_a_rayignore_applies_only_if_the_files_do_not_fit(tmp_path, monkeypatch, caplog, limit):
     def listed(*, as_ray):
         if limit == "PACKAGE_BYTES_MAX":

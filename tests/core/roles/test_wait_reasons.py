@@ -59,7 +59,7 @@ def test_call_waits_first_for_the_actors_resources_and_then_for_its_constructor(
     reply_as_node(driver)
     assert reasons == [("A.m waits for its actor: actor A waits for CPU 1: a worker is about to start", RUNS)]
     driver.receive(W, m.Steal(1, CPU, 0.005))
-    assert explain(driver, call) == [("A.m waits for its actor: A.__init__ has not returned yet", STUCK)]
+    assert explain(driver, call) == [("A.m waits for its actor: A.__init__ has not returned yet", RUNS)]
 
 
 def test_wait_reason_for_a_pending_borrowed_actor_is_requested_from_its_owner(driver):

@@ -41,6 +41,7 @@ class Unloadable:
 
 
 @pytest.mark.parametrize("defect", ["function", "argument", "crash", "disk"])
+@pytest.mark.expects_warnings("connect.failing_host")
 def test_tasks_move_away_from_a_broken_host_and_its_reason_is_shown(broken, defect, caplog):
     unloadable, full = Unloadable(broken), OSError(errno.ENOSPC, "No space left")
     step, options, reason = {

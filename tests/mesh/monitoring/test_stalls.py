@@ -48,6 +48,7 @@ def wait_until_warned(caplog: pytest.LogCaptureFixture, wait: Callable[[], Any])
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("connect.still_waiting")
 def test_stalled_get_wait_and_await_all_report_which_actors_hold_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
     holder = Holder.remote()
     zmesh.get(holder.there.remote())
@@ -111,7 +112,7 @@ def test_waiting_for_running_tasks_logs_nothing(caplog: pytest.LogCaptureFixture
     assert caplog.messages == []
 
 
-def test_a_slow_actor_constructor_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_slow_actor_constructor_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     @zmesh.remote
     class Slow:
         def __init__(self) -> None:
@@ -122,6 +123,4 @@ def test_a_slow_actor_constructor_is_reported_once(caplog: pytest.LogCaptureFixt
 
     slow = [Slow.remote() for _ in range(2)]
     assert all(zmesh.get([actor.there.remote() for actor in slow]))
-    (warning,) = caplog.messages
-    assert "there waits for its actor: " in warning
-    assert "Slow.__init__ has not returned yet" in warning
+    assert not caplog.messages

@@ -266,6 +266,7 @@ def test_replica_keeps_an_object_readable_after_the_host_of_its_owner_dies(nodes
         zmesh.get(alone, timeout=60)
 
 
+@pytest.mark.expects_warnings("connect.few_replicas")
 def test_put_warns_about_too_few_replicas_and_replicas_are_freed_with_the_object(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -84,6 +84,7 @@ def test_env_vars_for_the_import_path_and_time_zone_take_effect(tmp_path, local)
 
 
 @pytest.mark.parametrize("is_in_init", [False, True])
+@pytest.mark.expects_warnings("local.start_variables")
 def test_local_mode_warns_once_of_variables_that_it_cannot_apply(monkeypatch, caplog, is_in_init):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     monkeypatch.setenv("PYTHONNOUSERSITE", "1")

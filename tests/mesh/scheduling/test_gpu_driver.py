@@ -88,6 +88,7 @@ def test_changing_visible_devices_affects_neither_gpu_ids_nor_later_tasks(names,
     assert later == [first] * 3
 
 
+@pytest.mark.expects_warnings("runtime_env.gpu_variables")
 def test_a_runtime_env_does_not_override_the_gpu_assignment(names, capfd):
     everything = {"env_vars": dict.fromkeys(["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"], ",".join(names))}
 

@@ -100,22 +100,6 @@ zmesh.wait([Solver.remote().solve.remote()])
     assert (tmp_path / "solver.log").read_text() == "42"
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the warning lacks the path")
-def test_a_worker_names_the_files_that_native_code_may_not_have_flushed(tmp_path):
-    code = """
-import ctypes
-@zmesh.remote
-def solve():
-    for name, mode in ("written", "w"), ("updated", "r+"), ("read", "r"), ("deleted", "w+"):
-        open(name, "w").close()
-        assert ctypes.CDLL(None).fopen(name.encode(), mode.encode())
-    os.unlink("deleted")
-zmesh.get(solve.remote())
-"""
-    lines = [line for line in run_program(tmp_path, code).stderr.splitlines() if "has not closed" in line]
-    assert sorted(line.partition(". If")[0].rpartition("/")[2] for line in lines) == ["updated", "written"]
-
-
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs the GNU runtime libraries")
 def test_fortran_units_and_cout_are_flushed_at_exit(tmp_path):
     code = """

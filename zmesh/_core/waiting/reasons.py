@@ -258,7 +258,7 @@ class Reasons:
             then(Reason(self._actors.outgoing.waits_for(call), STUCK, actor.oid), now)
         elif not actor.peer and creation is not None and creation.state == LEASED:
             text = f"{name} waits for its actor: {actor.name}.__init__ has not returned yet"
-            then(Reason(text, STUCK, ("init", actor.name)), now)
+            then(Reason(text), now)  # if the constructor itself waits for something, its worker warns
         elif not actor.peer and creation is not None:
             self.explain(creation, lambda reason, at: then(reason.behind(f"{name} waits for its actor"), at), now, path)
         elif not actor.peer:

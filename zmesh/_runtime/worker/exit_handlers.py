@@ -3,12 +3,10 @@
 import atexit
 import contextlib
 import ctypes
-import fcntl
 import gc
 import io
 import os
 import signal
-import stat
 import sys
 import threading
 from time import monotonic
@@ -85,7 +83,6 @@ def close_files() -> None:
             stream.flush()
     _fflush(None)
     _flush_native_runtimes()
-    _warn_of_native_files()
 
 
 def _flush_native_runtimes() -> None:
@@ -98,24 +95,6 @@ def _flush_native_runtimes() -> None:
                 library = ctypes.CDLL(path, os.RTLD_NOLOAD)
                 if (cout := ctypes.c_void_p.in_dll(library, "_ZSt4cout")).value:  # it has been constructed
                     library["_ZNSo5flushEv"](ctypes.byref(cout))  # std::ostream::flush()
-
-
-def _warn_of_native_files() -> None:
-    """Name the files that a C++ stream may still have output for. Only its destructor could flush that.
-
-    Unlike Python and most libraries, `std::ofstream` and `std::fstream` open an inheritable descriptor. A deleted file,
-    such as one from `tmpfile`, has no reader to miss its output.
-    """
-    for fd, path in _system.open_descriptors().items():
-        with contextlib.suppress(OSError):
-            is_writable, status = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR), os.fstat(fd)
-            is_candidate = fd > 2 and os.get_inheritable(fd) and is_writable
-            if is_candidate and stat.S_ISREG(status.st_mode) and status.st_nlink:
-                warn(
-                    "workers.unclosed_file",
-                    f"native code has not closed {path or 'a file'}. If a C++ stream writes it, what "
-                    "that has not flushed is lost. Close the file before the task or actor ends",
-                )
 
 
 def _closing_order(file: io.IOBase) -> int:
