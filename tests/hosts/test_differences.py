@@ -23,6 +23,7 @@ def in_task(body):
     return f"import glob, shutil, tempfile\ndef task():\n{lines}zmesh.get(on(1, task).remote())\n"
 
 
+@pytest.mark.expects_warnings("files.shell_variable")
 def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
     read = {
         "ITEM": "os.environ.get('ITEM')",
@@ -64,11 +65,13 @@ def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
         ("import sqlite3; sqlite3.connect('/tmp/a.db').execute('create table t (a)')", "/tmp/a.db"),
     ],
 )
+@pytest.mark.expects_warnings("files.written_outside")
 def test_a_file_that_stays_outside_the_programs_directory_is_named(cluster, body, name):
     (line,) = Project(cluster).run(in_task(body)).splitlines()
     assert f"{name} was written on the host host-1, outside its copy" in line
 
 
+@pytest.mark.expects_warnings("files.written_outside")
 def test_a_write_in_a_directory_that_an_earlier_task_has_created_is_named(cluster):
     code = """
 class Writer:
@@ -116,6 +119,7 @@ glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.w
         ("import configparser; configparser.ConfigParser().read(os.path.expanduser('~/inputs/a'))", "inputs/a"),
     ],
 )
+@pytest.mark.expects_warnings("files.not_sent")
 def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, name):
     for top in cluster.hosts.home(0), f"{cluster.hosts.directory_of(0)}/tmp":
         write(pathlib.Path(top, "inputs/a"), "")
@@ -124,6 +128,7 @@ def test_a_listing_that_lacks_files_of_the_program_is_reported(cluster, body, na
     assert name in line.partition("did not find")[2]
 
 
+@pytest.mark.expects_warnings("files.conflict")
 def test_files_that_a_task_has_deleted_or_is_about_to_write_are_not_reported_as_missing(cluster):
     body = """
 os.path.exists('.out') or save('.out')
@@ -139,6 +144,7 @@ def test_an_import_is_not_taken_for_a_listing(cluster):
     assert project.run(in_task(f"sys.path.append({str(site)!r})\nimport lister\nlister.version('a/*')")) == ""
 
 
+@pytest.mark.expects_warnings("files.shell_variable")
 def test_the_time_zone_of_the_shell_applies_and_its_hash_seed_is_named(cluster):
     code = in_task("assert time.localtime(0).tm_hour == 9")
     (line,) = Project(cluster).run(code, env={"TZ": "JST-9", "PYTHONHASHSEED": "1"}).splitlines()
@@ -146,6 +152,7 @@ def test_the_time_zone_of_the_shell_applies_and_its_hash_seed_is_named(cluster):
 
 
 @pytest.mark.parametrize("origin", ["dir_info", "archive_info"])
+@pytest.mark.expects_warnings("files.shell_variable")
 def test_a_package_that_was_installed_from_a_directory_counts_as_the_users_code(cluster, origin):
     site = pathlib.Path(cluster.hosts.config_home, origin, "site-packages")
     write(site / "mine.py", "import os\ndef read(): return os.getenv('RATE')")
@@ -181,6 +188,7 @@ def test_the_note_on_a_missing_file_is_printed_once(cluster):
     assert Project(cluster).run(in_task("open('absent')"), 1).count("The task ran on the host host-1") == 1
 
 
+@pytest.mark.expects_warnings("files.shell_variable", "files.written_by_detached")
 def test_the_files_and_variables_of_a_serve_replica_are_announced(cluster):
     code = """
 import logging

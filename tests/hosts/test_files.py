@@ -167,6 +167,7 @@ zmesh.get([on(host, lambda: __import__("helper").X).remote() for host in (1, 2)]
     assert Project(cluster, {"helper.py": "X = 1"}).run(code) == ""
 
 
+@pytest.mark.expects_warnings("files.several_versions")
 def test_ctrl_c_fetches_the_files_of_running_tasks(cluster):
     project = Project(cluster)
     code = "zmesh.get([on(h, lambda h: (save('out.txt', str(h)), time.sleep(600))).remote(h) for h in (1, 2)])"
@@ -206,6 +207,7 @@ assert zmesh.get(actor.read.remote("late")) == "task"
     assert project.files() == {"settings": "2", "early": "task", "late": "task"}
 
 
+@pytest.mark.expects_warnings("files.left_on_host")
 def test_large_files_and_those_of_a_killed_program_or_a_working_dir_stay_and_are_listed(cluster):
     project = Project(cluster)
     code = """
@@ -231,8 +233,8 @@ zmesh.get(on(1, large).remote())
 def test_leftovers_are_removed_except_those_of_a_running_program(cluster):
     Project(cluster).run("zmesh.get(on(2, save).remote('orphan')); os.kill(os.getpid(), 9)", -signal.SIGKILL)
     project = Project(cluster)
-    code = "zmesh.get(on(1, save, max_calls=1).remote('wanted')); print(flush=True); input()"
-    with project.start(code) as process:
+    code = "zmesh.get(zmesh.remote(max_calls=1, resources={'h1': 1})(save).remote('wanted'))"
+    with project.start(f"{code}; print(flush=True); input()") as process:
         process.stdout.readline()
         until(lambda: "/orphan\n" in cluster.hosts.run(0, [ZMESH, "leftovers", "--remove"], cwd="/").stdout)
         assert leftovers(cluster).keys() & {"orphan", "wanted"} == {"wanted"}
@@ -246,6 +248,8 @@ def test_leftovers_are_removed_except_those_of_a_running_program(cluster):
         ("rmtree('scratch')", []),
         ("shutil.rmtree('scratch'); os.mkdir('scratch')", []),
         ("glob.glob('scratch/*.csv'); os.listdir()", ["scratch/a.txt"]),
+        ("pathlib.Path('scratch/a.txt').resolve()", ["scratch/a.txt"]),
+        ("import atexit; save('lock'); atexit.register(os.remove, 'lock')", ["scratch/a.txt"]),
         ("zmesh.shutdown(); open('scratch/a.txt').close()", ["scratch/a.txt"]),
     ],
 )
@@ -272,11 +276,17 @@ def test_the_files_of_a_directory_that_the_program_has_renamed_are_kept_aside(cl
     assert list(project.files()) == [".zmesh-returned/host-1/scratch/a.txt"]
 
 
+def test_a_file_that_tasks_read_before_it_is_updated_causes_no_warning(cluster):
+    code = "zmesh.get(on(2, lambda: open('state').read()).remote()); zmesh.get(on(1, save).remote('state'))"
+    assert Project(cluster, {"state": "sent"}).run(code) == ""
+
+
 def test_a_file_that_only_the_program_uses_may_change_between_calls(cluster):
     code = "f = on(1, lambda: 1)\nfor text in 'abc': save('state', text); zmesh.get(f.remote())"
     assert Project(cluster).run(code) == ""
 
 
+@pytest.mark.expects_warnings("files.written_outside")
 def test_a_write_by_absolute_path_gets_one_warning_in_every_run(cluster):
     project = Project(cluster)
     code = """
@@ -292,6 +302,7 @@ zmesh.get([on(host, chunk).remote(os.path.abspath("out.zarr/0")) for host in (1,
         assert project.files() == {}
 
 
+@pytest.mark.expects_warnings("files.written_outside")
 def test_a_write_in_a_hosts_own_equal_directory_gets_a_warning(cluster):
     project, code = Project(cluster), "zmesh.get(on(1, save).remote('out'))"
     own = pathlib.Path(cluster.hosts.directory_of(1) + project.path)
@@ -315,6 +326,7 @@ zmesh.get(on(1, save).remote("b"))
     }
 
 
+@pytest.mark.expects_warnings("files.written_outside")
 def test_a_relative_write_outside_the_programs_directory_gets_a_warning(cluster):
     project, other = Project(cluster), Project(cluster)
     pathlib.Path(cluster.hosts.directory_of(1) + other.path).mkdir()
@@ -322,6 +334,7 @@ def test_a_relative_write_outside_the_programs_directory_gets_a_warning(cluster)
     assert f"{other.path}/out was written on the host host-1" in err
 
 
+@pytest.mark.expects_warnings("files.not_sent")
 def test_files_come_back_to_a_working_directory_that_the_host_lacks(cluster):
     project, other = Project(cluster), Project(cluster, {"input": "here"})
     code = f"""
@@ -335,6 +348,7 @@ zmesh.get(on(1, lambda: open("input")).remote())
     assert f"working directory, {other.path}, are not sent" in err
 
 
+@pytest.mark.expects_warnings("files.edited")
 def test_a_file_that_is_edited_between_calls_gets_one_warning(cluster):
     code = """
 read = on(1, lambda: open("params").read())
@@ -345,6 +359,7 @@ for text in "abc":
     assert Project(cluster).run(code).count("params changed here between calls") == 1
 
 
+@pytest.mark.expects_warnings("files.edited")
 def test_a_file_that_is_edited_between_calls_of_a_pool_gets_a_warning(cluster):
     code = """
 with zmesh.Executor(1, options={"resources": {"h1": 0.01}}) as executor:
@@ -377,17 +392,20 @@ for text, cls in ("1", Reader), ("2", named), ("1", Reader):
     assert Project(cluster).run(code) == ""
 
 
+@pytest.mark.expects_warnings("files.equal_updates")
 def test_equal_lines_that_several_hosts_append_get_a_warning(cluster):
     code = "zmesh.get([on(host, lambda: print('done', file=open('count', 'a'))).remote() for host in (1, 2)])"
     assert "tasks on host-1, host-2 made the same update to their copies of count," in Project(cluster).run(code)
 
 
+@pytest.mark.expects_warnings("files.written_outside")
 def test_a_write_above_the_copy_gets_a_warning_and_is_listed(cluster):
     err = Project(cluster).run("zmesh.get(on(1, lambda: (os.mkdir('../up'), save('../up/above'))).remote())")
     assert "/up/above was written on the host host-1, outside its copy" in err
     assert leftovers(cluster)["above"][0] == "host-1"
 
 
+@pytest.mark.expects_warnings("files.only_on_host", "files.written_outside")
 def test_a_hosts_own_files_in_the_copy_are_named(cluster):
     project = Project(cluster)
     write(pathlib.Path(cluster.hosts.directory_of(1) + project.path, "left"), "old")
@@ -412,6 +430,7 @@ multiprocessing.get_context("fork").Process(target=child).start()
     assert project.files() == {"first": "task", "late": "task"}
 
 
+@pytest.mark.expects_warnings("files.left_on_host", "files.written_by_detached")
 def test_files_of_a_detached_actor_and_of_a_local_working_dir_are_announced(cluster):
     code = """
 class Writer:
@@ -431,6 +450,7 @@ zmesh.kill(actor)
     assert "own stays in host-0:/" in Project(cluster).run(code)
 
 
+@pytest.mark.expects_warnings("files.not_sent")
 def test_a_missing_input_is_explained_in_every_interface(cluster):
     code = """
 import traceback
@@ -478,6 +498,7 @@ def test_files_come_back_from_a_host_whose_node_was_restarted(cluster):
 
 
 @pytest.mark.parametrize("fault", ["down", "unplugged"])
+@pytest.mark.expects_warnings("files.left_on_host")
 def test_a_host_that_is_gone_does_not_hang_the_exit_and_is_named(fault):
     with Cluster(3) as cluster:
         project = Project(start(cluster))
@@ -496,6 +517,7 @@ def test_a_host_that_is_gone_does_not_hang_the_exit_and_is_named(fault):
 
 
 @pytest.mark.parametrize("commit", SHARE_A_MESH)
+@pytest.mark.expects_warnings("files.old_host")
 def test_files_on_a_host_of_an_earlier_release_are_named_and_those_of_its_programs_are_kept(commit):
     with Cluster(3) as cluster:
         hosts = cluster.hosts

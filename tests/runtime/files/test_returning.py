@@ -5,6 +5,7 @@ import pathlib
 import random
 import shutil
 import sys
+import time
 import types
 
 import pytest
@@ -39,6 +40,7 @@ class Lab:
         self.selection = None
         self.hosts = {}
         self.revision = 0
+        self.has_own_cpus = lambda: False
         self.before_call = lambda node, function: None
 
     def send(self, host, *, link=""):
@@ -60,7 +62,7 @@ class Lab:
         update(copy)
         release(cache)
         release(projects)
-        self.hosts[host.encode()] = Host(host, {copy: str(self.root)}, has_written=True)
+        self.hosts[host.encode()] = Host(host, {copy: str(self.root)}, has_written=True, reports_reads=True)
         return pathlib.Path(copy)
 
     def restart(self):
@@ -547,6 +549,7 @@ def test_a_renamed_directory_stays_only_if_it_has_other_files(tmp_path, caplog, 
 @pytest.mark.parametrize("has_same_disk", [True, False])
 @pytest.mark.parametrize("has_run_tasks", [True, False])
 @pytest.mark.expects_warnings("files.left_on_host")
+@pytest.mark.expects_warnings("files.lost")
 def test_files_of_a_restarted_node_are_fetched_through_its_successor(tmp_path, caplog, has_same_disk, has_run_tasks):
     lab = Lab(tmp_path, {})
     write((copy := lab.send("h")) / "a", "task")
@@ -631,7 +634,7 @@ def test_an_earlier_output_that_was_not_sent_is_replaced_unless_it_is_needed(tmp
     lab.restart()
     write(lab.send("h") / "out/a", header + "second")
     if case in ("appended", "read"):
-        getattr(lab.hosts[b"h"], case).add(str(lab.root / "out/a"))
+        getattr(lab.hosts[b"h"], case).update({str(lab.root / "out/a"): 1})
     assert visible(lab.fetch()) == ({"out/a": "second"} if case == "untouched" else before)
     assert list(tree(tmp_path / "cache").values()) == ["first"] * (case == "untouched")
 
@@ -653,3 +656,23 @@ def test_a_database_does_not_come_back_without_its_journal(tmp_path, monkeypatch
     write((copy := lab.send("h")) / "a.db", "task")
     write(copy / "a.db-wal", "far too large")
     assert (lab.fetch(), kept(copy)) == ({"a.db": "sent"}, {"a.db", "a.db-wal"})
+
+
+@pytest.mark.expects_warnings("files.several_versions")
+def test_the_file_of_a_local_task_is_one_more_version_in_each_run(tmp_path):
+    lab = Lab(tmp_path, {})
+    lab.has_own_cpus = lambda: True
+    for run in "12":
+        lab.restart()
+        write(lab.send("h") / "result.txt", f"remote {run}")
+        time.sleep(0.02)  # the times of files lag behind the clock
+        write(lab.root / "result.txt", f"local {run}")
+        assert lab.fetch() == {"result.txt": f"local {run}", "result.h.txt": f"remote {run}"}
+
+
+@pytest.mark.expects_warnings("files.lost")
+def test_a_copy_that_has_vanished_is_reported(tmp_path, caplog):
+    lab = Lab(tmp_path, {})
+    shutil.rmtree(lab.send("h").parent)
+    assert lab.fetch() == {}
+    assert "what tasks wrote on h is lost" in caplog.text

@@ -138,7 +138,7 @@ class DriverSession(Session):
         elif effect.event == CopyEvent.OPENED and effect.detail and self.environments.sent:
             accesses, seqs = self.environments.sent.accesses, self.core.references.seqs
             accesses.calls = seqs.__repr__  # the only way to read a counter without advancing it
-            accesses.on_miss = lambda: self._written.check_misses(accesses)
+            accesses.on_miss = self._written.check_miss
             accesses.watch(os.fsdecode(effect.detail))
 
     def _dial_node(self, effect: fx.DialNode) -> None:

@@ -52,6 +52,12 @@ class PinnedTasks:
                 return request
         return None
 
+    def has_own_cpus(self) -> bool:
+        """Return whether this process's node runs ordinary tasks."""
+        with contextlib.suppress(MeshError):
+            return bool(self._session.status(STATUS_TIMEOUT_S, brief=True)["resources"]["total"].get("CPU"))
+        return False
+
     def nodes_by_host(self) -> dict[str, NodeID]:
         """Return a live node for each host name."""
         with contextlib.suppress(MeshError):

@@ -4,8 +4,7 @@ import os
 from collections.abc import Iterable, Sequence
 
 from zmesh._base.log import Log, warn
-from zmesh._runtime.connect.written_files import Host, some
-from zmesh._runtime.files import listings
+from zmesh._runtime.connect.written_files import some
 from zmesh._runtime.files.conflicts import is_database
 from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.downloads import Version
@@ -48,18 +47,6 @@ def report_merge(versions: Sequence[Version]) -> None:
             f"tasks on {_hosts(kept)} deleted or renamed {_names(kept)}, which stays here, as it is protected or may "
             "have another version. Delete it in the program instead",
         )
-
-
-def missed_by_tasks(version: Version, others: Iterable[Host]) -> bool:
-    """Return whether tasks on these hosts have read or looked for a file that only other hosts had changed."""
-    return any(
-        version.local in host.read
-        or (
-            not (version.change.sent or os.path.lexists(version.local))
-            and any(listings.would_show(*listed, version.local) for listed in host.listed)
-        )
-        for host in others
-    )
 
 
 def _is_update(version: Version) -> bool:

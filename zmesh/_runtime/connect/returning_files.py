@@ -5,24 +5,21 @@ the driver has the files on disk. Every wait has a timeout, and the user is told
 """
 
 import contextlib
-import math
-import os
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from time import monotonic, time_ns
-from typing import Any, NamedTuple
+from time import monotonic
+from typing import Any
 
-from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
 from zmesh._base.status_line import StatusLine
 from zmesh._runtime.connect.pinned_tasks import DISCONNECTED, PinnedTasks
-from zmesh._runtime.connect.return_report import missed_by_tasks, report_merge
+from zmesh._runtime.connect.return_report import report_merge
+from zmesh._runtime.connect.write_order import Copy, missed_by_tasks, order_against_program
 from zmesh._runtime.connect.written_files import Host, some, warn_read_too_early
 from zmesh._runtime.files import host_tasks, program_accesses
-from zmesh._runtime.files.copies import TICK_NS, Kind
+from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.downloads import Downloads, Version
 from zmesh._runtime.files.merge import Merge
-from zmesh._runtime.files.program_accesses import Moment
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import NodeID
@@ -33,29 +30,8 @@ BRIEF_TIMEOUT_S = 5.0  # for a host that is not known to have files, and for rem
 BATCH_BYTES_MAX, BATCH_PARTS_MAX = 1 << 20, 1000  # a batch arrives in time at 35 kB/s
 BATCHES_IN_FLIGHT = 2
 ANNOUNCED_BYTES, ANNOUNCED_FILES = 32 << 20, 500  # a terminal shows why a larger transfer delays the exit
-CLOCK_READINGS = 3  # of a host's clock; the fastest counts
-DRIFT_MAX = 1e-4  # by how much the rates of two clocks may differ
 
 Part = tuple[Version, int, int]  # (file, offset, length)
-
-
-class _Interval(NamedTuple):
-    """When something happened on a host, by this host's clock."""
-
-    earliest_ns: float = -math.inf
-    latest_ns: float = math.inf
-
-
-@dataclass(slots=True)
-class _Copy:
-    """One copy on one node."""
-
-    node: NodeID
-    host: Host
-    path: str
-    versions: list[Version] = field(default_factory=list)
-    sharers: set[str] = field(default_factory=set)  # the hosts that use this very copy, through a shared cache
-    problem: str = "the program was interrupted"  # why its changes are unknown, or "" once they have been listed
 
 
 def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str) -> None:
@@ -68,12 +44,15 @@ def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str) -> 
     copies, missed = _copies_of(unsettled), dict[str, list[Version]]()
     try:
         with Downloads() as downloads:
-            _list(tasks, unsettled, copies, downloads)
-            missed["the program"] = [version for copy in copies for version in _order(tasks, copy, last_calls)]
-            missed["a task"] = _missed_by_tasks(copies, hosts.values())
+            runs_in_place = tasks.has_own_cpus() or any(not host.copies for host in hosts.values())
+            _list(tasks, unsettled, copies, downloads, runs_in_place)
+            missed["the program"] = [
+                version for copy in copies for version in order_against_program(tasks, copy, last_calls)
+            ]
+            missed["a task"] = missed_by_tasks(tasks, copies, hosts.values())
             downloads.apply_limits()
             try:
-                _download_all(tasks, copies, downloads)
+                _download_all(tasks, copies)
             finally:  # Ctrl-C keeps the files that have arrived
                 unknown = {copy.host.copies[copy.path] for copy in copies if copy.problem and copy.host.has_written}
                 for root in {version.root for version in downloads.versions}:
@@ -93,11 +72,13 @@ def abandon(hosts: Mapping[NodeID, Host]) -> None:
     _report_what_stays(_copies_of(hosts))
 
 
-def _copies_of(hosts: Mapping[NodeID, Host]) -> list[_Copy]:
-    return [_Copy(node, host, path) for node, host in hosts.items() for path in host.copies]
+def _copies_of(hosts: Mapping[NodeID, Host]) -> list[Copy]:
+    return [Copy(node, host, path) for node, host in hosts.items() for path in host.copies]
 
 
-def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Copy], downloads: Downloads) -> None:
+def _list(
+    tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[Copy], downloads: Downloads, runs_in_place: bool
+) -> None:
     began_s = monotonic()
     requests = {node: tasks.submit(node, host_tasks.list_changes, list(host.copies)) for node, host in hosts.items()}
     # A node that was restarted, as by `zmesh up --install`, has left its copies to the new node of its host.
@@ -126,102 +107,36 @@ def _list(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[_Co
             root, copy.node = host.copies[copy.path], successors.get(node, node)
             copy.sharers = sharers.setdefault(copy_id or f"{host.name}:{copy.path}", set())
             copy.sharers.add(host.name)
+            if root and host.has_written and not (copy_id or changes):
+                warn("files.lost", f"what tasks wrote on {host.name} is lost, because {copy.path} was deleted there")
             for change in changes:
                 if (copy_id or f"{host.name}:{copy.path}", change.name) in seen:
                     continue  # nodes that share a cache use the same copy
                 seen.add((copy_id or f"{host.name}:{copy.path}", change.name))
                 if root in tasks.roots:
                     copy.versions.append(version := downloads.add(host.name, root, change))
-                    version.is_read, version.is_appended = version.local in read, version.local in appended
+                    version.is_read = version.local in read or not host.reports_reads
+                    version.is_appended = version.local in appended
+                    version.may_have_rival = runs_in_place and not program_accesses.of_process.has_written(
+                        version.local
+                    )
                 else:
                     copy.versions.append(Version(host.name, "", change, "it is in a working_dir"))
             copy.problem = ""
 
 
-def _order(tasks: PinnedTasks, copy: _Copy, last_calls: str) -> list[Version]:
-    """Order a copy's changes against the program's deletions, and return those that preceded a read of the program."""
-    accesses, affected = program_accesses.of_process, []
-    for version in copy.versions:
-        if version.root:
-            is_listed = os.path.lexists(version.local) != version.change.holds_data
-            use = None if version.change.is_directory else accesses.last_use(version.local, is_listed=is_listed)
-            deletion = accesses.last_deletion(version.local)
-            gone_ns = tasks.originals.gone_ns.get(tasks.originals.missing_ancestor(version.local))
-            if use or deletion or gone_ns:
-                affected.append((version, use, deletion, deletion.time_ns if deletion else gone_ns))
-
-    def is_after(moment: Moment | None, event: _Interval) -> bool:
-        return moment is not None and (moment.calls == last_calls or moment.time_ns > event.latest_ns)
-
-    missed, outdated = [], []
-    times = _times(tasks, copy, [version.change.name for version, *_ in affected])
-    for (version, use, deletion, deleted_ns), (changed, accessed) in zip(affected, times, strict=True):
-        if is_after(use, changed):
-            missed.append(version)
-        if deleted_ns is not None:
-            version.follows_deletion = deleted_ns < changed.earliest_ns
-            version.precedes_deletion = is_after(deletion, changed) and not version.follows_deletion
-            # The atime is that of a file's creation, or of its first read after a write.
-            was_extended = version.is_appended and accessed.latest_ns < deleted_ns < changed.latest_ns
-            was_read = changed.latest_ns < deleted_ns < accessed.earliest_ns
-            if version.change.kind is Kind.FILE and (was_read or (was_extended and not version.precedes_deletion)):
-                outdated.append(version.change.name)
-    if outdated:
-        warn(
-            "files.deleted_only_here",
-            f"the program deleted {some(outdated)}, but tasks on {copy.host.name} still had it, and used it again. "
-            "Use a new directory for each round, or a file system that all hosts share",
-        )
-    return missed
-
-
-def _times(tasks: PinnedTasks, copy: _Copy, names: Sequence[str]) -> list[tuple[_Interval, _Interval]]:
-    """Return the ctime and atime of each name in a copy."""
-    least_ns, most_ns = -math.inf, math.inf  # how far this clock is ahead
-    function, times_ns = host_tasks.change_times(), list[tuple[int, int]]()
-    try:
-        for reading in range(CLOCK_READINGS if names else 0):
-            began_ns, request = time_ns(), tasks.submit(copy.node, function, copy.path, () if reading else names)
-            now_ns, listed = tasks.result(request, monotonic() + TIMEOUT_S)
-            least_ns, most_ns = max(least_ns, began_ns - now_ns), min(most_ns, time_ns() - now_ns)
-            times_ns += listed
-    except MeshError:
-        return [(_Interval(), _Interval())] * len(names)
-
-    def here(theirs_ns: int) -> _Interval:
-        drift_ns = abs(now_ns - theirs_ns) * DRIFT_MAX
-        return _Interval(theirs_ns + least_ns - drift_ns, theirs_ns + most_ns + drift_ns + TICK_NS)
-
-    return [(here(changed_ns), here(accessed_ns)) for changed_ns, accessed_ns in times_ns]
-
-
-def _missed_by_tasks(copies: Sequence[_Copy], hosts: Iterable[Host]) -> list[Version]:
-    writers: dict[str, set[str]] = {}  # the hosts that have each changed path, including those that share their cache
-    for copy in copies:
-        for version in copy.versions:
-            writers.setdefault(version.local, set()).update(copy.sharers)
-    readers = [host for host in hosts if host.read or host.listed]
-    return [
-        version
-        for copy in copies
-        for version in copy.versions
-        if version.root and version.change.holds_data
-        if missed_by_tasks(version, (host for host in readers if host.name not in writers[version.local]))
-    ]
-
-
-def _download_all(tasks: PinnedTasks, copies: Sequence[_Copy], downloads: Downloads) -> None:
+def _download_all(tasks: PinnedTasks, copies: Sequence[Copy]) -> None:
     sizes, line = [version.change.metadata.size for copy in copies for version in _to_download(copy)], StatusLine()
     if line.is_live and (sum(sizes) > ANNOUNCED_BYTES or len(sizes) > ANNOUNCED_FILES):
         line.show(f"Fetching {sum(sizes) / (1 << 20):,.1f} MiB that tasks wrote. Ctrl-C leaves the rest on their hosts")
     try:
         for copy in copies:
-            _download(tasks, copy, downloads)
+            _download(tasks, copy)
     finally:
         line.hide()
 
 
-def _to_download(copy: _Copy) -> list[Version]:
+def _to_download(copy: Copy) -> list[Version]:
     return [version for version in copy.versions if version.change.kind is Kind.FILE and not version.problem]
 
 
@@ -243,13 +158,13 @@ def _batches(versions: Iterable[Version]) -> Iterator[list[Part]]:
         yield batch
 
 
-def _download(tasks: PinnedTasks, copy: _Copy, downloads: Downloads) -> None:
+def _download(tasks: PinnedTasks, copy: Copy) -> None:
     in_flight: deque[tuple[list[Part], ObjectRef[Any] | None]] = deque()
 
     def receive() -> None:
         batch, request = in_flight.popleft()
         for (version, _, _), data in zip(batch, tasks.result(request, monotonic() + TIMEOUT_S), strict=True):
-            downloads.append(version, data)
+            Downloads.append(version, data)
 
     try:
         for batch in _batches(_to_download(copy)):
@@ -265,7 +180,7 @@ def _download(tasks: PinnedTasks, copy: _Copy, downloads: Downloads) -> None:
                 version.problem = str(error)
 
 
-def _release(tasks: PinnedTasks, copies: Sequence[_Copy]) -> None:
+def _release(tasks: PinnedTasks, copies: Sequence[Copy]) -> None:
     requests = [
         tasks.submit(copy.node, host_tasks.release, copy.path, returned)
         for copy in copies
@@ -277,7 +192,7 @@ def _release(tasks: PinnedTasks, copies: Sequence[_Copy]) -> None:
             tasks.result(request, deadline)
 
 
-def _report_what_stays(copies: Sequence[_Copy]) -> None:
+def _report_what_stays(copies: Sequence[Copy]) -> None:
     for copy in copies:
         reasons = {copy.problem: ["what tasks wrote"]} if copy.problem and copy.host.has_written else {}
         for version in copy.versions:

@@ -4,20 +4,17 @@ A worker reports when it opens a copy, when it first finds a write, and when it 
 exited without finding a write, the driver has nothing to fetch there. Otherwise returning_files.py asks that host.
 """
 
+import math
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from time import time_ns
-from typing import TYPE_CHECKING
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
 from zmesh._core import effects as fx
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
-
-if TYPE_CHECKING:
-    from zmesh._runtime.files.program_accesses import ProgramAccesses
 
 NAMED_MAX = 3  # how many files a message names
 LISTINGS_MAX = 100  # how many patterns of each host are compared with the files of the others
@@ -50,10 +47,14 @@ class Host:
     copies: dict[str, str] = field(default_factory=dict)  # {path: the program's directory, or "" for a `working_dir`}
     workers: set[PeerID] = field(default_factory=set)  # those that have not reported their last check
     has_written: bool = False
+    written_ns: int = 0  # when that was first reported
     reports_reads: bool = False  # a host of 0.4.0 does not
-    # What tasks there have read as it was sent or not found, appended to, and listed, by the program's paths.
-    read: set[str] = field(default_factory=set)
+    # What tasks there have read as sent or not found, appended to, left missing, and listed, by the program's paths.
+    read: dict[str, float] = field(
+        default_factory=dict
+    )  # with the time of the last report, or inf if that says nothing
     appended: set[str] = field(default_factory=set)
+    missing: set[str] = field(default_factory=set)
     listed: set[tuple[str, str, bool]] = field(default_factory=set)  # (directory, pattern, has_hidden)
 
     @property
@@ -68,8 +69,8 @@ class WrittenFiles:
     def __init__(self) -> None:
         self.hosts: dict[NodeID, Host] = {}
         self.is_ending = False  # if so, the files are about to be fetched, and need no notice
-        self._edited: set[str] = set()  # the files that were edited here after they had been sent
-        self._first_writes: list[tuple[str, str, str, int]] = []  # (host, directory, name, when it was reported)
+        self._edited: dict[str, int] = {}  # the files that were edited here after they had been sent, and by when
+        self._first_writes: list[tuple[str, str, str]] = []  # (host, directory, name)
 
     def reported(self, effect: fx.CopyReported) -> None:
         """Handle a worker's report."""
@@ -83,9 +84,9 @@ class WrittenFiles:
         elif effect.event == CopyEvent.CLOSED:
             host.workers.discard(effect.worker)
         elif effect.event == CopyEvent.WRITTEN:
-            host.has_written = True
+            host.has_written, host.written_ns = True, host.written_ns or time_ns()
             if root and detail and len(self._first_writes) < FIRST_WRITES_MAX:
-                self._first_writes.append((host.name, root, detail, time_ns()))
+                self._first_writes.append((host.name, root, detail))
             if root and detail and hasattr(sys, "ps1") and not self.is_ending:
                 warn(
                     "files.not_here_yet",
@@ -93,44 +94,51 @@ class WrittenFiles:
                     "call zmesh.shutdown() to fetch what tasks have written",
                     key="",
                 )
-        elif effect.event in (CopyEvent.READ, CopyEvent.APPENDED):
-            host.reports_reads = True
-            paths = host.read if effect.event == CopyEvent.READ else host.appended
-            paths.update(os.path.join(root, name) for name in detail.split("\0") if root and name)
-            self._check_edits(host)
+        elif effect.event in (CopyEvent.READ, CopyEvent.ACCESSED, CopyEvent.APPENDED) and root:
+            host.reports_reads, names = True, list(filter(None, detail.split("\0")))
+            for path in (os.path.join(root, name) for name in names):
+                if effect.event == CopyEvent.APPENDED:
+                    host.appended.add(path)
+                else:
+                    host.read[path] = time_ns() if effect.event == CopyEvent.READ else host.read.get(path, math.inf)
+            self._check_edits(host, self._edited.keys() & names)
         elif effect.event == CopyEvent.LISTED:
             import json
 
-            _, pattern, has_hidden = json.loads(detail)[:3]
-            if len(host.listed) < LISTINGS_MAX:
+            _, pattern, has_hidden, _, taken_ns = json.loads(detail)[:5]
+            if taken_ns:
+                host.missing.add(os.path.join(os.path.expanduser(path), pattern))
+            elif len(host.listed) < LISTINGS_MAX:
                 host.listed.add((os.path.expanduser(path), pattern, has_hidden))
 
     def edited(self, names: Iterable[str]) -> None:
         """Record that a function was called after these files had changed. Warn once a task has read one of them."""
-        if not self._edited.issuperset(names) or self.is_ending:
-            self._edited.update(names)
-            for host in self.hosts.values():
-                self._check_edits(host)
+        new = dict.fromkeys({*names} - self._edited.keys(), 0 if self.is_ending else time_ns())
+        self._edited |= new
+        for host in self.hosts.values() if new or self.is_ending else ():
+            self._check_edits(host, self._edited)
 
-    def _check_edits(self, host: Host) -> None:
-        roots = set(host.copies.values()) - {""}
+    def _check_edits(self, host: Host, names: Iterable[str]) -> None:
         is_unknown = self.is_ending and not host.reports_reads
-        if names := [
-            name for root in roots for name in self._edited if is_unknown or os.path.join(root, name) in host.read
+        if outdated := [
+            name
+            for name in names
+            for root in filter(None, host.copies.values())
+            if is_unknown or host.read.get(os.path.join(root, name), 0) > self._edited[name]
         ]:
             evidence = "runs zmesh 0.4.0, which does not tell whether tasks read" if is_unknown else "has read"
             warn(
                 "files.edited",
-                f"{some(names)} changed here between calls of a remote function, and the host {host.name} {evidence} "
-                "the old version. Files are sent only at a function's first call: pass the contents as an argument",
+                f"{some(outdated)} changed here between calls of a remote function, and the host {host.name} "
+                f"{evidence} the old version. Files are sent only at a function's first call: pass the contents as an "
+                "argument",
                 key="",
             )
 
-    def check_misses(self, accesses: "ProgramAccesses") -> None:
+    def check_miss(self, is_wanted: Callable[[str], bool]) -> None:
         """Warn at once if the program looks for a file that is on a host, as it may wait forever. Needs no lock."""
-        for host, root, name, reported_ns in self._first_writes:
-            moment = accesses.last_use(path := os.path.join(root, name), is_listed=True)
-            if moment and moment.time_ns > reported_ns and not os.path.lexists(path):
+        for host, root, name in self._first_writes:
+            if is_wanted(path := os.path.join(root, name)) and not os.path.lexists(path):
                 warn_read_too_early("the program", [name], [host])
 
     def take_hosts(self) -> dict[NodeID, Host]:

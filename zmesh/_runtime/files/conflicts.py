@@ -71,6 +71,16 @@ class Conflicts:
         path = self._originals.missing_ancestor(version.local)
         return path and os.path.relpath(path, self._root)
 
+    def is_of_local_task(self, name: str, versions: Sequence[Version]) -> bool:
+        """Return whether a local file counts as one more host's version, rather than as the user's."""
+        path = os.path.join(self._root, name)
+        return (
+            all(version.may_have_rival and version.change.holds_data for version in versions)
+            and (versions[0].is_appended or name in self._outputs or not self._originals.was_sent(path))
+            and os.path.isfile(path)
+            and self._originals.is_changed(path)
+        )
+
     def host_names(self, name: str) -> list[str]:
         """Return the untouched files in which earlier runs have kept the hosts' versions of a name."""
         return [
@@ -98,7 +108,7 @@ class Conflicts:
             is_changed = local not in sent or self._originals.is_rewritten(real, local)
         else:
             is_changed = self._originals.is_changed(path) and not self._is_output(name)
-        if is_changed:
+        if is_changed and not self.is_of_local_task(name, versions):
             return f"{name} was also changed here"
         if not keeps_names:
             return ""

@@ -27,6 +27,7 @@ class Version:
     problem: str = ""  # why it stays on its host
     is_read: bool = False  # whether tasks have read or looked for an earlier version
     is_appended: bool = False  # whether they have opened it for appending
+    may_have_rival: bool = False  # whether tasks also run in the program's directory, and the program did not write it
     precedes_deletion: bool = False  # whether it was certainly written before the program deleted its path
     follows_deletion: bool = False  # whether it was certainly written after that
     staged: str = ""  # the temporary file into which it is downloaded
@@ -94,7 +95,7 @@ class Downloads:
         """Give a `problem` to the largest files, until the others fit within the total limit and the free space."""
         files = [version for version in self.versions if version.staged]
         total_bytes, free_bytes = 0, {root: _free_bytes(root) for root in self._staging}
-        for version in sorted(files, key=lambda version: version.change.metadata.size):
+        for version in sorted(files, key=lambda version: (version.precedes_deletion, version.change.metadata.size)):
             size = version.change.metadata.size
             if total_bytes + size > TOTAL_BYTES_MAX:
                 version.problem = f"a program fetches at most {TOTAL_BYTES_MAX >> 30} GiB"

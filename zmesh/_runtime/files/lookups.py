@@ -16,6 +16,7 @@ from zmesh._runtime.files import callers
 from zmesh._runtime.files.observed_calls import observe
 
 WORDS_MAX = 100  # how much of a command line is searched for paths
+_RESOLVE = pathlib.Path.resolve.__code__
 
 
 class Lookups(abc.ABC):
@@ -26,7 +27,7 @@ class Lookups(abc.ABC):
         builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
         observe(builtins, "open", self.opened, on_missing=self.not_found)
         vars(io)["open"] = builtins.open
-        observe(os, "stat", None, on_missing=self.not_found)
+        observe(os, "stat", None, on_missing=self._stat_failed)
         for name in ("listdir", "scandir"):
             observe(os, name, self._listed)
         observe(glob, "iglob", self.globbed)
@@ -60,6 +61,10 @@ class Lookups(abc.ABC):
             pattern = os.sep.join(parts[fixed:])
             pattern = pattern if options.get("recursive") else pattern.replace("**", "*")
             self.matched(frame, directory or os.curdir, pattern, has_hidden=options.get("include_hidden", False))
+
+    def _stat_failed(self, frame: FrameType, *args: Any, **kwargs: Any) -> None:
+        if frame.f_back is None or frame.f_back.f_code is not _RESOLVE:  # that only checks for a cycle of links
+            self.not_found(frame, *args, **kwargs)
 
     def _listed(self, frame: FrameType, path: Any = None) -> None:
         if not isinstance(path, int) and not any(map(_is_globbing, callers.library_frames(frame) or ())):

@@ -28,7 +28,8 @@ from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.program.files import is_below
 
 DELETED = ".zmesh-deleted"  # in the program's directory; has one subdirectory for each run
-SUPERSEDED = ".superseded"  # beside the copies in the cache; has the files of one run for each directory
+SUPERSEDED = ".superseded"  # beside the copies in the cache; has one subdirectory for each run
+SUPERSEDED_BYTES_MAX, SUPERSEDED_RUNS_MAX = 8 << 30, 100  # the files of older runs are deleted
 
 
 class Merge:
@@ -89,6 +90,7 @@ class Merge:
             _hold_back_incomplete(group)
             is_disputed = not directories.isdisjoint(names) or any(
                 len({version.digest for version in versions if version.change.holds_data}) > 1
+                or self._conflicts.is_of_local_task(name, versions)
                 # Each host's sidecar fits only that host's version of the main file.
                 or any(
                     files[main][0].change.sent and hosts[name] - hosts[main]
@@ -163,11 +165,12 @@ class Merge:
     def _supersede(self, path: str, name: str) -> str:
         """Move a file that one host would no longer have into the cache, and return its new path."""
         if not self._superseded:
-            top = os.path.join(cache_root(), copies.PROJECTS, SUPERSEDED, outputs.key_of(self._root))
-            shutil.rmtree(top, ignore_errors=True)
+            top = os.path.join(cache_root(), copies.PROJECTS, SUPERSEDED)
             for directory in (cache_root(), os.path.join(cache_root(), copies.PROJECTS), top):
                 os.makedirs(directory, mode=0o700, exist_ok=True)
-            self._superseded = top
+            _trim(top)
+            prefix = f"{time.strftime('%Y-%m-%d-%H%M%S')}-{os.path.basename(self._root)}-"
+            self._superseded = tempfile.mkdtemp(prefix=prefix, dir=top)
         return _move(path, os.path.join(self._superseded, name))
 
     def _set_aside(self, version: Version) -> None:
@@ -221,12 +224,13 @@ class Merge:
             for version in versions
             if version.path and not (version.conflict or is_below(name, RETURNED))
         }
+        of_user = {version.change.name for version in self._versions if version.conflict}
         # Tasks on this host have written their files in place, and may run on another host next time.
         for folder in set(map(os.path.dirname, origins)):
             with contextlib.suppress(OSError), os.scandir(os.path.join(self._root, folder)) as entries:
                 for entry in entries:
                     name, status = os.path.join(folder, entry.name), entry.stat(follow_symlinks=False)
-                    if stat.S_ISREG(status.st_mode) and status.st_mtime_ns > self._began_ns and name not in self._files:
+                    if stat.S_ISREG(status.st_mode) and status.st_mtime_ns > self._began_ns and name not in of_user:
                         origins.setdefault(name, "")
         if origins:
             outputs.add(self._root, origins)
@@ -262,6 +266,16 @@ def _free_host_names(paths: Sequence[str], versions: Sequence[Version]) -> list[
         if not any(map(os.path.lexists, names)):
             break
     return list(names[: len(paths)])
+
+
+def _trim(top: str) -> None:
+    """Delete the superseded files of the oldest runs, if they exceed the limits or the space that is still free."""
+    room_bytes = min(SUPERSEDED_BYTES_MAX, shutil.disk_usage(top).free)
+    for count, name in enumerate(sorted(os.listdir(top), reverse=True), 1):
+        path = os.path.join(top, name)
+        room_bytes -= sum(change.metadata.size for change in copies.strays(path))
+        if room_bytes < 0 or count >= SUPERSEDED_RUNS_MAX:
+            shutil.rmtree(path, ignore_errors=True)
 
 
 def _move(source: str, target: str) -> str:

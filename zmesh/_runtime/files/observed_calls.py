@@ -38,12 +38,12 @@ class _ObservedBuiltin:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if self._observer is not None:
-            notify(self._observer, sys._getframe(1), *args, **kwargs)
+            notify(self._observer, sys._getframe().f_back, *args, **kwargs)
         try:
             return self._original(*args, **kwargs)
         except FileNotFoundError:
             if self._on_missing is not None:
-                notify(self._on_missing, sys._getframe(1), *args, **kwargs)
+                notify(self._on_missing, sys._getframe().f_back, *args, **kwargs)
             raise
 
     def __reduce__(self) -> str:
@@ -57,7 +57,8 @@ def observe(owner: Any, name: str, observer: Observer | None, *, on_missing: Obs
     """Replace a function of a module or class for good.
 
     Args:
-        observer: Called first, with the caller's frame and the arguments. It need not check them; see `notify`.
+        observer: Called first, with the caller's frame, which is None under `atexit`, and the arguments. It need not
+            check them; see `notify`.
         on_missing: Called in the same way after a built-in function has raised FileNotFoundError.
     """
     original = getattr(owner, name)
@@ -65,7 +66,7 @@ def observe(owner: Any, name: str, observer: Observer | None, *, on_missing: Obs
     @functools.wraps(original)
     def function(*args: Any, **kwargs: Any) -> Any:
         if observer is not None:
-            notify(observer, sys._getframe(1), *args, **kwargs)
+            notify(observer, sys._getframe().f_back, *args, **kwargs)
         return original(*args, **kwargs)
 
     is_builtin = not isinstance(original, types.FunctionType)

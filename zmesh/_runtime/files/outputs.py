@@ -53,11 +53,7 @@ def add(root: str, origins: dict[str, str]) -> None:
         os.replace(temporary, path)
 
 
-def key_of(root: str) -> str:
-    """Return a file name that stands for a directory."""
-    return digest_of(os.fsencode(os.path.realpath(root)))
-
-
 def _path_of(root: str) -> str:
+    key = digest_of(os.fsencode(os.path.realpath(root)))
     top = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return os.path.join(top, "zmesh", ".outputs", f"{key_of(root)}.json") if os.path.isabs(top) else ""
+    return os.path.join(top, "zmesh", ".outputs", f"{key}.json") if os.path.isabs(top) else ""

@@ -1,4 +1,4 @@
-"""Remembers when a driver has read, listed and deleted files of its directory while hosts had copies of it.
+"""Remembers when a driver has read, written, listed and deleted files of its directory while hosts had copies of it.
 
 A program that reads a file before it has come back computes with the old version, or with none, and must be told. One
 that deletes a path means to delete what tasks have written there until then.
@@ -17,6 +17,7 @@ from zmesh._runtime.files.observed_calls import observe
 from zmesh._runtime.files.originals import with_ancestors
 
 PATHS_MAX = 100_000  # how many paths are remembered of each kind
+PATTERNS_MAX = 32  # of each directory
 
 
 class Moment(NamedTuple):
@@ -32,7 +33,7 @@ class ProgramAccesses(Lookups):
     Attributes:
         roots: The directories that are watched, each with a final separator.
         calls: Returns a value that changes with each submission.
-        on_miss: Called after a path was not found or a directory was listed.
+        on_miss: Called after a path was not found or a directory was listed, with a test for the paths sought.
     """
 
     def __init__(self) -> None:
@@ -43,8 +44,9 @@ class ProgramAccesses(Lookups):
         """Stop watching, and forget all."""
         self.roots: tuple[str, ...] = ()
         self.calls: Callable[[], str] = str
-        self.on_miss: Callable[[], None] = lambda: None
+        self.on_miss: Callable[[Callable[[str], bool]], None] = lambda is_wanted: None
         self._read: dict[str, Moment] = {}
+        self._written: dict[str, Moment] = {}
         self._deleted: dict[str, Moment] = {}
         self._listings: dict[str, dict[tuple[str, bool], Moment]] = {}  # {directory: {(pattern, has_hidden): when}}
 
@@ -65,12 +67,16 @@ class ProgramAccesses(Lookups):
         for name in ("remove", "unlink"):
             observe(os, name, self._deleting)
         for name in ("rename", "replace"):
-            observe(os, name, lambda frame, src, dst: self.opened(frame, src))
+            observe(os, name, self._renaming)
         # Wrapping `rmtree` itself would miss `from shutil import rmtree`. It ends in one of these.
         observe(os, "rmdir", self._deleting_tree)
         observe(os, "lstat", None, on_missing=self._deleting_tree)
-        if "sqlite3" in sys.modules:
-            observe(sys.modules["sqlite3"], "connect", lambda frame, database, *_, **__: self.opened(frame, database))
+        for name in sys.modules.keys() & ("sqlite3", "sqlite3.dbapi2"):
+            observe(sys.modules[name], "connect", lambda frame, database, *_, **__: self.opened(frame, database, "r+"))
+
+    def has_written(self, path: str) -> bool:
+        """Return whether the program has opened a file for writing, or passed it to a command."""
+        return path in self._written
 
     def last_use(self, path: str, *, is_listed: bool) -> Moment | None:
         """Return when the program last read or looked for a file.
@@ -92,15 +98,18 @@ class ProgramAccesses(Lookups):
         return max(filter(None, map(self._deleted.get, with_ancestors(path))), default=None) if self._deleted else None
 
     def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
-        """Record a read."""
-        if self.roots and "r" in mode and not isinstance(file, int):
-            self._note(self._read, frame, file)
+        """Record a read or a write."""
+        if self.roots and not isinstance(file, int):
+            if "r" in mode:
+                self._note(self._read, frame, file)
+            if mode.strip("rbt"):
+                self._note(self._written, frame, file)
 
     def not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
         """Record an attempt to read."""
-        if self.roots and "r" in mode and options.get("dir_fd") is None:
-            self._note(self._read, frame, options.get("file", path))
-            self.on_miss()
+        is_read = self.roots and "r" in mode and options.get("dir_fd") is None
+        if is_read and (path := self._note(self._read, frame, options.get("file", path))):
+            self.on_miss(path.__eq__)
 
     def matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
         """Record a listing."""
@@ -110,14 +119,21 @@ class ProgramAccesses(Lookups):
             and len(self._listings) < PATHS_MAX
             and is_named(frame, directory)
         ):
-            self._listings.setdefault(directory, {})[os.fsdecode(pattern), has_hidden] = self.now()
-            self.on_miss()
+            patterns, key = self._listings.setdefault(directory, {}), (os.fsdecode(pattern), has_hidden)
+            if len(patterns) >= PATTERNS_MAX and key not in patterns:
+                del patterns[min(patterns, key=patterns.__getitem__)]
+            patterns[key] = self.now()
+            self.on_miss(lambda path: listings.would_show(directory, *key, path))
 
     def ran(self, frame: FrameType, line: str, words: Sequence[str], env: Any) -> None:
         """Record the paths and patterns of a command line."""
         for word in words:
-            self.opened(frame, word)
+            self.opened(frame, word, "r+")
             self.globbed(frame, word)
+
+    def _renaming(self, frame: FrameType, src: Any, dst: Any) -> None:
+        self.opened(frame, src)
+        self.opened(frame, dst, "w")
 
     def _deleting(self, frame: FrameType, path: Any, *, dir_fd: int | None = None) -> None:
         if self.roots and dir_fd is None:
@@ -127,12 +143,15 @@ class ProgramAccesses(Lookups):
         if callers.module_of(frame) == "shutil":
             self._deleting(frame, path, dir_fd=dir_fd)
 
-    def _note(self, moments: dict[str, Moment], frame: FrameType, given: Any) -> None:
+    def _note(self, moments: dict[str, Moment], frame: FrameType, given: Any) -> str:
+        """Record an access and return its path, or return "" if it is not the user's or is outside the roots."""
         path = os.path.abspath(os.fsdecode(given))
         if path.startswith(self.roots) and callers.library_frames(frame) is not None:
             if len(moments) >= PATHS_MAX:  # the latest accesses matter most
                 moments.clear()
             moments[path] = self.now()
+            return path
+        return ""
 
 
 of_process = ProgramAccesses()

@@ -142,7 +142,7 @@ class CopyWatcher:
     def _check(self) -> None:
         self._check_writes()
         for copy, reported in self._read.items():
-            self.report_names(CopyEvent.READ, copy, names := set(copies.read_files(copy)) - reported)
+            self.report_names(CopyEvent.ACCESSED, copy, names := set(copies.read_files(copy)) - reported)
             reported.update(names)
         for root, since_ns in list(self._unshared.items()):
             if (path := written_file(root, since_ns)) != "":

@@ -37,7 +37,7 @@ from zmesh._wire.messages import CopyEvent
 CHECKED_MAX = 32  # how many directories, listings and commands a worker checks of each
 MISSING_MAX = 1000  # how many missing paths it reports
 PENDING_MAX = 100  # how many written paths are remembered until a task ends
-USED_MAX = 100_000  # how many paths in copies are remembered, so that each is reported once
+USED_MAX = 100_000  # how many paths in copies are remembered, to avoid repeated reports
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
 # These libraries write such files without Python's `open`. A worker that has imported one looks for its files at the
@@ -186,6 +186,8 @@ class FileAccesses(Lookups):
         with contextlib.suppress(IndexError):
             while True:
                 event, copy, name = self._unreported.popleft()
+                if event == CopyEvent.READ:  # the driver needs the time of the last read
+                    self._used.discard((event, os.path.join(copy, name)))
                 batches.setdefault((event, copy), []).append(name)
         for (event, copy), names in batches.items():
             self._watcher.report_names(event, copy, names)

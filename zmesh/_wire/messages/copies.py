@@ -20,6 +20,7 @@ class CopyEvent(IntEnum):
     READ = 10  # `path` is the copy, and `detail` names that tasks have read as sent or not found, separated by NUL
     APPENDED = 11  # likewise, names that they have opened for appending
     CONTENTS = 12  # precedes 2 and 7 for a `path`: `detail` is its size, time and digest as JSON
+    ACCESSED = 13  # like READ, which follows each task, but found later from access times
 
 
 @message(150)

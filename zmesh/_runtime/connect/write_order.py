@@ -1,0 +1,130 @@
+"""Orders the writes of tasks against the reads and deletions of the program and of other hosts' tasks."""
+
+import math
+import os
+from collections.abc import Iterable, Sequence
+from time import monotonic, time_ns
+from typing import NamedTuple
+
+from zmesh._base.dataclass import dataclass, field
+from zmesh._base.log import warn
+from zmesh._runtime.connect.pinned_tasks import PinnedTasks
+from zmesh._runtime.connect.written_files import Host, some
+from zmesh._runtime.files import host_tasks, listings, program_accesses
+from zmesh._runtime.files.copies import TICK_NS, Kind
+from zmesh._runtime.files.downloads import Version
+from zmesh._runtime.files.program_accesses import Moment
+from zmesh._wire.ids import NodeID
+from zmesh.exceptions import MeshError
+
+TIMEOUT_S = 30.0
+CLOCK_READINGS = 3  # of a host's clock; the fastest counts
+DRIFT_MAX = 1e-4  # by how much the rates of two clocks may differ
+
+
+class _Interval(NamedTuple):
+    """When something happened on a host, by this host's clock."""
+
+    earliest_ns: float = -math.inf
+    latest_ns: float = math.inf
+
+
+@dataclass(slots=True)
+class Copy:
+    """One copy on one node."""
+
+    node: NodeID
+    host: Host
+    path: str
+    versions: list[Version] = field(default_factory=list)
+    sharers: set[str] = field(default_factory=set)  # the hosts that use this very copy, through a shared cache
+    problem: str = "the program was interrupted"  # why its changes are unknown, or "" once they have been listed
+
+
+def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> list[Version]:
+    """Order a copy's changes against the program's deletions, and return those that preceded a read of the program."""
+    accesses, affected = program_accesses.of_process, []
+    for version in copy.versions:
+        if version.root:
+            is_listed = os.path.lexists(version.local) != version.change.holds_data
+            use = None if version.change.is_directory else accesses.last_use(version.local, is_listed=is_listed)
+            deletion = accesses.last_deletion(version.local)
+            gone_ns = tasks.originals.gone_ns.get(tasks.originals.missing_ancestor(version.local))
+            if use or deletion or gone_ns:
+                affected.append((version, use, deletion, deletion.time_ns if deletion else gone_ns))
+
+    def is_after(moment: Moment | None, event: _Interval) -> bool:
+        return moment is not None and (moment.calls == last_calls or moment.time_ns > event.latest_ns)
+
+    missed, outdated = [], []
+    times = _times(tasks, copy, [version.change.name for version, *_ in affected])
+    for (version, use, deletion, deleted_ns), (changed, accessed) in zip(affected, times, strict=True):
+        if is_after(use, changed):
+            missed.append(version)
+        if deleted_ns is not None:
+            version.follows_deletion = deleted_ns < changed.earliest_ns
+            version.precedes_deletion = is_after(deletion, changed) and not version.follows_deletion
+            # The atime is that of a file's creation, or of its first read after a write.
+            was_extended = version.is_appended and accessed.latest_ns < deleted_ns < changed.latest_ns
+            was_read = changed.latest_ns < deleted_ns < accessed.earliest_ns
+            if version.change.kind is Kind.FILE and (was_read or (was_extended and not version.precedes_deletion)):
+                outdated.append(version.change.name)
+    if outdated:
+        warn(
+            "files.deleted_only_here",
+            f"the program deleted {some(outdated)}, but tasks on {copy.host.name} still had it, and used it again. "
+            "Use a new directory for each round, or a file system that all hosts share",
+        )
+    return missed
+
+
+def _times(tasks: PinnedTasks, copy: Copy, names: Sequence[str]) -> list[tuple[_Interval, _Interval]]:
+    """Return the ctime and atime of each name in a copy."""
+    least_ns, most_ns = -math.inf, math.inf  # how far this clock is ahead
+    function, times_ns = host_tasks.change_times(), list[tuple[int, int]]()
+    try:
+        for reading in range(CLOCK_READINGS if names else 0):
+            began_ns, request = time_ns(), tasks.submit(copy.node, function, copy.path, () if reading else names)
+            now_ns, listed = tasks.result(request, monotonic() + TIMEOUT_S)
+            least_ns, most_ns = max(least_ns, began_ns - now_ns), min(most_ns, time_ns() - now_ns)
+            times_ns += listed
+    except MeshError:
+        return [(_Interval(), _Interval())] * len(names)
+
+    def here(theirs_ns: int) -> _Interval:
+        drift_ns = abs(now_ns - theirs_ns) * DRIFT_MAX
+        return _Interval(theirs_ns + least_ns - drift_ns, theirs_ns + most_ns + drift_ns + TICK_NS)
+
+    return [(here(changed_ns), here(accessed_ns)) for changed_ns, accessed_ns in times_ns]
+
+
+def missed_by_tasks(tasks: PinnedTasks, copies: Sequence[Copy], hosts: Iterable[Host]) -> list[Version]:
+    """Return the changes that tasks on other hosts have missed."""
+    writers: dict[str, set[str]] = {}  # the hosts that have each changed path, including those that share their cache
+    for copy in copies:
+        for version in copy.versions:
+            writers.setdefault(version.local, set()).update(copy.sharers)
+    readers, missed = [host for host in hosts if host.read or host.missing or host.listed], []
+    for copy in copies if readers else ():
+        reads = []
+        for version in copy.versions:
+            others = (host for host in readers if host.name not in writers[version.local])
+            if (
+                version.root
+                and version.change.holds_data
+                and (ns := max((_read_ns(host, version) for host in others), default=0))
+            ):
+                reads.append((version, ns))
+        times = _times(tasks, copy, [version.change.name for version, _ in reads])
+        for (version, read_ns), (changed, _) in zip(reads, times, strict=True):
+            if read_ns > min(changed.latest_ns, max(changed.earliest_ns, copy.host.written_ns)):
+                missed.append(version)
+    return missed
+
+
+def _read_ns(host: Host, version: Version) -> float:
+    """Return by when tasks on a host last read or looked for a file, inf if that is unknown, or 0 if they did not."""
+    path = version.local
+    if not version.change.sent and any(listings.would_show(*listed, path) for listed in host.listed):
+        return math.inf
+    return host.read.get(path, math.inf if path in host.missing else 0)
