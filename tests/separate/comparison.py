@@ -44,6 +44,10 @@ def run(command, project, *, separate):
     environment["XDG_CONFIG_HOME"] = json.loads(environment[LAYOUT])["config_home"]  # it has the key
     environment |= {"HOME": str(top / "home"), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     environment |= {"SHELL": "/bin/bash", "PYTHONHASHSEED": "0"}
+    layout = json.loads(environment[LAYOUT])
+    for worker in layout["workers"]:
+        worker["python"].insert(-1, "PYTHONHASHSEED=0")  # an argument of `env`
+    environment[LAYOUT] = json.dumps(layout)
     if command[0] == sys.executable:
         environment[GENERATORS] = str(top / "generators")
     if not separate:

@@ -21,7 +21,9 @@ else:
 
 
 @pytest.fixture
-def run(tmp_path):
+def run(tmp_path_factory):
+    tmp_path = tmp_path_factory.mktemp("program")  # with --separate-hosts, the others get a copy of this
+
     def run(mode, script, **modules):
         for name, text in (modules | {"script": HEADER + script}).items():
             (tmp_path / f"{name}.py").write_text(text)
@@ -56,6 +58,8 @@ KINDS = [
     ("@ = numpy.zeros(20_000)", "@.sum()", "@[#] = #", "@ = @ + #"),
     ("@ = configparser.ConfigParser()", "@.sections()", "@.read_string('[s#]')"),
     ("class @:\n    rate = 1\n    seen = []", "(@().rate, @.seen)", "@.rate = #", "@.seen.append(#)"),
+    ("@ = (dict(), 1)", "@", "@[0][#] = 1"),
+    ("def @(): pass\n@.calls = 0", "@.calls", "@.calls += #"),
     ("def @(): return 1", "@()", "@ = lambda: #"),
     ("@ = logging.getLogger('@')", "@.name", "@ = logging.getLogger('n#')"),
 ]
@@ -126,6 +130,8 @@ with Pool(1) as pool: print(pool.apply(task))
 
 OWN_VALUES = """
 import os, pathlib, random, sqlite3, tempfile, numpy
+from os import environ
+from sys import path
 HERE = pathlib.Path(__file__).parent
 OPTIONS = {"input": HERE / "unused.py", "names": [str(HERE / "unused.py")], "rate": 1}
 PID = os.getpid()
@@ -142,6 +148,7 @@ def connect():
 def task(_):
     assert DERIVED == [PID] == [os.getpid()] and os.path.isdir(SCRATCH.name) and connect().total_changes == 0
     assert OPTIONS["input"].exists() and os.path.exists(*OPTIONS["names"]) and OPTIONS["rate"] == 2
+    assert environ is os.environ and environ['OWN'] == '1' and str(HERE) in path
     SCRATCH.cleanup()
     return rng.random()
 """
@@ -152,7 +159,7 @@ def test_workers_keep_what_the_import_makes_for_each_process(run):
 import os, own, unused
 own.OPTIONS["rate"], unused.N = 2, 2
 own.connect()
-with Pool(2, maxtasksperchild=1) as pool:
+with Pool(2, maxtasksperchild=1, options={"runtime_env": {"env_vars": {"OWN": "1"}}}) as pool:
     assert len(set(pool.map(own.task, range(2)))) == 2
 assert os.path.isdir(own.SCRATCH.name)
 assert zmesh.get(zmesh.remote(lambda: vars(own)["OPTIONS"]["rate"]).remote()) == 1

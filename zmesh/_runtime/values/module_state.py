@@ -11,6 +11,7 @@ import importlib
 import io
 import linecache
 import math
+import os
 import re
 import sys
 import threading
@@ -70,15 +71,16 @@ def _scan(text: str, is_script: bool = False) -> Source:
     assigned |= {("", name) for name in _words(r"\bglobal ((?:[\w, ]|\\\n)+)", text)}
     imports = r"(?m)^[ \t]*(?:from|import) [^(\n;]*(?:\([^)]*)?"
     code, imported = re.sub(imports, "", text), _words(imports, text)
+    is_dynamic = bool(_DYNAMIC.search(code))
     # Whoever receives a module, such as `setattr`, may assign any variable.
     assigned |= {(first or second, ANY) for first, second in _PASSED.findall(code) if (first or second) in imported}
-    assigned |= {("", ANY)} if "globals()" in code or "modules[__name__]" in code else set()
+    assigned |= {("", ANY)} if is_dynamic and ("globals()" in code or "modules[__name__]" in code) else set()
     aliases = {alias: name for name, alias in re.findall(r"\b(\w+) as (\w+)", text)}
     assigned |= {(aliases[owner], name) for owner, name in assigned if owner in aliases}
     outside = re.sub(r"(?m)^( *)((?:def |async def |if __name__).*)(?:\n+\1[ \t].*)*", r"\2", code)
     later = code if is_script else re.sub(r"(?m)^(?!def )\S.*", "", code)
     modified = {*_MODIFIED.findall(later), *_words(_FILLED.pattern, later), *re.findall(_EMPTY, code)}
-    return Source(assigned, modified, _words(".+", outside), imported, bool(_DYNAMIC.search(code)))
+    return Source(assigned, modified, _words(".+", outside), imported, is_dynamic)
 
 
 def _words(pattern: str, text: str) -> set[str]:
@@ -100,6 +102,9 @@ def parts_of(value: Any) -> Any:
 def is_immutable(value: Any) -> bool:
     """Return whether a value is hashed by its content, as strings, paths and dates are."""
     cls: Any = type(value)
+    if issubclass(cls, tuple) or (hasattr(cls, "__dataclass_fields__") and cls.__hash__ not in (None, object.__hash__)):
+        parts = value if issubclass(cls, tuple) else [getattr(value, name, None) for name in cls.__dataclass_fields__]
+        return all(map(is_immutable, parts))
     return cls in PLAIN or cls.__hash__ not in (None, object.__hash__)
 
 
@@ -119,6 +124,8 @@ class _Pickler(by_value._Pickler):
         cls = type(value)
         if self.is_assigned and cls in _LOCKS:
             return _new_lock, (_LOCKS[cls],)
+        if value is os.environ:
+            return getattr, (os, "environ")
         # Such an object owns a file, a directory or a connection, which a copy would lack or destroy.
         if cls is weakref.finalize or (hasattr(cls, "__del__") and not str(cls.__module__).startswith("zmesh")):
             raise TypeError
@@ -173,11 +180,23 @@ class Recorder:
         self._modules = {module.__name__: module for module in user_modules()}
         self._sources = {name: _scan(source_of(module)) for name, module in self._modules.items()}
         sources = [*self._sources.values(), _scan(source_of(sys.modules["__main__"]), is_script=True)]
-        self._is_dynamic = any(source.is_dynamic for source in sources)
         self._modified = set[str]().union(*(source.modified for source in sources))
         self._assigned: dict[str, set[str]] = {}
-        for owner, name in set[tuple[str, str]]().union(*(source.assigned for source in sources)):
-            self._assigned.setdefault(owner, set()).add(name)
+        dynamic = {name.rpartition(".")[2] for name, source in self._sources.items() if source.is_dynamic}
+        for source in sources:
+            for owner, name in source.assigned:
+                if name != ANY or source.is_dynamic or dynamic & source.imported:
+                    self._assigned.setdefault(owner, set()).add(name)
+        imported = set[str]().union(*(source.imported for source in self._sources.values()))
+        # Objects such as `sys.path` belong to a library, also if a module has a name for them.
+        self._of_libraries = {
+            id(value)
+            for name, module in sys.modules.copy().items()
+            if name.rpartition(".")[2] in imported and type(module) is types.ModuleType
+            if name not in self._modules and name != "__main__"
+            for value in list(vars(module).values())
+            if not is_immutable(value)
+        }
         self._pickled: dict[int, tuple[Any, Variable]] = {}  # by id(); the value keeps that from being reused
 
     def modules(self) -> Iterator[tuple[str, ModuleState]]:
@@ -189,7 +208,6 @@ class Recorder:
             short, values = name.rpartition(".")[2], vars(module).copy()
             assigned = {key for owner, key in self._sources[name].assigned if not owner}
             assigned |= self._assigned.get(short, set())
-            assigned -= set() if self._is_dynamic else {ANY}
             own = {key for key, value in values.items() if type(value) is not types.ModuleType and key[:2] != "__"}
             users = [
                 user
@@ -217,6 +235,10 @@ class Recorder:
             parts = {name: part for name, part in vars(value).items() if cls in (type, abc.ABCMeta) or name in of_value}
             of_value |= self._assigned.get("cls", set()) - {ANY}
             return Variable(0, False, parts=self._record_all(parts, of_value, module, depth - 1))
+        if cls is types.FunctionType and key not in assigned and of_value & vars(value).keys() and depth:
+            return Variable(0, False, parts=self._record_all(vars(value), of_value, module, depth - 1))
+        if key not in assigned and id(value) in self._of_libraries:
+            return None
         is_code = issubclass(cls, type | types.ModuleType) or hasattr(cls, "__get__")
         if key not in assigned and (is_code or (callable(value) and "__wrapped__" in parts_of(value))):
             is_replaceable = ANY in assigned and cls in (type, types.FunctionType) and value.__name__ != key
