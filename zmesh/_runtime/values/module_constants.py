@@ -139,7 +139,8 @@ class _Uses:
 
         home, is_import = namespace["__name__"], code.co_name == "<module>"
         self._imported.add(home)
-        top = imported = None  # the value that the last instruction has loaded, and the last imported module
+        top: Any = None  # the value that the last instruction has loaded
+        imported: Any = None
         loaded: list[Name] = []  # the variables that the current line has read
         for instruction in dis.get_instructions(code):
             operation, name = instruction.opname, instruction.argval

@@ -212,7 +212,7 @@ def _copy_into(own: Any, new: Any) -> bool:
     elif isinstance(own, dict | set) and cls.__module__ in ("builtins", "collections"):
         own.clear()
         own.update(new)
-    elif cls.__new__ is object.__new__ and cls.__dictoffset__ and not getattr(cls, "__slots__", ()):
+    elif cls.__new__ is vars(object)["__new__"] and cls.__dictoffset__ and not getattr(cls, "__slots__", ()):
         object.__setattr__(own, "__dict__", vars(new))
     else:
         return False
