@@ -100,6 +100,7 @@ def results(project, line):
 
 
 @pytest.mark.parametrize("name", LINES)
+@pytest.mark.expects_warnings("map.host_left_out", "map.running_here")
 def test_output_and_files_equal_those_on_one_host(lab, name):
     expected = results(Project(lab, MEMBER, "local"), LINES[name])
     for host in (MEMBER, CLIENT) if name in FROM_A_CLIENT else (MEMBER,):
@@ -107,6 +108,7 @@ def test_output_and_files_equal_those_on_one_host(lab, name):
 
 
 @pytest.mark.parametrize("release", SHARE_A_MESH)
+@pytest.mark.expects_warnings("map.host_left_out")
 def test_nodes_of_earlier_releases_are_left_out_or_get_the_variables(release):
     with started(release) as lab:
         line = " && ".join(LINES[name] for name in ("inputs", "unnamed outputs"))
@@ -115,12 +117,14 @@ def test_nodes_of_earlier_releases_are_left_out_or_get_the_variables(release):
         assert Project(lab, CLIENT).run(line).stdout == "/new x\n"
 
 
+@pytest.mark.expects_warnings("map.host_left_out")
 def test_hosts_that_are_left_out_are_named_once(lab):
     project = Project(lab, MEMBER)
     (message,) = project.run(LINES["inputs"]).stderr.splitlines()
     assert f"leaving out host-1, host-2, where the directory {project.path} is not shared" in message
 
 
+@pytest.mark.expects_warnings("map.host_left_out")
 def test_a_host_with_another_file_of_that_name_reads_no_blocks(lab):
     project = Project(lab, MEMBER)
     project.on(1, f"mkdir -p {project.path}; cd {project.path}; seq 99 | tr 1 2 > n; touch -d tomorrow n")
@@ -130,6 +134,7 @@ def test_a_host_with_another_file_of_that_name_reads_no_blocks(lab):
 
 
 @pytest.mark.parametrize("has_same_blocks", [False, True])
+@pytest.mark.expects_warnings("map.host_left_out")
 def test_blocks_and_a_file_that_the_command_names_are_both_required(lab, has_same_blocks):
     project = Project(lab, MEMBER)
     files = f"mkdir -p {project.path}; cd {project.path}; echo title > head; seq 99 > n; touch -d 2020-01-01 head n"
@@ -142,6 +147,7 @@ def test_blocks_and_a_file_that_the_command_names_are_both_required(lab, has_sam
     assert {word for word in words if not word.isdigit()} == {"title", "host-0", *["host-1"] * has_same_blocks}
 
 
+@pytest.mark.expects_warnings("files.invalid_path")
 def test_a_directory_whose_name_prevents_sending_it_is_named(lab):
     done = Project(lab, CLIENT).run("mkdir $'d\\xff'; cd $'d\\xff'; zmesh map --py x ::: 1 2 3")
     assert sorted(done.stdout.split()) == list("123")
@@ -179,6 +185,7 @@ def test_a_file_that_a_command_names_and_a_host_lacks_is_reported_until_it_is_se
     assert not project.run(line % "--transferfile {}").stderr
 
 
+@pytest.mark.expects_warnings("map.files_left")
 def test_files_that_a_command_does_not_name_are_reported_if_they_stay_on_a_host(lab):
     project = Project(lab, MEMBER)
     done = project.run(f"cd results; seq 6 | zmesh map '{meeting(lab, 3)}; truncate -s 1 out{{}}'")
@@ -193,6 +200,7 @@ def test_hosts_that_share_the_directory_are_used(lab):
     assert (done.stdout.split(), done.stderr) == (["host-0", "host-1", "host-2"], "")
 
 
+@pytest.mark.expects_warnings("map.unshared_directory")
 def test_jobs_on_another_host_get_the_callers_variables_and_the_hosts_resources(lab):
     setup = "export OUT=results ABSOLUTE=/new https_proxy=ours; f() { echo $OUT $ABSOLUTE; }; export -f f"
     command = "f; echo ${CUDA_VISIBLE_DEVICES-all} ${OMP_NUM_THREADS-all}; [ x$https_proxy != xours ] && : {}"
@@ -201,6 +209,7 @@ def test_jobs_on_another_host_get_the_callers_variables_and_the_hosts_resources(
 
 
 @pytest.mark.parametrize("host", [MEMBER, CLIENT])
+@pytest.mark.expects_warnings("map.host_left_out", "map.missing_output")
 def test_a_directory_that_cannot_be_created_fails_no_job(lab, host):
     project = Project(lab, host)
     project.on(2, f"touch {project.top}")
@@ -216,10 +225,12 @@ def test_only_a_host_that_shares_the_directory_gets_variables_that_the_command_d
 
 
 @pytest.mark.parametrize("command", ["cd /etc && : {}; hostname", "hostname; : /data/{}", "hostname; : tool.py {#}"])
+@pytest.mark.expects_warnings("map.unshared_directory")
 def test_a_client_keeps_using_the_hosts_for_names_that_are_not_its_own_files(lab, command):
     assert Project(lab, CLIENT).run(f"zmesh map '{command}' ::: 1.gz").stdout in ("host-0\n", "host-1\n", "host-2\n")
 
 
+@pytest.mark.expects_warnings("map.files_left")
 def test_files_that_are_copied_in_one_direction_only_cause_the_warning(lab):
     line = f"zmesh map --on {lab.hosts.address(2)} --transferfile {{}} %s 'cp {{}} {{}}.out' ::: 1.gz"
     assert "have left files" in Project(lab, MEMBER).run(line % "").stderr
@@ -232,6 +243,7 @@ def test_a_mesh_without_cpus_runs_the_jobs_on_the_callers_node():
         assert Project(cluster, MEMBER).run("zmesh map echo ::: a").stdout == "a\n"
 
 
+@pytest.mark.expects_warnings("map.host_left_out", "map.running_here")
 def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs_the_jobs_itself(lab):
     project, line = Project(lab, CLIENT), "zmesh map 'cat {}; hostname' ::: settings.ini"
     done = project.run(line)
@@ -246,6 +258,7 @@ def test_a_client_uses_the_hosts_that_have_their_own_copy_of_a_file_or_else_runs
     assert "leaving out host-1, where settings.ini is older than here" in done.stderr
 
 
+@pytest.mark.expects_warnings("map.host_left_out", "map.running_here", "map.unshared_directory")
 def test_a_client_retries_failed_jobs_where_their_files_are(lab):
     project, retry = Project(lab, CLIENT), "zmesh map -k --joblog ../log --retry-failed"
     for command, hosts in [
@@ -261,6 +274,7 @@ def test_a_client_retries_failed_jobs_where_their_files_are(lab):
         assert project.run(retry).stdout == ""
 
 
+@pytest.mark.expects_warnings("map.own_variable")
 def test_variables_of_a_host_are_kept(lab):
     line = f"export TOOLS=/absent; zmesh map --on {lab.hosts.address(2)} %s 'echo $HOME $TOOLS' ::: x"
     project = Project(lab, MEMBER)
@@ -282,6 +296,7 @@ def test_exec_restricts_no_threads_and_causes_no_warnings(lab):
     assert (done.stdout, done.stderr) == ("rate\n\n", "")
 
 
+@pytest.mark.expects_warnings("map.host_left_out")
 def test_hosts_with_their_own_copy_are_used_until_a_job_names_a_file_that_differs_there(lab):
     project = Project(lab, MEMBER)
     for host in (1, 2):
@@ -304,6 +319,7 @@ def test_hosts_with_their_own_copy_are_used_until_a_job_names_a_file_that_differ
         ("echo . ./helper.sh > run.sh; echo echo {} > helper.sh", "sh run.sh"),
     ],
 )
+@pytest.mark.expects_warnings("map.host_left_out")
 def test_an_own_copy_is_not_used_for_linked_files_or_with_an_outdated_script(lab, setup, command):
     project = Project(lab, MEMBER)
     project.run(setup.format("here"))
@@ -329,6 +345,7 @@ finally:
 
 
 @pytest.mark.parametrize("release", [None, *SHARE_A_MESH])
+@pytest.mark.expects_warnings("map.host_left_out")
 def test_a_host_that_joins_during_a_run_is_checked_too(release):
     with Cluster(2) as cluster:
         cluster.up(0)
@@ -344,6 +361,7 @@ def test_a_host_that_joins_during_a_run_is_checked_too(release):
         assert run.communicate(timeout=60)[0].split() == list("123456")
 
 
+@pytest.mark.expects_warnings("map.host_left_out", "map.rerun")
 def test_jobs_move_on_if_a_remaining_host_dies():
     with Cluster(3) as cluster:
         cluster.start()
