@@ -21,16 +21,21 @@ jobs:
 
   runtime:
     runs-on: ubuntu-latest
+    container:
+      image: python:3.11-bookworm  # .ci/run installs packages of Debian 12
+      options: --init --privileged --shm-size=4g  # some tests create namespaces
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # some tests run earlier releases
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install the CPU build of torch
+        run: |
+          python -m venv .venv
+          .venv/bin/pip install --no-deps --index-url https://download.pytorch.org/whl/cpu torch==2.13.0
       - name: Real processes, commands and documentation
-        run: sudo env "PATH=$PATH" .ci/run install runtime
+        run: .ci/run install runtime
 
   wheel:
     runs-on: ubuntu-latest
