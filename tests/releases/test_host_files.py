@@ -36,7 +36,7 @@ def listed():
 
 def test_the_files_of_tasks_and_jobs_survive_eviction_until_they_are_removed(host):
     for folder in ("", copies.PROJECTS):
-        cache.Cache(os.path.join(cache.cache_root(), folder), 0).get("new", os.mkdir)
+        cache.Cache(os.path.join(cache.cache_root(), folder), 0).get("work-0", os.mkdir)
     assert listed() == ["job", "killed", "working_dir"]
     host_tasks.remove_leftovers(())
     assert list(host.rglob("out.txt")) == []

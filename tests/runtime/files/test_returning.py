@@ -676,3 +676,13 @@ def test_a_copy_that_has_vanished_is_reported(tmp_path, caplog):
     shutil.rmtree(lab.send("h").parent)
     assert lab.fetch() == {}
     assert "what tasks wrote on h is lost" in caplog.text
+
+
+@CONFLICT
+def test_a_journal_that_a_host_has_applied_stays_with_an_open_database(tmp_path):
+    sent = {"a.db": "sent", "a.db-wal": "sent"}
+    lab = Lab(tmp_path, sent)
+    write((copy := lab.send("h")) / "a.db", "task")
+    (copy / "a.db-wal").unlink()
+    with open(lab.root / "a.db", "r+"):
+        assert visible(lab.fetch()) == sent

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from zmesh._base.log import Log, warn
 from zmesh._runtime.connect.written_files import some
+from zmesh._runtime.files import related
 from zmesh._runtime.files.conflicts import is_database
 from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.downloads import Version
@@ -41,6 +42,9 @@ def report_merge(versions: Sequence[Version]) -> None:
             "of them. Let each task write a file of its own",
         )
     deleted = [version for version in versions if version.change.kind is Kind.DELETED and not version.precedes_deletion]
+    # A journal stays with its database, and the user must not be told to delete it.
+    changed = {version.local for version in versions if version.change.holds_data}
+    deleted = [version for version in deleted if changed.isdisjoint(related.main_files(version.local))]
     if kept := [version for version in deleted if os.path.lexists(version.local)]:
         warn(
             "files.not_deleted",
