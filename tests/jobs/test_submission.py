@@ -8,6 +8,7 @@ import zmesh
 from tests.ports import free_ports
 from zmesh import lifecycle
 from zmesh._api import internal
+from zmesh._base.log import forget_warnings
 from zmesh.exceptions import ConfigError, NotRunningError
 from zmesh.job_submission import JobSubmissionClient
 
@@ -22,6 +23,7 @@ def test_an_http_address_connects_to_the_node_on_that_host(caplog):
             JobSubmissionClient(url)
         for ignored in ({"cookies": {"a": "b"}}, {"headers": {"a": "b"}}, {"verify": False}):
             caplog.clear()
+            forget_warnings()
             client = JobSubmissionClient(url, metadata={"team": "a"}, **ignored)
             assert "have no effect" in caplog.text
         client.submit_job(entrypoint="true", job_id="named", metadata={"run": "1"})

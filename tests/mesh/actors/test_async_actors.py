@@ -1,9 +1,7 @@
 """The event loop of an async actor, whose one thread handles both mesh messages and the actor's own I/O."""
 
 import asyncio
-import contextlib
 import gc
-import io
 import os
 import pathlib
 import sys
@@ -15,6 +13,7 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.until import until
 from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.session import session
 from zmesh.exceptions import ActorDiedError, TaskCancelledError, TaskError
@@ -130,12 +129,6 @@ class Loop:
 
     async def gather_in_threads(self, count: int) -> list[int]:
         return await asyncio.gather(*[asyncio.to_thread(zmesh.get, same.remote(i)) for i in range(count)])
-
-    async def count_warnings(self, refs: list[Any]) -> int:
-        with contextlib.redirect_stderr(io.StringIO()) as output:
-            for ref in refs or [zmesh.put(1)]:
-                zmesh.get(ref)
-        return output.getvalue().count("use `await ref`")
 
     async def await_ref(self, refs: list[Any]) -> Any:
         return await refs[0]
@@ -293,14 +286,6 @@ def test_a_call_completes_if_its_asyncio_task_is_cancelled_before_starting(actor
     assert (len(ready), waiting) == (5, [])
 
 
-def test_a_get_that_blocks_the_event_loop_warns_once(actor: Any) -> None:
-    """A get() of a ready ref does not block the loop, nor does a get() in another thread."""
-    assert get(actor.count_warnings.remote([])) == 0
-    assert get(actor.in_a_thread.remote()) == 7
-    slow = zmesh.remote(lambda: time.sleep(0.05))
-    assert get(actor.count_warnings.remote([slow.remote(), slow.remote()])) == 1
-
-
 def test_threads_that_finish_together_always_wake_the_event_loop(actor: Any) -> None:
     """A thread that is woken to take over polling may already have its result. Another thread must then poll."""
     for _ in range(10):
@@ -360,3 +345,22 @@ def test_an_actor_without_handles_exits_after_its_last_call() -> None:
     while os.path.exists(f"/proc/{pid}") and time.monotonic() < deadline:
         time.sleep(0.01)
     assert not os.path.exists(f"/proc/{pid}")
+
+
+@pytest.mark.expects_warnings("actors.blocked_loop")
+def test_get_in_the_event_loop_warns_only_if_it_holds_up_another_call(mesh, caplog, tmp_path):
+    @zmesh.remote
+    class Blocker:
+        async def get(self, function):
+            return zmesh.get(zmesh.remote(function).remote())
+
+    blocker, started, released = Blocker.remote(), tmp_path / "started", tmp_path / "released"
+    zmesh.get(blocker.get.remote(lambda: time.sleep(0.3)))
+    assert "await ref" not in caplog.text
+    first = blocker.get.remote(lambda: started.touch() or until(released.exists))
+    until(started.exists)
+    second = blocker.get.remote(lambda: None)
+    until(lambda: "await ref" in caplog.text)
+    released.touch()
+    zmesh.get([first, second])
+    assert caplog.text.count("await ref") == 1

@@ -100,7 +100,8 @@ def test_checkpoint_storage_outage_delays_a_restart_but_fails_the_first_start(tm
             zmesh.get(remote.remote().add.remote())
 
 
-def test_a_restart_gives_up_on_checkpoint_storage_that_stays_down(tmp_path, monkeypatch, capsys):
+@pytest.mark.expects_warnings("actors.state_not_loaded")
+def test_a_restart_gives_up_on_checkpoint_storage_that_stays_down(tmp_path, monkeypatch, caplog):
     store, waits = UnreliableStore(tmp_path), []
     store.outage.touch()
     monkeypatch.setattr(checkpoints, "sleep", lambda seconds: (waits.append(seconds), store.outage.touch()))
@@ -110,4 +111,4 @@ def test_a_restart_gives_up_on_checkpoint_storage_that_stays_down(tmp_path, monk
             is_restart=True
         )
     assert sum(waits) == checkpoints.RESTORE_TIMEOUT_S
-    assert capsys.readouterr().err.count("retrying") == 1
+    assert caplog.text.count("retrying") == 1

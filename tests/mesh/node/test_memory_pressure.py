@@ -94,7 +94,7 @@ def test_an_idle_worker_that_holds_memory_is_killed_before_an_actor(small, megab
 
 
 @pytest.mark.slow
-def test_nested_tasks_blocked_by_low_memory_are_reported(capfd, nodes, tmp_path):
+def test_nested_tasks_blocked_by_low_memory_are_reported(caplog, nodes, tmp_path):
     zmesh.init(nodes.start(memory_limit=LIMIT).name)
 
     @zmesh.remote
@@ -106,7 +106,7 @@ def test_nested_tasks_blocked_by_low_memory_are_reported(capfd, nodes, tmp_path)
     ref = parent.remote()
     until(lambda: zmesh.status()["memory_used"] >= 0.8)
     (tmp_path / "measured").touch()
-    until(lambda: zmesh.get(zmesh.wait([ref], timeout=1)[0]) or "memory is low" in capfd.readouterr().err)
+    until(lambda: zmesh.get(zmesh.wait([ref], timeout=1)[0]) or "memory is low" in caplog.text)
     assert "memory is low" in zmesh.explain(ref)
     zmesh.cancel(ref)
 

@@ -89,7 +89,7 @@ def test_changing_visible_devices_affects_neither_gpu_ids_nor_later_tasks(names,
 
 
 @pytest.mark.expects_warnings("runtime_env.gpu_variables")
-def test_a_runtime_env_does_not_override_the_gpu_assignment(names, capfd):
+def test_a_runtime_env_does_not_override_the_gpu_assignment(names, caplog):
     everything = {"env_vars": dict.fromkeys(["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"], ",".join(names))}
 
     @zmesh.remote(num_gpus=1, runtime_env=everything)
@@ -102,13 +102,7 @@ def test_a_runtime_env_does_not_override_the_gpu_assignment(names, capfd):
     for model in models:
         zmesh.kill(model)
     assert zmesh.get(zmesh.remote(runtime_env=everything)(look).remote())[:2] == (names, [])
-    printed = []
-
-    def is_warned():
-        printed.extend(capfd.readouterr())
-        return all(text in "".join(printed) for text in ("is ignored", "unreserved"))
-
-    until(is_warned)
+    assert [caplog.text.count(text) for text in ("is ignored", "unreserved")] == [1, 1]
 
 
 def ranks(trainer, loaded=None):

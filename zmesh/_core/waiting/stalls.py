@@ -21,7 +21,6 @@ CHECK_INTERVAL_S = 2.0
 # A wait is first diagnosed after this many check intervals, and again each time that its duration has doubled.
 CHECKS_BEFORE_INSPECTION = 3
 REPEAT_FACTOR = 3  # what "far longer" means; more than 2, because inspections know a duration only to that factor
-NOTICE_INTERVAL_S = 600.0  # the same notice from a node is reported at most this often
 ENTRIES_MAX = 1000  # how many of a waiter's tasks are checked for progress
 
 
@@ -53,7 +52,6 @@ class Stalls:
         self._timer = 0
         # For each cause, the time of the last warning, and the longest duration of the waits that had begun by then.
         self._reported: dict[Any, tuple[float, float]] = {}
-        self._noticed: dict[str, float] = {}  # when each notice was last reported
 
     def watch(self, now: float) -> None:
         """Schedule a check for long waits, because a thread or future has begun to wait."""
@@ -107,12 +105,10 @@ class Stalls:
             key = f"{reason.text} {max(longest_s, 0):.0f}"  # a far longer wait is a new occurrence
             self._effects.append(Warn("connect.still_waiting", f"still waiting: {reason.text}", key))
 
-    def _report_notice(self, text: str, now: float) -> None:
-        if now - self._noticed.get(text, -inf) >= NOTICE_INTERVAL_S:
-            self._noticed[text] = now
-            self._effects.append(Warn("connect.still_waiting", f"still waiting: {text}", f"{text} {now}"))
+    def _report_notice(self, text: str) -> None:
+        self._effects.append(Warn("connect.still_waiting", f"still waiting: {text}"))
 
-    handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._report_notice(m.text, now)}
+    handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._report_notice(m.text)}
 
 
 def _waits(waiter: Any, entry: Entry) -> bool:

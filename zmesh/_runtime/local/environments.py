@@ -17,8 +17,6 @@ from zmesh.exceptions import ConfigError
 class LocalEnvironments(Environments):
     """`Environments` for local mode. Directories are not zipped, because tasks run in this process."""
 
-    _reported: frozenset[str] = frozenset()  # the variables that `_warn_of_start_variables` has named
-
     def enter(self, runtime_env: dict[str, Any]) -> None:
         """Apply the runtime_env that was passed to `init()`, until `leave` is called."""
         self._refuse_pip(runtime_env)

@@ -418,11 +418,6 @@ class ActorProcess:
         # All handles were gone, so the actor is about to exit. Calls through the returned handle will fail.
         return session.values.borrow(self.id)
 
-    def about_to_wait(self) -> None:
-        """Warn if user code is about to block the actor's event loop with `get`."""
-        if self.loop is not None:
-            self.loop.about_to_wait()
-
     # Running the calls of a threaded actor.
 
     def _dispatch(self, call: Running) -> None:

@@ -17,12 +17,12 @@ import os
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from time import monotonic, thread_time
 from types import CoroutineType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.log import warn
+from zmesh._core.effects import Warn
 from zmesh._core.tasks.execution import Running
 from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.reactor.waiter import IDLE_S, Waiter
@@ -43,6 +43,7 @@ SLOW_ITERATION_S = 0.3
 CPU_SAMPLE_INTERVAL_S = 0.1  # how often the thread's CPU time is sampled, to detect slow iterations
 BUSY_POLL_INTERVAL_S = 0.0001  # how often the loop polls its descriptors while it has callbacks to run
 BACKPRESSURE_POLL_INTERVAL_S = 0.001  # how often a paused generator checks whether its consumer has caught up
+BLOCKED_CHECK_S = 0.1  # how often a `get` that blocks the event loop checks whether other calls have arrived
 
 
 class _Selector(Selector):
@@ -377,17 +378,32 @@ class ActorLoop:
                 break
         return stream_ended(call)
 
-    def about_to_wait(self) -> None:
-        """Warn if `zmesh.get` blocks the event loop. May be called from any thread.
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Warn if the `zmesh.get` in this block holds up other calls. May be called from any thread.
 
         Such a `get` deadlocks if its result depends on another call to this actor.
         """
-        if self.may_wait or not self._loop.is_running():
+        if self.may_wait or not self._loop.is_running() or threading.current_thread() is not threading.main_thread():
+            yield
             return
-        if threading.current_thread() is not threading.main_thread():
-            return
+        server, timers, timer = self._core.server, self._core.timers, 0
         text = "zmesh.get() in the event loop blocks all other calls: use `await ref`, or get() in asyncio.to_thread()"
-        warn("actors.blocked_loop", f"actor {self._actor.name}: {text}")
+
+        def check(now: float) -> None:
+            nonlocal timer
+            if len(server.running) > 1 or any(one.queue and one.busy < one.limit for one in server.groups.values()):
+                self._core.effects.append(Warn("actors.blocked_loop", f"actor {self._actor.name}: {text}"))
+            else:
+                timer = timers.set(now + BLOCKED_CHECK_S, check)
+
+        with self._reactor.turn(poll=False) as now:
+            check(now)
+        try:
+            yield
+        finally:
+            with self._reactor.lock:
+                timers.cancel(timer)
 
     def cancel(self, caller: bytes, seq: int, *, again: bool) -> None:
         """Cancel a call's asyncio task. May be called from any thread.

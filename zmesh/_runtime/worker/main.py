@@ -670,8 +670,9 @@ class WorkerSession(Session):
     def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
         """Like `Session.get`, but warn if the call would block an async actor's event loop."""
         actor = self.worker.actor
-        if actor is not None and any(entry.status == PENDING for entry in entries):
-            actor.about_to_wait()
+        if actor is not None and actor.loop is not None and any(entry.status == PENDING for entry in entries):
+            with actor.loop.waiting():
+                return super().get(entries, timeout, read_only=read_only)
         return super().get(entries, timeout, read_only=read_only)
 
     def in_actor(self) -> "ActorProcess | None":
