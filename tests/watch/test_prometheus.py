@@ -151,6 +151,7 @@ late.inc(), sizes.observe(3), Gauge("level").set(1)
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("connect.lost_metrics")
 def test_only_a_remote_client_warns_of_counts_that_were_not_scraped(tmp_path):
     with nodes_in(tmp_path) as nodes:
         node = nodes.start()
@@ -178,6 +179,7 @@ def text():
         return exposition(Watch().metrics())
 
 
+@pytest.mark.expects_warnings("metrics.different_boundaries", "metrics.renamed")
 def test_user_tags_and_histogram_boundaries_are_preserved(text):
     scraped = samples(text)
     visits = {
@@ -201,6 +203,7 @@ def test_histograms_with_the_same_name_but_different_boundaries_are_not_merged(t
     assert "zmesh_bounds" not in text
 
 
+@pytest.mark.expects_warnings("metrics.renamed")
 def test_gauge_is_renamed_if_its_name_collides_with_a_histogram_series(caplog):
     rows = [MetricSample("gauge", "lat_count", "", "", {}, 99.0, 0.0)]
     rows += [MetricSample("histogram", "lat", "", part, {}, 1.0, 0.0) for part in ("+Inf", "sum")]

@@ -85,6 +85,7 @@ class UnreliableStore(Store):
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("actors.state_not_loaded")
 def test_checkpoint_storage_outage_delays_a_restart_but_fails_the_first_start(tmp_path):
     store = UnreliableStore(tmp_path)
     remote = zmesh.remote(checkpoint=store, checkpoint_s=0.05, max_restarts=1, max_task_retries=-1)(Counter)

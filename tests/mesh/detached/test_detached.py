@@ -270,6 +270,7 @@ def test_zmesh_down_stops_detached_actors_and_leaves_no_process(
     until(lambda: not [pid for pid in processes if os.path.exists(f"/proc/{pid}")])
 
 
+@pytest.mark.expects_warnings("detached.private_node")
 def test_a_detached_actor_requires_a_name_and_a_valid_lifetime(private: None) -> None:
     @zmesh.remote(lifetime="detached")
     class Plain:
@@ -294,6 +295,7 @@ def private() -> Iterator[None]:
     zmesh.shutdown()
 
 
+@pytest.mark.expects_warnings("detached.private_node")
 def test_detached_lifetime_warns_once_if_the_node_will_exit_with_the_driver(
     private: None, caplog: pytest.LogCaptureFixture
 ) -> None:

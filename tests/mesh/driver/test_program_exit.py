@@ -268,6 +268,7 @@ def test_a_failed_actor_constructor_is_reported(tmp_path: pathlib.Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_unfinished_tasks_are_reported_at_exit(tmp_path: pathlib.Path) -> None:
     """The report suggests a fix, and omits tasks that were waited for or whose refs are still held."""
     code = "zmesh.init(num_cpus=1)\nsleep = zmesh.remote(lambda s: time.sleep(s))\n"
