@@ -55,8 +55,16 @@ GUIDES = {
 }
 
 
+WARNINGS = {"docs/guides/actors.md": ["detached.private_node"]}  # the tests do not run `zmesh up` first
+
+
+def guide(name, *marks):
+    """Return the test parameter for a guide, which permits its warnings."""
+    return pytest.param(name, marks=[*marks, pytest.mark.expects_warnings(*WARNINGS.get(name, ()))])
+
+
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.slow] if needs else []) for name, needs in GUIDES.items()]
+    "name", [guide(name, pytest.mark.slow) if needs else guide(name) for name, needs in GUIDES.items()]
 )
 def test_a_guide_prints_what_it_shows(name, tmp_path):
     """Its Python blocks run as one program, with only the packages that it asks for.

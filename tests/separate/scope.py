@@ -9,6 +9,7 @@ import re
 
 OWN_TESTS = "tests/separate/"  # these run only with the option
 EXAMPLE = "tests/separate/test_programs.py::test_example"
+PIPELINE = "tests/separate/test_programs.py::test_pipeline"
 # How the paths of the test files begin.
 AREAS = (
     OWN_TESTS,
@@ -161,8 +162,24 @@ EXPECTED_FAILURES = {
         "tests/data/test_failed_writes.py::test_overwrite_works_on_a_custom_filesystem",
     ),
 }
+# The shell pipelines whose jobs read files that only the program's host has.
+WITH_LOCAL_INPUTS = tuple(
+    f"{PIPELINE}[{start}"
+    for start in (
+        "ls logs/",
+        "zmesh map -k --tag 'zcat",
+        "find texts",
+        'zmesh map "tr a-z',
+        "zmesh map -k --pipepart",
+        "zmesh map --joblog log2",
+    )
+)
 # {warning: how the IDs of the tests begin that rightly get it, but only on separate hosts}
-EXPECTED_WARNINGS = {}
+EXPECTED_WARNINGS = {
+    "map.files_left": (f"{PIPELINE}[zmesh map -k --pipe --header", f"{PIPELINE}[zmesh map -k --timeout"),
+    "map.host_left_out": WITH_LOCAL_INPUTS,
+    "map.running_here": WITH_LOCAL_INPUTS,
+}
 # The modules that start no mesh, so that the hosts make no difference to them.
 WITHOUT_MESH = {
     "data": "arithmetic prefetch repr scheduler",

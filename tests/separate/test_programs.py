@@ -11,7 +11,7 @@ import pytest
 from tests.cli import test_shell_guide as shell_guide
 from tests.separate.comparison import Outcome, differences, run
 from tests.separate.startup.sitecustomize import LAYOUT
-from tests.test_docs import EXAMPLE, GUIDES, ROOT
+from tests.test_docs import EXAMPLE, GUIDES, ROOT, guide
 
 # {example: arguments that shorten it}
 ARGUMENTS = {
@@ -57,8 +57,13 @@ TIMED_OUTPUT = {
     # Which commands were the fastest.
     "tune_shell": (r"(^ *[\d.]+ s +[\d.]+% +(gzip|bzip2|xz|zstd) -\d+\n)+", "the best commands\n"),
 }
-# {program: the first line of each difference that it must have}
-DIFFERENCES = {}
+# {how the name of a program begins: the first line of each difference that it must have}
+DIFFERENCES = {
+    "docs/guides/caching.md": ["exit status 1 instead of 0"],  # memo= refuses a folder that the hosts do not share
+    # Without --return, the files that shell jobs write stay on their hosts.
+    "zmesh map -k --pipe --header : -N2": ["part1.csv is missing", "part2.csv is missing"],
+    "zmesh map -k --timeout 1": ["tries is missing"],
+}
 PIPELINES = [
     re.findall(r"^\$ (.*)", block, re.MULTILINE)
     for block in re.findall(r"```console\n(.*?)```", shell_guide.GUIDE, re.DOTALL)
@@ -80,12 +85,13 @@ def compare(name, command, project):
         for outcome in one, separate:
             outcome.stdout = re.sub(*TIMED_OUTPUT[name], outcome.stdout, flags=re.MULTILINE)
     problems = differences(one, separate, is_reproducible=not name.startswith(IRREPRODUCIBLE))
-    if [problem.partition("\n")[0] for problem in problems] != DIFFERENCES.get(name, []):
+    expected = next((lines for start, lines in DIFFERENCES.items() if name.startswith(start)), [])
+    if [problem.partition("\n")[0] for problem in problems] != expected:
         pytest.fail("\n".join(problems) or "the listed differences are gone", pytrace=False)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", GUIDES)
+@pytest.mark.parametrize("name", [guide(name) for name in GUIDES])
 def test_guide(name, project):
     (project / "guide.py").write_text("".join(code for code, _ in EXAMPLE.findall((ROOT / name).read_text())))
     compare(name, [sys.executable, "guide.py"], project)
