@@ -4,6 +4,7 @@ Those are the nodes that share the directory, and those with a copy of their own
 that are current there.
 """
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +28,7 @@ class Selection:
 
     Attributes:
         nodes: The nodes that run jobs.
-        sent: The base names of the files that were sent with jobs.
+        sent: The base names of the files that are copied to or from the hosts.
     """
 
     def __init__(
@@ -159,8 +160,9 @@ class Selection:
             hosts.report_own_variables([host for node, host in new.items() if node in used], variables)
             unshared = [used[node] for node, host in new.items() if node in used and not host.is_shared]
             self._unshared += unshared
-            if unshared and not (self._settings.trc or self._settings.transferfile) and self._copies is None:
+            if unshared and self._copies is None:
                 names = file_names.existing_inputs(command, self._directory)
+                names = [name for name in names if os.path.basename(name) not in self.sent]
                 found = hosts.require_files(unshared, self._directory, names) if names else {}
                 hosts.report_unshared([host for host in found.values() if host.problem], self._directory)
 

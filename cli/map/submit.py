@@ -126,9 +126,9 @@ class Submitter:
             # With -j, as many jobs still run at once. Otherwise each takes one CPU, and the spare slots wait.
             self._reserve_for(self.slots if self._settings.jobs else 1)
             self._submit = None
+        self._selection.sent.update(os.path.basename(name) for task in tasks for name in (*task.files, *task.made))
         if self._submit is None:
             self._submit = self._prepare(tasks[0].command)
-        self._selection.sent.update(os.path.basename(name) for task in tasks for name in task.files)
         return self._submit(tasks)
 
     def _prepare(self, command: str) -> Submit:

@@ -154,11 +154,11 @@ def test_a_directory_whose_name_prevents_sending_it_is_named(lab):
     assert done.stderr.count("are not sent to other hosts, because that path is not valid UTF-8") == 1
 
 
-def test_such_a_directory_is_named_before_other_hosts_join():
+def test_such_a_directory_is_not_named_without_other_hosts():
     with Cluster(1) as cluster:
         cluster.up(0)
         done = Project(cluster, MEMBER).run("mkdir $'d\\xff'; cd $'d\\xff'; zmesh map --py x ::: 1")
-    assert done.stderr.count("are not sent to other hosts, because that path is not valid UTF-8") == 1
+    assert (done.stdout, done.stderr) == ("1\n", "")
 
 
 def meeting(lab, count):

@@ -18,6 +18,7 @@ from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
 from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
 from zmesh._core.object_values import node_of
+from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import generators, preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef

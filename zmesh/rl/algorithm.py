@@ -97,6 +97,8 @@ class Algorithm:
             raise ConfigError('the config has no environment. Set one, as in PPOConfig().environment("CartPole-v1")')
         self.config = config.copy()
         self._options = options = self.config.to_dict()
+        if options["num_env_runners"]:
+            internal.check_module_variables(options)
         if "train_batch_size" not in options:
             options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
         check_unused(options, config.known)

@@ -18,11 +18,10 @@ from dask.tokenize import normalize_token
 from dask.utils import funcname, key_split
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh._api.cluster import nodes
 from zmesh._base.log import warn
-from zmesh._core.output.lines import DASK_TASK
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import module_constants
 from zmesh._runtime.values.serialization import current_pickle
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, StoreLease, replace_partds
@@ -152,7 +151,7 @@ def _submit(
     graph = {key: _with_key(node, key) for key, node in graph.items()}
     if any(_stores_into_memory(node, graph) for node in graph.values()):
         warn("dask.store", _STORE_WARNING)
-    module_constants.check(graph)
+    internal.check_module_variables(graph)
     hashes_keys = _hashes_keys_on_several_hosts(graph)
     replace_partds(graph, lease)
     # A shuffle needs additional workers, for its actor and for the tasks that wait for it. Preloading lets those
@@ -243,7 +242,9 @@ def _remote_function_for(
         options |= {"max_retries": retries, "retry_exceptions": True}
     if hashes_keys:
         options["runtime_env"] = {"env_vars": {"PYTHONHASHSEED": "1"}}
-    return remote(_run).options(name=DASK_TASK + name, num_returns=2, priority=int(has_dependencies), **options)
+    return remote(_run).options(
+        name=internal.DASK_TASK + name, num_returns=2, priority=int(has_dependencies), **options
+    )
 
 
 def _run(node: GraphNode, dependencies: tuple[Any, ...], *values: Any) -> tuple[Any, None]:

@@ -19,7 +19,6 @@ from zmesh._parallel.callables import edited_modules
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.worker import value_of
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.values import module_constants
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._memmaps import ByReference, FileView, writable_map_of, written_copies
 from zmesh.util._private_api import private_api
@@ -126,7 +125,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         assert self._workers is not None, "configured"
         if not self._is_checked:
             self._is_checked = True
-            module_constants.check((func.items, self._given))
+            internal.check_module_variables((func.items, self._given))
         func.items = [
             (function, tuple(map(self._share, args)), {name: self._share(arg) for name, arg in kwargs.items()})
             for function, args, kwargs in func.items

@@ -69,6 +69,7 @@ def test_a_class_that_a_result_does_not_contain_cannot_affect_its_consumers(run)
         ("list(map(zmesh.put, range(40)))", "too large"),
     ],
 )
+@pytest.mark.expects_warnings("program.stored_class")
 def test_a_class_that_cannot_be_updated_is_reported(run, value, reason):
     stderr = run(f"""
         import threading
@@ -109,6 +110,7 @@ def test_a_task_updates_the_classes_of_its_own_stored_instances(run):
     """)
 
 
+@pytest.mark.expects_warnings("program.identity")
 def test_an_update_leaves_the_objects_alone_that_an_instance_shares_with_its_class(run):
     run("""
         MISSING, rate = object(), 1
@@ -129,6 +131,7 @@ def test_an_update_leaves_the_objects_alone_that_an_instance_shares_with_its_cla
 
 @pytest.mark.parametrize("holder", ["Node.known", "self.registry", "self.enclosed()"])
 @pytest.mark.parametrize("grows", [False, True])
+@pytest.mark.expects_warnings("program.stored_class")
 def test_a_stored_instance_stays_in_the_registry_of_its_class(run, holder, grows):
     stderr = run(f"""
         known, rate = [], 1

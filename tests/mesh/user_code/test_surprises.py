@@ -90,6 +90,7 @@ class Model:
 READERS = {
     "task": "zmesh.get(zmesh.remote(work.scaled).remote(1))",
     "import": "zmesh.get(zmesh.remote(work.lazily).remote())",
+    "argument": "zmesh.get(zmesh.remote(lambda model: model()).remote(work.Model()))",
     "actor": "zmesh.get(zmesh.remote(work.Model).remote().__call__.remote())",
     "map": "list(zmesh.map(work.scaled, [1]))",
     "serve": "from zmesh import serve; serve.run(serve.deployment(work.Model).bind(), route_prefix=None)",

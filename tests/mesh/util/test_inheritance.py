@@ -122,7 +122,7 @@ with Pool(1) as pool: print(pool.apply(task))
 """
     modules = {
         "base": "SIZE = GONE = 1\nSCALE = abs(2)\nNAMES, OPTIONS = [], {}\ndef read(o=OPTIONS): return SIZE, SCALE, o",
-        "plugin": "import base\nbase.NAMES.append('plugin')\ndef size(n=base.SIZE): return n",
+        "plugin": "import base\nbase.NAMES.append('plugin')\nN = abs(base.SIZE)\ndef size(): return N",
         "late": "import base\nDOUBLE = 2 * base.SIZE",
     }
     assert run("zmesh", script, **modules) == run("fork", script, **modules)
@@ -136,6 +136,14 @@ HERE = pathlib.Path(__file__).parent
 OPTIONS = {"input": HERE / "unused.py", "names": [str(HERE / "unused.py")], "rate": 1}
 PID = os.getpid()
 DERIVED = [PID]
+INFO = {"pid": os.getpid()}
+SCALE = abs(1)
+is_ready = False
+def set_up():
+    global is_ready
+    if not is_ready:
+        numpy.seterr(all="raise")
+        is_ready = True
 HUGE = numpy.zeros(1 << 27)
 SCRATCH = tempfile.TemporaryDirectory()
 rng = random.Random()
@@ -149,6 +157,8 @@ def task(_):
     assert DERIVED == [PID] == [os.getpid()] and os.path.isdir(SCRATCH.name) and connect().total_changes == 0
     assert OPTIONS["input"].exists() and os.path.exists(*OPTIONS["names"]) and OPTIONS["rate"] == 2
     assert environ is os.environ and environ['OWN'] == '1' and str(HERE) in path
+    set_up()
+    assert (INFO["pid"], SCALE, numpy.geterr()["over"]) == (PID, 5, "raise")
     SCRATCH.cleanup()
     return rng.random()
 """
@@ -159,12 +169,18 @@ def test_workers_keep_what_the_import_makes_for_each_process(run):
 import os, own, unused
 own.OPTIONS["rate"], unused.N = 2, 2
 own.connect()
+own.set_up()
+def configure(module): module.SCALE = 5
+configure(own)
 with Pool(2, maxtasksperchild=1, options={"runtime_env": {"env_vars": {"OWN": "1"}}}) as pool:
     assert len(set(pool.map(own.task, range(2)))) == 2
 assert os.path.isdir(own.SCRATCH.name)
 assert zmesh.get(zmesh.remote(lambda: vars(own)["OPTIONS"]["rate"]).remote()) == 1
 """
-    assert run("zmesh", script, own=OWN_VALUES, unused="N = 1\nprint('imported')") == ("imported\n", "")
+    assert run("zmesh", script, own=OWN_VALUES, unused="import own\nN = own.PID\nprint('imported')") == (
+        "imported\n",
+        "",
+    )
 
 
 @pytest.mark.expects_warnings("program.module_variable")

@@ -3,7 +3,7 @@
 A difference has one of two causes. Either the program has changed the variable, or the import gives each process or
 host its own value, as in `HERE = Path(__file__).parent`. The worker takes the driver's value, except for:
 
-- an immutable value that the import computes and that nothing assigns later, and whatever the import derives from it;
+- a value that the import computes and that nothing can have changed since, and whatever the import derives from it;
 - a path that differs only in where the project or the home directory is;
 - a random generator, and what the driver could not pickle, such as a connection.
 """
@@ -56,6 +56,7 @@ class Heir:
         self._importing: set[int] = set()  # threads
         self._objects: dict[int, Any] = {}  # by the identity of the driver's object
         self._taken: set[Any] = set()  # the names of the variables that differed, and now have the driver's value
+        self._lists: list[list[Any]] = []  # among their values
         self._kept: set[Any] = set()  # of those that still differ
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> Any:
@@ -68,7 +69,11 @@ class Heir:
         def exec_module(module: types.ModuleType) -> None:
             del spec.loader.exec_module
             with self.importing():
+                # What this module appends to a registry is there already, since the driver has imported it too.
+                lengths = [(registry, len(registry)) for registry in self._lists]
                 spec.loader.exec_module(module)
+                for registry, length in lengths:
+                    del registry[length:]
 
         if isinstance(getattr(spec, "loader", None), importlib.machinery.SourceFileLoader):
             spec.loader.exec_module = exec_module
@@ -97,13 +102,14 @@ class Heir:
         self._moves.add((str(here), str(there)))
         body = ast.parse(source_of(module)).body
         missing = {key for key, variable in state.variables.items() if _is_missing(module, key, variable)}
-        for key in _guards(body, missing):
+        containers = {key for key, value in vars(module).items() if type(value).__hash__ is None}
+        for key in _guards(body, missing, containers):
             state.variables.pop(key, None)
-        self._update_all(module, state.variables, body, state.users)
+        self._update_all(module, state.variables, body)
         for key in state.deleted:
             vars(module).pop(key, None)
 
-    def _update_all(self, owner: Any, variables: dict[Any, Variable], body: list[ast.stmt], users: list[str]) -> None:
+    def _update_all(self, owner: Any, variables: dict[Any, Variable], body: list[ast.stmt]) -> None:
         inputs = _inputs(body)
         for key, variable in variables.items():
             own = parts_of(owner).get(key, _ABSENT)
@@ -111,7 +117,7 @@ class Heir:
                 _assign(owner, key, self._objects[variable.identity])
             elif variable.parts is None:
                 try:
-                    self._update(owner, key, variable, inputs.get(key, set()), users)
+                    self._update(owner, key, variable, inputs.get(key, set()))
                 except Exception as error:  # unpickling runs user code
                     if variable.is_assigned:
                         text = f"a pool's worker cannot load the program's value of `{key}`, and uses its own"
@@ -123,11 +129,11 @@ class Heir:
                 inner = next((node.body for node in body if isinstance(node, ast.ClassDef) and node.name == key), [])
                 if parts and self._is_claimed(own):
                     _assign(owner, key, own := copy.copy(own))
-                self._update_all(own, parts, inner, users)
+                self._update_all(own, parts, inner)
             if variable.identity and key in parts_of(owner) and type(parts_of(owner)[key]) not in PLAIN:
                 self._objects.setdefault(variable.identity, parts_of(owner)[key])
 
-    def _update(self, owner: Any, key: Any, variable: Variable, inputs: set[str], users: list[str]) -> None:
+    def _update(self, owner: Any, key: Any, variable: Variable, inputs: set[str]) -> None:
         own = parts_of(owner).get(key, _ABSENT)
         if self._is_claimed(own):
             own = _ABSENT
@@ -136,17 +142,15 @@ class Heir:
         new = pickle.loads(self._fetch(variable.data))
         if self._is_same(own, new, {}) and not (variable.is_assigned and is_generator(new)):
             return
-        if inputs and not (variable.is_assigned or inputs & self._taken) and (is_immutable(own) or inputs & self._kept):
+        if inputs and not (variable.is_assigned or inputs & self._taken) and (variable.is_fixed or inputs & self._kept):
             self._kept.add(key)
             return
-        # In the driver, these have seen the original values, and what they add to a registry is in the new value.
-        while users:
-            with contextlib.suppress(Exception, SystemExit):  # a call that needs the module raises the error
-                importlib.import_module(users.pop(0))
         self._taken.add(key)
         self._keep_paths(own, new, DEPTH_MAX)
         if variable.is_assigned or not _copy_into(own, new):
             _assign(owner, key, new)
+        if type(new) is list:
+            self._lists.append(parts_of(owner)[key])
 
     def _is_claimed(self, own: Any) -> bool:
         """Return whether an object stands for another one of the driver, where one of two aliases was reassigned."""
@@ -224,16 +228,22 @@ def _is_missing(owner: Any, key: Any, variable: Variable) -> bool:
     return variable.data is None and parts_of(owner).get(key) is None
 
 
-def _guards(body: list[ast.stmt], missing: set[str]) -> Iterator[str]:
-    """Yield flags such as `is_connected`, which a function tests before it sets them and a `missing` variable."""
-    for function in (node for statement in (body if missing else ()) for node in ast.walk(statement)):
+def _guards(body: list[ast.stmt], missing: set[str], containers: set[str]) -> Iterator[str]:
+    """Yield flags such as `is_ready`, which make a function do something once that the worker does not inherit.
+
+    The function either sets a `missing` variable, or makes calls that change none of its module's variables.
+    """
+    for function in (node for statement in body for node in ast.walk(statement)):
         nodes = list(ast.walk(function)) if isinstance(function, ast.FunctionDef) else []
         declared = {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
         names = [node for node in nodes if isinstance(node, ast.Name) and node.id in declared]
         first = {node.id: node for node in sorted(names, key=lambda node: (-node.lineno, -node.col_offset))}
         tested = {part for node in nodes if isinstance(node, ast.If) for part in ast.walk(node.test)}
         assigned = {node.id for node in names if isinstance(node.ctx, ast.Store)}
-        yield from (name for name in assigned if assigned & missing and first[name] in tested)
+        is_flag = any(isinstance(node, ast.Assign) and getattr(node.value, "value", None) is True for node in nodes)
+        is_external = len(assigned) == 1 and containers.isdisjoint(getattr(node, "id", "") for node in nodes)
+        if assigned & missing or (is_flag and is_external and ast.Call in map(type, nodes)):
+            yield from (name for name in assigned if first[name] in tested)
 
 
 def _inputs(body: list[ast.stmt]) -> dict[str, set[str]]:

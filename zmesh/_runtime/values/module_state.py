@@ -38,9 +38,10 @@ _LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
 _TARGETS = re.compile(r"(?m)^[ \t]*(?:del (.*)|(.*[^=!<>\n])=(?!=))")  # the left side of assignments
 _ATTRIBUTE = re.compile(r"\b(\w+)\.(\w+) *(?=[-+*/|&]*(?:=(?!=)|$)|[,:][\w\s.,]*\)? *$)")
 _MODIFIED = re.compile(r"(?m)(?:^|[:;])[ \t]*(?:\w+\.)?(\w+)(?:\[.*\] *[-+*/|&]?=(?!=)|\.\w+(?:\(| *=(?!=)))")
-_FILLED = re.compile(r"(?m)^[ \t]*[\w.]+\((.*)")  # a call whose result is not used
+_FILLED = re.compile(r"(?m)^[ \t]*(?!print)[\w.]+\((.*)")  # a call whose result is not used
 _DYNAMIC = re.compile(r"setattr\(|patch\.object\(|exec\(|(?:__dict__|vars\(.*\)|globals\(\))(?:\.update|\[.*\] *= )")
 _EMPTY = r"(?m)^(\w+)[^=\n]*= *(?:\[\]|\{\}|set\(\)|None)"
+_EXPOSED = re.compile(r"\b(\w+)\b(?!\[|\.get\(|\.[^\W_]\w*\b(?!\())")
 _PASSED = re.compile(r"[(,] *(?:\w+\.)*(\w+) *(?=[,)])|\b(\w+)\.__dict__")
 
 
@@ -52,6 +53,7 @@ class Variable(NamedTuple):
     data: Any = None  # the pickle or its ObjectRef; None if there is none
     checksum: int = 0
     parts: "dict[Any, Variable] | None" = None  # of a class, or of a value that cannot be pickled as a whole
+    is_fixed: bool = False  # only an assignment can have changed it
 
 
 class Source(NamedTuple):
@@ -59,7 +61,7 @@ class Source(NamedTuple):
 
     assigned: set[tuple[str, str]]  # (the last part of the owner's name, or "" for the module itself; variable or ANY)
     modified: set[str]  # the variables that a statement may modify in place after the import
-    at_import: set[str]  # the words outside functions
+    exposed: set[str]  # the words that it uses for more than reading an item or attribute
     imported: set[str]  # the words of import statements
     is_dynamic: bool  # whether it assigns variables without naming them
 
@@ -77,10 +79,12 @@ def _scan(text: str, is_script: bool = False) -> Source:
     assigned |= {("", ANY)} if is_dynamic and ("globals()" in code or "modules[__name__]" in code) else set()
     aliases = {alias: name for name, alias in re.findall(r"\b(\w+) as (\w+)", text)}
     assigned |= {(aliases[owner], name) for owner, name in assigned if owner in aliases}
-    outside = re.sub(r"(?m)^( *)((?:def |async def |if __name__).*)(?:\n+\1[ \t].*)*", r"\2", code)
     later = code if is_script else re.sub(r"(?m)^(?!def )\S.*", "", code)
     modified = {*_MODIFIED.findall(later), *_words(_FILLED.pattern, later), *re.findall(_EMPTY, code)}
-    return Source(assigned, modified, _words(".+", outside), imported, is_dynamic)
+    uses = re.sub(r"(?m)^\w+(?=[:= ])", "", code)
+    targets = " ".join(match[1] or match[2] for match in _TARGETS.finditer(uses))
+    exposed = {*_EXPOSED.findall(uses), *_words(".+", targets), *aliases.values()}
+    return Source(assigned, modified, exposed, imported, is_dynamic)
 
 
 def _words(pattern: str, text: str) -> set[str]:
@@ -168,7 +172,6 @@ class ModuleState(NamedTuple):
     path: str
     variables: dict[str, Variable]
     deleted: list[str]
-    users: list[str]  # the modules that use this one while they are imported
 
 
 class Recorder:
@@ -181,12 +184,20 @@ class Recorder:
         self._sources = {name: _scan(source_of(module)) for name, module in self._modules.items()}
         sources = [*self._sources.values(), _scan(source_of(sys.modules["__main__"]), is_script=True)]
         self._modified = set[str]().union(*(source.modified for source in sources))
+        exposed = set[str]().union(*(source.exposed for source in sources))
+        namespaces = [vars(module).copy() for module in (*self._modules.values(), sys.modules["__main__"])]
+        self._exposed = {id(values[key]) for values in namespaces for key in values if key in exposed}
         self._assigned: dict[str, set[str]] = {}
         dynamic = {name.rpartition(".")[2] for name, source in self._sources.items() if source.is_dynamic}
         for source in sources:
             for owner, name in source.assigned:
                 if name != ANY or source.is_dynamic or dynamic & source.imported:
                     self._assigned.setdefault(owner, set()).add(name)
+        # A module that is passed to a function has another name there.
+        on_any = {name for source in sources for owner, name in source.assigned if owner not in ("", "self")} - {ANY}
+        for owner in {owner for source in sources for owner, name in source.assigned if name == ANY}:
+            if any(name.rpartition(".")[2] == owner for name in self._modules):
+                self._assigned.setdefault(owner, set()).update(on_any)
         imported = set[str]().union(*(source.imported for source in self._sources.values()))
         # Objects such as `sys.path` belong to a library, also if a module has a name for them.
         self._of_libraries = {
@@ -208,16 +219,8 @@ class Recorder:
             short, values = name.rpartition(".")[2], vars(module).copy()
             assigned = {key for owner, key in self._sources[name].assigned if not owner}
             assigned |= self._assigned.get(short, set())
-            own = {key for key, value in values.items() if type(value) is not types.ModuleType and key[:2] != "__"}
-            users = [
-                user
-                for user, source in self._sources.items()
-                if short in source.imported
-                and not own.isdisjoint(source.at_import)
-                and not getattr(self._modules[user].__spec__, "_initializing", False)  # it would create the pool again
-            ]
             variables = self._record_all(values, assigned, name, DEPTH_MAX)
-            yield name, ModuleState(str(module.__file__), variables, list(assigned - values.keys()), users)
+            yield name, ModuleState(str(module.__file__), variables, list(assigned - values.keys()))
 
     def _record_all(self, values: Any, assigned: set[str], module: str, depth: int) -> dict[Any, Variable]:
         variables = {}
@@ -235,7 +238,7 @@ class Recorder:
             parts = {name: part for name, part in vars(value).items() if cls in (type, abc.ABCMeta) or name in of_value}
             of_value |= self._assigned.get("cls", set()) - {ANY}
             return Variable(0, False, parts=self._record_all(parts, of_value, module, depth - 1))
-        if cls is types.FunctionType and key not in assigned and of_value & vars(value).keys() and depth:
+        if cls is types.FunctionType and value.__name__ == key and of_value & vars(value).keys() and depth:
             return Variable(0, False, parts=self._record_all(vars(value), of_value, module, depth - 1))
         if key not in assigned and id(value) in self._of_libraries:
             return None
@@ -246,7 +249,9 @@ class Recorder:
                 return None
         is_assigned = key in assigned or (ANY in assigned and is_immutable(value))
         if id(value) not in self._pickled:
-            bytes_max = math.inf if key in assigned or key in self._modified else COMPARED_BYTES_MAX
+            bytes_max = (
+                math.inf if key in assigned or (key in self._modified and cls not in PLAIN) else COMPARED_BYTES_MAX
+            )
             data = dumps(value, self.refs, key in assigned, bytes_max)
             if data is None:
                 is_split = issubclass(cls, dict | types.SimpleNamespace) or cls.__module__ in self._modules
@@ -254,4 +259,7 @@ class Recorder:
                 return Variable(id(value), is_assigned, parts=self._record_all(parts, of_value, module, depth - 1))
             identity = 0 if cls in PLAIN else id(value)
             self._pickled[id(value)] = value, Variable(identity, False, self._wrap(data), zlib.crc32(data))
-        return self._pickled[id(value)][1]._replace(is_assigned=is_assigned)
+        is_record = cls in (dict, types.SimpleNamespace) or cls.__module__ in self._modules
+        is_only_read = depth == DEPTH_MAX and is_record and ANY not in assigned and id(value) not in self._exposed
+        is_fixed = is_immutable(value) or (is_only_read and all(map(is_immutable, parts_of(value).values())))
+        return self._pickled[id(value)][1]._replace(is_assigned=is_assigned, is_fixed=is_fixed)
