@@ -7,7 +7,7 @@ import pytest
 
 import zmesh as ray
 
-pytestmark = pytest.mark.usefixtures("ray_start")
+pytestmark = [pytest.mark.usefixtures("ray_start"), pytest.mark.expects_warnings("session.dropped_work")]
 
 YEARS = range(1890, 1926)
 

@@ -56,6 +56,7 @@ def test_an_id_with_a_slash_is_rejected_if_an_older_node_would_use_it_as_a_path(
         client._check_id_is_supported("../x")
 
 
+@pytest.mark.expects_warnings("files.rayignore")
 def test_a_rayignore_applies_if_the_job_is_too_large_without_it(tmp_path, monkeypatch):
     (tmp_path / ".rayignore").write_text("data")
     (tmp_path / "data").write_bytes(os.urandom(5000))

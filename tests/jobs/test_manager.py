@@ -61,6 +61,7 @@ def test_an_outdated_saved_record_does_not_fail_a_job_that_has_moved():
 
 
 @pytest.mark.parametrize("is_writable", [True, False])
+@pytest.mark.expects_warnings("jobs.temporary_records")
 def test_records_move_from_the_runtime_directory_to_the_state_directory(tmp_path, monkeypatch, is_writable):
     record, state, runtime = Record(Order("job", "", "true")), tmp_path / "state", tmp_path / ".jobs/node"
     RecordFiles(str(tmp_path / "node")).save({"job": record})
@@ -152,6 +153,7 @@ def test_a_finished_job_is_not_revived_after_its_record_was_evicted(monkeypatch)
     assert table.merge([STARTED], "b").newer == []
 
 
+@pytest.mark.expects_warnings("jobs.unsaved_records")
 def test_a_finished_job_is_not_resumed_if_its_final_record_cannot_be_saved(tmp_path):
     files, ended = RecordFiles(str(tmp_path / "node")), STARTED.changed(over=EXITED)
     files.save({"job": STARTED})

@@ -17,6 +17,8 @@ import zmesh
 from tests.until import until
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError, NotRunningError, SerializationError
 
+pytestmark = pytest.mark.expects_warnings("session.dropped_work")  # when the shared mesh ends
+
 REMOTE: Any = zmesh.remote
 
 

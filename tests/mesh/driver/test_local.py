@@ -134,6 +134,7 @@ def test_a_task_runs_once_its_pending_argument_is_ready() -> None:
     assert zmesh.get(after, timeout=GET_S) == "inside"
 
 
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_wait_that_would_deadlock_raises_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh._runtime.local.session.STUCK_S", 0.01)
     monkeypatch.setattr(threading, "active_count", lambda: 1)  # ignore threads left by other tests
@@ -143,6 +144,7 @@ def test_wait_that_would_deadlock_raises_an_error(monkeypatch: pytest.MonkeyPatc
     assert zmesh.get(gate.nap.remote(0.1)) == 0.1
 
 
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_local_mode_reports_a_deadlock_and_starts_no_thread() -> None:
     code = """
 import asyncio, threading, zmesh
