@@ -34,8 +34,8 @@ def files_read(command: str, directory: str) -> list[str] | None:
 
 
 def existing_inputs(command: str, directory: str) -> list[str]:
-    """Return the existing paths in its directory that a command names, other than the targets of redirections."""
-    names = set(_uses(re.sub(r">\s*[^\s;|&'\"]+", "", command), directory))
+    """Return the existing paths in its directory that a command names, outside arithmetic and output redirections."""
+    names = set(_uses(re.sub(r"\$\(\(.*?\)\)|>\s*[^\s;|&'\"]+", "", command), directory))
     patterns = {"*"} if names == {_ANY} else names - {_ANY}  # as for `ls` or `make`
     return [match for pattern in patterns for match in glob.glob(pattern, root_dir=directory)]
 

@@ -93,7 +93,8 @@ def test_map_caps_its_exit_code_at_101(node: None) -> None:
     assert zmesh("map", "false", ":::", *map(str, range(120))).returncode == 101
 
 
-def test_map_counts_a_job_with_lost_output_as_failed(capfd: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.expects_warnings("map.lost_output")
+def test_map_counts_a_job_with_lost_output_as_failed(caplog: pytest.LogCaptureFixture) -> None:
     class Lost(list[Any]):
         def __iter__(self) -> Iterator[Any]:
             raise ObjectLostError("its host has died")
@@ -102,7 +103,7 @@ def test_map_counts_a_job_with_lost_output_as_failed(capfd: pytest.CaptureFixtur
     job.outcome = Outcome(0, 0, ":", 0.0, 0.0, out=Lost())
     Runner(iter(()), RunOptions(1), halt, lambda tasks: None, BatchJournal())._show(job)
     assert halt.exit_code == 1
-    assert "the rest of its output is lost" in capfd.readouterr().err
+    assert "the rest of its output is lost" in caplog.text
 
 
 def test_map_does_not_interleave_large_outputs(node: None) -> None:

@@ -287,6 +287,7 @@ def test_resume_groups_arguments_as_the_earlier_run_did(tmp_path: Path, slots: s
         ("b 1 c", "", False),
     ],
 )
+@pytest.mark.expects_warnings("map.regrouped")
 def test_resume_reports_arguments_that_it_repeats_in_other_groups(tmp_path, arguments, out, warns):
     words = ["map", "-k", "-n2", "--joblog", "log", "--resume", "echo", ":::"]
     zmesh(*words, *"a1b1c", cwd=tmp_path)
@@ -520,6 +521,7 @@ def test_cleanup_keeps_an_input_file_until_its_last_job_finishes(tmp_path: Path)
 
 
 @pytest.mark.usefixtures("other")
+@pytest.mark.expects_warnings("map.missing_output")
 def test_the_return_flag_fetches_matching_files_with_their_modes_and_reports_missing_files(tmp_path: Path) -> None:
     return_flags = ["--return", "*.sh", "--return", "folder", "--return", "absent", "--env", "make"]
     make = {
@@ -597,6 +599,7 @@ def test_exec_command_finishes_on_the_other_hosts_if_one_host_dies(other: int, t
     assert (result.stdout, result.returncode) == (b"default\tended\n", 1)
 
 
+@pytest.mark.expects_warnings("map.rerun")
 def test_a_job_is_rerun_if_its_host_dies_with_unread_output(other: int, tmp_path: Path) -> None:
     first = f"until [ -e done ]; do sleep .01; done; sleep .2; kill -9 {other}"
     words = ["--on", "default,other", "-k", "--line-buffer", ":::", first, "seq 300000; touch done"]
@@ -634,11 +637,12 @@ def test_retries_stop_when_all_selected_hosts_are_dead(other: int, tmp_path: Pat
     assert "job 2: " in result.stderr
 
 
+@pytest.mark.expects_warnings("map.missing_input")
 def test_a_missing_transfer_file_is_reported(tmp_path: Path) -> None:
     result = zmesh("map", "--transferfile", "{}", "echo", ":::", "absent", cwd=tmp_path)
     assert (result.stdout, result.stderr) == (
         "absent\n",
-        "zmesh: job 1 runs without absent, which is not a file on this host\n",
+        "zmesh: job 1 runs without absent, which is not a file on this host [zmesh.map.missing_input]\n",
     )
 
 
@@ -799,6 +803,7 @@ def test_results_of_python_code_are_flushed_to_a_terminal_immediately(monkeypatc
     assert screen == b"0"
 
 
+@pytest.mark.expects_warnings("map.overloaded")
 def test_waiting_for_free_memory_is_reported() -> None:
     leader, follower = pty.openpty()
     run = subprocess.Popen([ZMESH, "map", "--memfree", "9000T", "true", ":::", "1"], stderr=follower)
@@ -942,7 +947,10 @@ def test_the_halt_policy_determines_the_exit_code_and_when_to_stop(
     assert (halt.soon, halt.now, halt.exit_code) == (soon, now, code)
 
 
-def test_a_job_is_rerun_if_its_output_is_lost_with_its_host(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+@pytest.mark.expects_warnings("map.lost_output", "map.rerun")
+def test_a_job_is_rerun_if_its_output_is_lost_with_its_host(
+    caplog: pytest.LogCaptureFixture, capfdbinary: pytest.CaptureFixture[bytes]
+) -> None:
     """If the output is too large to fetch at once, the job fails instead, and its partial line is terminated."""
 
     @remote
@@ -965,10 +973,10 @@ def test_a_job_is_rerun_if_its_output_is_lost_with_its_host(capfdbinary: pytest.
     with mesh():
         jobs = (Job(number, [], Task(command)) for number, command in enumerate(("short", "long", "last"), 1))
         assert Runner(jobs, RunOptions(slots=1), HaltPolicy("never"), submit, BatchJournal()).run() == 1
-    out, err = capfdbinary.readouterr()
+    out, _ = capfdbinary.readouterr()
     assert (submitted, out) == (["short", "short", "long", "last"], b"short whole\nbegun\nlast whole\n")
-    assert b"rerunning job 1: its output is lost: its host died" in err
-    assert b"job 2: the rest of its output is lost" in err
+    assert "rerunning job 1: its output is lost: its host died" in caplog.text
+    assert "job 2: the rest of its output is lost" in caplog.text
 
 
 def test_the_progress_display_fits_the_line_width() -> None:

@@ -81,6 +81,7 @@ def test_map_runs_a_command_on_all_hosts_and_returns_its_complete_output(shared_
     assert {job[0][2:] for job in jobs} == {"host-0", "host-1", "host-2"}
 
 
+@pytest.mark.expects_warnings("map.rerun")
 def test_map_jobs_of_a_dead_host_are_rerun_and_logged(three: Cluster) -> None:
     directory, release, pid = three.hosts.directory_of(0), f"{three.hosts.config_home}/go-on", three.pid(2)
     command = f"touch /tmp/runs-{{}}; until [ -e {release} ]; do sleep 0.05; done; hostname"

@@ -22,6 +22,7 @@ VOLATILE = re.compile(
     r"|\d{4}-\d\d-\d\d_\d\d-\d\d-\d\d"
     r"|\d[\d,.]* ?([mµun]?s|seconds|times|core-seconds)\b|\d[\d,.]*( \w+)?(/s| (a|per) second)\b"
 )
+IGNORED = {"__pycache__", ".zmesh-returned"}  # the latter comes with a warning, and depends on where tasks ran
 WORKER_LINE = re.compile(r"\(\w+ pid=")
 
 
@@ -56,7 +57,7 @@ def run(command, project, *, separate):
         environment["XDG_RUNTIME_DIR"] = runtime
         options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "timeout": TIMEOUT_S}
         done = subprocess.run(command, cwd=directory, env=environment, check=False, **options)
-    paths = [path for path in directory.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    paths = [path for path in directory.rglob("*") if path.is_file() and IGNORED.isdisjoint(path.parts)]
     files = {str(path.relative_to(directory)): hashlib.sha256(path.read_bytes()).hexdigest() for path in paths}
     generators = ""
     with contextlib.suppress(FileNotFoundError):
@@ -76,10 +77,7 @@ def differences(one, separate, *, is_reproducible=True):
     problems = []
     expected, actual = (_lines(outcome.stdout, is_reproducible) for outcome in (one, separate))
     if expected != actual:
-        problems.append(
-            "the output differs\n"
-            + "\n".join(difflib.unified_diff(expected, actual, "one host", "separate hosts", lineterm=""))
-        )
+        problems += [line for line in difflib.ndiff(expected, actual) if line.startswith(("-", "+"))]
     expected, actual = (_files(outcome.files, is_reproducible) for outcome in (one, separate))
     for name in sorted(expected.keys() | actual.keys()):
         if expected.get(name) != actual.get(name):

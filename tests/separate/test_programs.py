@@ -57,9 +57,11 @@ TIMED_OUTPUT = {
     # Which commands were the fastest.
     "tune_shell": (r"(^ *[\d.]+ s +[\d.]+% +(gzip|bzip2|xz|zstd) -\d+\n)+", "the best commands\n"),
 }
-# {how the name of a program begins: the first line of each difference that it must have}
+# {how the name of a program begins: the differences that it must have}
 DIFFERENCES = {
     "docs/guides/caching.md": ["exit status 1 instead of 0"],  # memo= refuses a folder that the hosts do not share
+    # Optuna's tasks share a file. The guide says that several hosts need a database instead.
+    "docs/guides/integrations.md": ["- 80 trials", "+ 0 trials", "study.log differs"],
     # Without --return, the files that shell jobs write stay on their hosts.
     "zmesh map -k --pipe --header : -N2": ["part1.csv is missing", "part2.csv is missing"],
     "zmesh map -k --timeout 1": ["tries is missing"],
@@ -86,7 +88,7 @@ def compare(name, command, project):
             outcome.stdout = re.sub(*TIMED_OUTPUT[name], outcome.stdout, flags=re.MULTILINE)
     problems = differences(one, separate, is_reproducible=not name.startswith(IRREPRODUCIBLE))
     expected = next((lines for start, lines in DIFFERENCES.items() if name.startswith(start)), [])
-    if [problem.partition("\n")[0] for problem in problems] != expected:
+    if problems != expected:
         pytest.fail("\n".join(problems) or "the listed differences are gone", pytrace=False)
 
 

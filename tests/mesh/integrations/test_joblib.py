@@ -176,6 +176,7 @@ def test_writes_reach_a_memmap_inside_an_argument_or_a_closure(tmp_path):
 @pytest.mark.usefixtures("here")
 @pytest.mark.parametrize("place", ["one node", "shared", "other host", "deleted"])
 @pytest.mark.parametrize("view", [np.asarray, lambda array: np.asarray(array)[::-1], lambda array: np.asarray(array).T])
+@pytest.mark.expects_warnings("joblib.lost_write")
 def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_warn(
     tmp_path, place, view, monkeypatch, caplog
 ):

@@ -348,6 +348,7 @@ def test_an_actor_learns_of_new_virtual_subclasses(run):
     """)
 
 
+@pytest.mark.expects_warnings("program.discarded_change")
 def test_a_chain_draws_new_numbers_and_a_generator_that_the_script_shares_is_reported(run):
     program = """
         import random

@@ -64,6 +64,7 @@ def test_generated_routes_agree_with_local_identity(run, definition):
     )
 
 
+@pytest.mark.expects_warnings("program.unnamed_sentinel")
 def test_a_memo_tells_sentinels_apart_and_returns_them_in_a_later_run(run, tmp_path):
     pytest.importorskip("joblib")
     for _ in range(2):
@@ -108,6 +109,7 @@ COMPARISONS = [
 ]
 
 
+@pytest.mark.expects_warnings("program.identity")
 def test_a_warning_names_exactly_the_comparisons_that_differ_in_a_worker(run):
     script = """
         import dataclasses, enum, sys

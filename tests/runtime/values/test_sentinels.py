@@ -1,4 +1,5 @@
 import pickle
+import pytest
 import sys
 
 from zmesh import stored
@@ -21,10 +22,12 @@ def test_only_unused_sentinels_are_forgotten():
     assert len(PROCESS.sentinel_keys) == len(PROCESS.sentinels) < 2 * sentinels.PRUNE_MIN
 
 
+@pytest.mark.expects_warnings("program.unnamed_sentinel")
 def test_files_do_not_depend_on_the_keys_of_a_process():
     assert stored.pack(object(), "value").data == stored.pack(object(), "value").data
 
 
+@pytest.mark.expects_warnings("program.unnamed_sentinel")
 def test_saving_an_unnamed_sentinel_warns_once(monkeypatch, caplog):
     stored.pack([object(), object()], "value")
     assert caplog.text.count("without a name") == 1

@@ -103,6 +103,7 @@ def slow_clock(monkeypatch):
     monkeypatch.setattr(snapshots, "perf_counter", functools.partial(next, itertools.count(0, 0.1)))
 
 
+@pytest.mark.expects_warnings("program.large_variable")
 def test_value_too_large_for_change_detection_causes_a_warning(slow_clock, caplog):
     table = np.zeros(3)
     snapshot = Snapshot("table", table)
