@@ -1,6 +1,7 @@
 import pickle
-import pytest
 import sys
+
+import pytest
 
 from zmesh import stored
 from zmesh._api import internal
