@@ -424,7 +424,7 @@ def test_a_split_reader_waits_for_a_lagging_one_and_logs_a_warning(
             await stream.aclose()
 
     asyncio.run(read())
-    assert "reader 1 of streaming_split is waiting for reader 0; all must read concurrently" in caplog.messages
+    assert "reader 1 of streaming_split is waiting for reader 0; all must read concurrently" in caplog.text
 
 
 def test_a_reader_that_dies_between_epochs_fails_the_next_one_unless_it_is_replaced(
@@ -812,7 +812,7 @@ def test_invalid_arguments_raise_before_execution(tmp_path: pathlib.Path, caplog
     with pytest.raises(FileNotFoundError, match=f"the nearest existing parent is {tmp_path}"):
         data.read_csv(tmp_path / "none" / "a.csv")
     assert data.read_parquet(tmp_path / "none", ignore_missing_paths=True).take_all() == []
-    assert "1 of 1 paths do not exist and were skipped" in caplog.messages
+    assert not caplog.messages
     with pytest.raises(ValueError, match="'id' is listed more than once"):
         source.select_columns(["id", "id"])
     with pytest.raises(ValueError, match="at least 1; got 0"):

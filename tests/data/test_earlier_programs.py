@@ -1,4 +1,4 @@
-"""Where releases 0.2.0 and 0.3.0 differ, programs written for either still work, or get a warning."""
+"""Where releases 0.2.0 and 0.3.0 differ, programs written for either still work, without a warning."""
 
 import contextlib
 import copy
@@ -25,16 +25,8 @@ from tests.releases.history import extract_release  # noqa: E402
 from zmesh import data  # noqa: E402
 from zmesh._api import internal  # noqa: E402
 from zmesh._base.pickling import cloud_dumps  # noqa: E402
-from zmesh.data._engine import release_changes  # noqa: E402
 from zmesh.data._engine.formats import sent_files  # noqa: E402
 from zmesh.data.expressions import lit  # noqa: E402
-
-
-@pytest.fixture
-def warnings(caplog, monkeypatch):
-    monkeypatch.setattr(release_changes, "_logged", set())
-    return lambda: [record.getMessage() for record in caplog.records if "0.2.0" in record.getMessage()]
-
 
 # Integers
 
@@ -76,20 +68,10 @@ def test_a_row_function_keeps_uint64_whatever_the_values():
     assert rows.map_batches(lambda batch: {"h": batch["data"] + np.uint64(1)}).take_all() == [{"h": 2**60 + 2}]
 
 
-@pytest.mark.parametrize(
-    ("value", "kind", "count"),
-    [
-        *((1000, kind, 1) for kind in ("timestamp[s]", "timestamp[ms]", "timestamp[ns]", "duration[s]", "uint64")),
-        *((1, kind, 0) for kind in ("timestamp[us]", "timestamp[ns]", "duration[us]", "date32", "int32")),
-        (2**63, "uint64", 0),
-    ],
-)
-def test_a_kept_type_that_changes_arithmetic_is_reported_once(value, kind, count, warnings):
-    rows = data.from_arrow([pa.table({"at": pa.array([value], kind)})] * 2)
-    assert rows.filter(bool).map(lambda row: {"other": 1}).count() == 2
-    assert not warnings()
-    assert len(rows.map(dict).take_all()) == 2
-    assert len(warnings()) == count
+@pytest.mark.parametrize("kind", ["timestamp[s]", "timestamp[ns]", "duration[s]", "uint64"])
+def test_a_row_function_keeps_a_type_silently(kind, caplog):
+    assert data.from_arrow(pa.table({"at": pa.array([1000], kind)})).map(dict).schema().types == [kind]
+    assert not caplog.messages
 
 
 # pandas indexes
@@ -119,18 +101,9 @@ class Frames(data.Datasource):
         lambda: in_batches(lambda part: part.set_index("customer").query("x > 1")),
     ],
 )
-def test_an_index_that_becomes_a_column_is_reported_once(make, warnings):
+def test_a_named_index_becomes_a_column(make):
     for _ in range(2):
         assert list(make().take_all()[0]) == ["shop", "x", "customer"]
-    (message,) = warnings()
-    assert "'customer'" in message
-
-
-def test_other_indexes_are_not_reported(warnings):
-    for unindexed in (frame(), frame().set_index("customer", drop=False), frame().set_index("customer").reset_index()):
-        data.from_pandas(unindexed)
-    assert in_batches(lambda part: part.groupby("shop")[["x"]].sum()).take(1) == [{"x": 3.0, "shop": "a"}]
-    assert not warnings()
 
 
 # Unions
@@ -151,50 +124,47 @@ def union():
         lambda rows: rows.union(data.from_items([{"z": 1}])).limit(2),
     ],
 )
-def test_the_in_operator_distinguishes_the_inputs_of_a_union(step, warnings):
+def test_the_in_operator_distinguishes_the_inputs_of_a_union(step):
     rows = step(union())
     seen = rows.map(lambda row: {"seen": ["a" in row, "b" in row, row.get("b", 0) == 0, row["b"] is None]})
     assert [row["seen"] for row in seen.take_all()] == [[True, False, True, True], [False, True, False, False]]
     assert ["a" in row for row in rows.iter_rows()] == [True, False]
     assert rows.map_batches(lambda batch: {"a": ["a" in batch]}).take_all() == [{"a": True}, {"a": False}]
-    assert len(warnings()) == 1
 
 
 @pytest.mark.parametrize("reader", ["program", "map"])
 @pytest.mark.parametrize(
-    ("read", "expected", "count"),
+    ("read", "expected"),
     [
-        (lambda row: "b" in row, False, 1),
-        (lambda row: row.get("b", 7), 7, 1),
-        (lambda row: row.pop("b", 7), 7, 1),
-        (lambda row: row.setdefault("b", 7), 7, 1),
-        (lambda row: len(row.keys()), 3, 1),
-        (lambda row: ["a" in row, "c" in row, row.get("a", 7), row.get("b"), row["b"]].count(None), 3, 0),
-        (lambda row: [row.get("b", None), row.pop("b", None), len(row.keys())].count(None), 2, 0),
-        (lambda row: (row.setdefault("b"), "b" in row, len(row.items()))[1], True, 0),
-        (lambda row: (row.__setitem__("b", None), "b" in row)[1], True, 0),
-        (lambda row: (row.update(b=None), "b" in row)[1], True, 0),
-        (lambda row: "b" in row | {"b": None}, True, 0),
-        (lambda row: "b" in row.__ior__({"b": None}), True, 0),
+        (lambda row: "b" in row, False),
+        (lambda row: row.get("b", 7), 7),
+        (lambda row: row.pop("b", 7), 7),
+        (lambda row: row.setdefault("b", 7), 7),
+        (lambda row: len(row.keys()), 3),
+        (lambda row: ["a" in row, "c" in row, row.get("a", 7), row.get("b"), row["b"]].count(None), 3),
+        (lambda row: [row.get("b", None), row.pop("b", None), len(row.keys())].count(None), 2),
+        (lambda row: (row.setdefault("b"), "b" in row, len(row.items()))[1], True),
+        (lambda row: (row.__setitem__("b", None), "b" in row)[1], True),
+        (lambda row: (row.update(b=None), "b" in row)[1], True),
+        (lambda row: "b" in row | {"b": None}, True),
+        (lambda row: "b" in row.__ior__({"b": None}), True),
     ],
 )
-def test_access_to_a_padded_union_column_warns_if_the_releases_disagree(reader, read, expected, count, warnings):
+def test_a_padded_union_column_is_hidden_until_it_is_assigned(reader, read, expected):
     rows = union().limit(1)
     for _ in range(2):
         row = rows.map(lambda row: {"x": read(row)}).take(1)[0] if reader == "map" else {"x": read(rows.take(1)[0])}
         assert row == {"x": expected}
-    assert len(warnings()) == count
 
 
 @pytest.mark.parametrize("value", [5, "text"])
-def test_a_padded_column_that_is_filled_in_place_is_present(value, warnings):
+def test_a_padded_column_that_is_filled_in_place_is_present(value):
     def fill(batch):
         batch["b"][:] = value
         return {"b": batch.get("b", [None])}
 
     rows = data.range(1).union(data.from_items([{"id": 1, "b": value}])).map_batches(fill, zero_copy_batch=False)
     assert rows.take_all() == [{"b": value}] * 2
-    assert not warnings()
 
 
 @pytest.mark.parametrize(
@@ -207,13 +177,12 @@ def test_a_padded_column_that_is_filled_in_place_is_present(value, warnings):
         lambda rows: rows.map_batches(lambda batch: batch.update(b=[None]) or batch),
     ],
 )
-def test_an_explicit_null_is_not_treated_as_union_padding(step, warnings):
+def test_an_explicit_null_is_not_treated_as_union_padding(step):
     rows = data.range(1).union(data.from_arrow(pa.table({"id": [1], "b": pa.array([None], "int64")})))
     assert "b" in step(rows).take_all()[1]
-    assert not warnings()
 
 
-def test_other_uses_of_in_and_other_consumers_are_not_reported(tmp_path, warnings):
+def test_other_consumers_accept_the_rows_of_a_union(tmp_path):
     def label(part):
         return {"x": ["id" in part.columns and len(part) in (1, 2)]}
 
@@ -224,7 +193,6 @@ def test_other_uses_of_in_and_other_consumers_are_not_reported(tmp_path, warning
     with contextlib.closing(connect()) as database:
         database.execute("create table items(id, a, b)")
     union().write_sql("insert into items values(?, ?, ?)", connect)
-    assert not warnings()
 
 
 def test_the_rows_of_a_union_equal_those_of_both_releases(tmp_path):
@@ -246,10 +214,8 @@ def test_the_rows_of_a_union_equal_those_of_both_releases(tmp_path):
         lambda rows: rows.map_batches(lambda part: {"a": ["a" in part.columns]}, batch_format="pandas"),
     ],
 )
-def test_a_function_that_lists_the_columns_of_a_union_is_reported_once(step, warnings):
+def test_a_function_that_lists_the_columns_of_a_union_sees_all_of_them(step):
     assert step(union()).take_all() == [{"a": True}] * 2
-    (message,) = warnings()
-    assert "union" in message
 
 
 # Dicts
@@ -347,12 +313,9 @@ def test_yaml_and_torch_accept_rows(tmp_path):
     assert torch.load(tmp_path / "rows.pt", weights_only=True) == plain
 
 
-def test_write_json_reports_once_that_it_omits_optional_keys(tmp_path, warnings):
-    data.from_items([{"facts": FACTS[0]}] * 2).write_json(tmp_path / "even")
-    assert not warnings()
+def test_write_json_omits_optional_keys(tmp_path):
     events().write_json(tmp_path / "uneven")
     assert [json.loads(file.read_text())["facts"] for file in sorted(tmp_path.glob("uneven/*"))] == FACTS
-    assert len(warnings()) == 1
 
 
 # Paths
@@ -367,13 +330,11 @@ def test_a_broken_link_without_an_extension_is_skipped(kind, tmp_path, caplog):
 
 
 @pytest.mark.parametrize("suffix", ["#2", "?"])
-def test_urls_that_an_earlier_release_truncated_are_reported_with_the_old_path(suffix, tmp_path, warnings):
+def test_urls_that_an_earlier_release_truncated_are_reported_with_the_old_path(suffix, tmp_path):
     data.range(1).write_parquet(f"file://{tmp_path}/other{suffix}")
     assert data.read_parquet(f"file://{tmp_path}/other{suffix}").count() == 1
-    assert not warnings()
     data.range(2).write_parquet(tmp_path / "run")
     with pytest.raises(FileNotFoundError, match=f"it is at file://{tmp_path}/run$"):
         data.read_parquet(f"file://{tmp_path}/run{suffix}")
     data.range(1).write_parquet(f"file://{tmp_path}/run{suffix}")
     assert data.read_parquet(f"file://{tmp_path}/run{suffix}").count() == 1
-    assert len(warnings()) == 1

@@ -29,9 +29,22 @@ def test_documentation_and_other_formats_beside_csv_files_are_skipped(tmp_path, 
     others = {"README.txt": b"Ask\nus\n", "LICENSE": b"Free\nto use\n", "todo.txt": b"Buy\nmilk\n"}
     fill(tmp_path, tables | others | {"d.json.gz": gzip.compress(b"{}"), "~$a.csv": b"lock", "_SUCCESS": b""})
     assert data.read_csv(tmp_path).take_all() == [{"n": n} for n in (1, 2, 3, 4)]
-    assert all(name in caplog.text for name in others)
+    assert [name for name in others if name in caplog.text] == ["todo.txt"]
     assert "_SUCCESS" not in caplog.text
     assert data.read_csv(tmp_path, file_extensions=["txt"]).count() == 3
+
+
+@pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
+def test_only_skipped_files_that_may_be_data_are_reported(kind, tmp_path, caplog):
+    getattr(data.range(1), f"write_{kind}")(tmp_path)
+    read = getattr(data, f"read_{kind}")
+    fill(tmp_path, {"README": b"Ask us", "notes.md": b"# Notes", "export.py": b"pass"})
+    assert read(tmp_path).count() == 1
+    fill(tmp_path, {f"rest.{kind}.1": b"more"})
+    assert read(tmp_path, file_extensions=(kind,)).count() == 1
+    assert not caplog.messages
+    assert read(tmp_path).count() == 1
+    assert "skipped: .1; pass file_extensions=" in caplog.text
 
 
 def test_a_file_whose_name_begins_with_an_underscore_is_reported(tmp_path, caplog):
@@ -84,6 +97,13 @@ def test_16_bit_gray_is_scaled(tmp_path, name):
     assert pixels(tmp_path, mode="RGB", size=(2, 2))[0, 0].tolist() == [64, 64, 64]
     assert pixels(tmp_path, mode="L")[0, 0] == 64
     assert pixels(tmp_path)[0, 0] == 0x4040
+
+
+@pytest.mark.parametrize("value", [255, 256])
+def test_32_bit_pixels_are_reported_only_if_they_are_clipped(value, tmp_path, caplog):
+    Image.new("I", (2, 2), value).save(tmp_path / "a.tif")
+    assert pixels(tmp_path, mode="L")[0, 0] == 255
+    assert ("clipped" in caplog.text) == (value > 255)
 
 
 def test_a_palette_is_reported_unless_a_mode_is_given(tmp_path, caplog):

@@ -14,6 +14,7 @@ pytest.importorskip("polars", reason="in the extra `data`")
 import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
+from zmesh._base.log import forget_warnings  # noqa: E402
 from zmesh.data._engine.formats import bundles, csv_dialect  # noqa: E402
 from zmesh.data._engine.task_context import collect_diagnostics  # noqa: E402
 
@@ -76,6 +77,7 @@ def test_random_files_give_the_same_result_bundled_and_separately(kind, seed, tm
 
     def outcome():
         caplog.clear()
+        forget_warnings()
         rows = getattr(data, f"read_{kind}")(tmp_path, **options)
         try:
             return repr(rows.take_all()), rows.errors(), sorted(caplog.messages)

@@ -158,3 +158,12 @@ def test_options_take_effect_or_are_reported(caplog, monkeypatch):
     assert data.range(9).repartition(None, 3, shuffle=True, sort=True).materialize().num_blocks() == 3
     data.range(9).repartition(None, 3, keys="id", shuffle=True)
     assert all(f"{name} has no effect" in caplog.text for name in ("gpu", "sort", "shuffle", "rows_per_block"))
+
+
+def test_the_variables_of_a_function_are_captured_once_for_each_execution():
+    weights = {"scale": 1}
+    rows = data.range(100, override_num_blocks=100).map(lambda row: {"scale": weights["scale"]})
+    for expected in (1, 101):
+        for row in rows.iter_rows():
+            assert row == {"scale": expected}
+            weights["scale"] += 1

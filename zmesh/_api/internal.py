@@ -33,6 +33,8 @@ from zmesh._wire.messages import STORED
 if TYPE_CHECKING:
     import asyncio
 
+    from zmesh.remote_function import RemoteFunction
+
 T = TypeVar("T")
 
 
@@ -182,6 +184,14 @@ def install_packages(runtime_env: dict[str, Any], python_path: str) -> str:
 
 
 # User code. These functions need no session.
+
+
+def submit_unchanged(function: "RemoteFunction[..., Any]", *args: Any) -> Any:
+    """Like `function.remote`, but with the variables that its first call has captured, whatever has changed since."""
+    session = function._session
+    if session is None or session.closed:
+        return function.remote(*args)
+    return session.tasks.submit(function._spec, args, {}, function._captured_globals)
 
 
 def serialize(value: object, what: str) -> tuple[bytes, list[Any]]:

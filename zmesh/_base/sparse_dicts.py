@@ -6,26 +6,17 @@ Programs written for release 0.2.0 and for 0.3.0 expect different keys in them, 
 import copy
 import functools
 import importlib
-import logging
 import operator
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Self, SupportsIndex
 
 from zmesh._base import pickling
 from zmesh._base.pickling import Call
 
-PADDING_WARNING = (
-    "the program depends on whether the rows of a union have the columns of its other inputs, which zmesh 0.2.0 "
-    "omitted and 0.3.0 added as null. They are null now, but `in` and the defaults of get, pop and setdefault ignore "
-    "them until a step such as sort mixes the inputs; test for null instead, or give each input a label column"
-)
 _NO_DEFAULT: Any = object()
 _TORCH_PROTOCOL = 2
-
-# Logs a message once. `zmesh.data` replaces it, so that the warnings of its tasks reach the program.
-warn: Callable[[str], None] = functools.cache(logging.getLogger("zmesh.data").warning)
 
 # Unpickles as `pickling.new_sparse_dict`. In a process that lacks it, because it has an earlier release or no zmesh at
 # all, the fallback returns a plain dict instead.
@@ -128,7 +119,6 @@ class Padded(_SparseDict):
     """A row or batch of a union. It has nulls for the columns of other inputs, but `in` and `get` ignore them.
 
     The values of `optional` are those nulls. A key stops being hidden once it is assigned or its array is filled.
-    Release 0.2.0 lacked the hidden keys and 0.3.0 had them, so a method warns if its result depends on that.
     """
 
     __slots__ = ()
@@ -142,10 +132,7 @@ class Padded(_SparseDict):
         return all(cell is None for cell in nulls) if nulls.dtype == object else bool((nulls != nulls).all())
 
     def __contains__(self, key: object) -> bool:
-        if self.hides(key):
-            warn(PADDING_WARNING)
-            return False
-        return super().__contains__(key)
+        return super().__contains__(key) and not self.hides(key)
 
     def __setitem__(self, key: Any, value: Any) -> None:
         if super().__contains__(key):  # otherwise it is being unpickled
@@ -167,34 +154,14 @@ class Padded(_SparseDict):
 
     def get(self, key: Any, default: Any = _NO_DEFAULT, /) -> Any:
         """Return the value of a key. A default replaces the nulls of the union."""
-        fallback = None if default is _NO_DEFAULT else default
         if not self.hides(key):
-            return super().get(key, fallback)
-        if self[key] is not fallback:
-            warn(PADDING_WARNING)
+            return super().get(key, None if default is _NO_DEFAULT else default)
         return self[key] if default is _NO_DEFAULT else default
 
     def setdefault(self, key: Any, default: Any = None, /) -> Any:
         """Set a key unless it has a value of its own, and return its value."""
         self[key] = value = self.get(key, default)
         return value
-
-    def _listed(self, view: Any) -> Any:
-        if any(map(self.hides, self.optional)):
-            warn(PADDING_WARNING)
-        return view
-
-    def keys(self) -> Any:
-        """Return all keys."""
-        return self._listed(super().keys())
-
-    def values(self) -> Any:
-        """Return all values."""
-        return self._listed(super().values())
-
-    def items(self) -> Any:
-        """Return all items."""
-        return self._listed(super().items())
 
     def __zmesh_key__(self, release: str | None, cache: dict[Any, Any]) -> Any:
         """Return what cache keys hash. No plain dict behaves like this one, so none may share a result with it."""

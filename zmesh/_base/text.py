@@ -12,6 +12,8 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator
 
+from zmesh._base import log
+
 SAMPLE_BYTES = 4096  # examined for the zero bytes of UTF-16 and UTF-32
 _BOMS = (  # UTF-32 comes first: its little-endian mark begins with that of UTF-16
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -60,7 +62,7 @@ class Decoder:
     Args:
         name: The file's name, for the warning and for errors.
         encoding: Overrides detection; bytes that are invalid in it are an error.
-        warn: Called with the warning, at most once. By default it is logged to the `zmesh` logger.
+        warn: Called with the warning, at most once. By default it is the warning `text.encoding`.
     """
 
     def __init__(self, name: str, encoding: str | None = None, warn: Callable[[str], object] | None = None) -> None:
@@ -225,9 +227,7 @@ def _decode_cp1252(data: bytes) -> str:
 
 
 def _log_warning(message: str) -> None:
-    import logging  # slow to import, and rarely needed
-
-    logging.getLogger("zmesh").warning("%s", message)
+    log.warn("text.encoding", message)
 
 
 @functools.cache

@@ -1,7 +1,6 @@
 """`Dataset.streaming_split`: a coordinator actor executes the dataset and distributes its blocks to several readers."""
 
 import asyncio
-import logging
 import threading
 import uuid
 import weakref
@@ -11,6 +10,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._base.log import warn
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.columns import Schema
@@ -26,10 +26,9 @@ from zmesh.data.iterator import DataIterator
 from zmesh.exceptions import OwnerDiedError
 from zmesh.remote_function import remote
 
-STALL_WARNING_S = 10.0  # interval at which a waiting reader logs which readers it waits for
+STALL_WARNING_S = 10.0  # a reader warns after waiting this long for one that has never read
+STALLS_MAX = 30  # or this many times as long for one that has, which may just be slow
 HEARTBEAT_INTERVAL_S = 1.0  # interval between checks that a reader's process is alive
-
-_log = logging.getLogger("zmesh.data")
 
 
 class Epoch:
@@ -194,7 +193,7 @@ class SplitCoordinator:
 
         Computing a block does not yield to the event loop, so all other calls wait meanwhile.
         """
-        epoch = self._epochs[number]
+        epoch, stalls = self._epochs[number], 0
         while epoch.error is None and not epoch.queues[reader]:
             if stream in self._leaving:  # closing takes effect only at a yield, which may never be reached
                 self._leaving.discard(stream)
@@ -215,9 +214,13 @@ class SplitCoordinator:
                 await asyncio.wait_for(self._progress.wait(), STALL_WARNING_S)
             except TimeoutError:
                 self._check_readers(number, allows_takeover=False)
-                _log.warning(
-                    "reader %s of streaming_split is waiting for reader %s; all must read concurrently", reader, lagging
-                )
+                stalls += 1
+                if lagging and (0 in self._epochs_started or stalls >= STALLS_MAX):
+                    warn(
+                        "data.waiting_reader",
+                        f"reader {reader} of streaming_split is waiting for reader {lagging}; "
+                        "all must read concurrently",
+                    )
         self._check_readers(number)
         if epoch.error is not None:
             raise epoch.error

@@ -8,7 +8,6 @@ import contextlib
 import difflib
 import inspect
 import io
-import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -20,6 +19,7 @@ import pyarrow as pa
 from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.extras import require
+from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_errors
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine import categories, exchange
@@ -46,8 +46,6 @@ from zmesh.exceptions import SchemaError
 
 LISTED_MAX = 20  # files that an error message lists
 MODES = ("append", "overwrite", "error", "ignore")
-
-_log = logging.getLogger("zmesh.data")
 
 
 def _encode_with_options(
@@ -229,10 +227,10 @@ def write_files(
         folder.check_overwritten(own_files, moved, listed)
     elif missing := [info.path for info in target_fs.get_file_info(sorted(written - present)) if not info.is_file]:
         # This is no error, because another program may consume the files as they appear.
-        _log.warning(
-            "%s of the %s files that were appended to %s are missing, such as %s. If it was overwritten meanwhile, "
-            "their rows are lost",
-            *(len(missing), len(written), root, missing[0]),
+        warn(
+            "data.missing_output",
+            f"{len(missing)} of the {len(written)} files that were appended to {root} are missing, such as "
+            f"{missing[0]}. If it was overwritten meanwhile, their rows are lost",
         )
 
 

@@ -1,17 +1,15 @@
 """Settings of datasets, with the names of Ray Data. Use `DataContext.get_current()` to read or change them."""
 
 import enum
-import logging
 import random
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_attributes
 from zmesh.data._engine.counts import check_number, parse_optional_count
 
 _SETTINGS = ("execution_options", "target_max_block_size", "enable_progress_bars", "max_errored_blocks")
-
-_log = logging.getLogger("zmesh.data")
 
 
 @dataclass
@@ -83,8 +81,8 @@ class DataContext:
         return DataContext._current
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if value and name not in _SETTINGS and name not in self.__dict__:  # disabling a feature needs no warning
-            _log.warning("DataContext.%s has no effect in zmesh", name)
+        if value and name not in _SETTINGS:  # disabling a feature needs no warning
+            warn("data.ignored_option", f"DataContext.{name} has no effect in zmesh")
         if name in ("target_max_block_size", "max_errored_blocks") and value is not None:
             check_number(name, value)
         super().__setattr__(name, value)

@@ -1,6 +1,5 @@
 """`Dataset`: a lazy query plan. Each method either adds an operator to the plan or executes it."""
 
-import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._base.extras import require
+from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_attributes, has_ray_variant
 from zmesh._base.tracebacks import shortened
 from zmesh._base.validation import check_integer
@@ -443,7 +443,7 @@ class Dataset:
             (keys is None and sort, "sort has no effect without keys="),
         ):
             if is_ignored:
-                logging.getLogger("zmesh.data").warning("repartition: %s", problem)
+                warn("data.ignored_option", f"repartition: {problem}")
         if keys is not None:
             names = plan.checked_names(self._node, keys)
             return self._add_exchange(name, partial(exchange.repartition_by, names, num_blocks, sort))

@@ -1,6 +1,5 @@
 """`DataIterator`: streams the rows or batches of a dataset while the rest is still being computed."""
 
-import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from queue import SimpleQueue
@@ -9,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.log import warn
 from zmesh.data._engine import arrow_numpy, optional_keys
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.batch_formats import (
@@ -226,7 +226,7 @@ class DataIterator:
             local_shuffle_seed=local_shuffle_seed,
         )
         if collate_fn is not None and dtypes is not None:
-            logging.getLogger("zmesh.data").warning("iter_torch_batches: dtypes has no effect with collate_fn")
+            warn("data.ignored_option", "iter_torch_batches: dtypes has no effect with collate_fn")
 
         def moved() -> Iterator[Any]:
             for batch in batches:

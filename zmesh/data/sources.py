@@ -8,7 +8,6 @@ import codecs
 import copy
 import functools
 import itertools
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -18,9 +17,10 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._api import functions as api
-from zmesh.data._engine import allocators, arrow_numpy, blocks, columns, release_changes
+from zmesh._base.log import warn
+from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import from_batch, from_rows, index_columns, is_masked
+from zmesh.data._engine.block_builder import from_batch, from_rows, is_masked
 from zmesh.data._engine.counts import parse_count, parse_num_blocks
 from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
@@ -87,9 +87,8 @@ PANDAS_NAMES = {"sep": "delimiter", "skiprows": "skip_rows", "dtype": "column_ty
 HEADER_NAMES = ("header", "has_header")  # of pandas and polars
 RAY_OPTIONS = ("arrow_open_stream_args", "meta_provider", "schema", "tensor_column_schema")  # None is their default
 
+_PARQUET_EXTENSIONS = ("parquet",)
 _INDEX = b"zmesh.index"
-
-_log = logging.getLogger("zmesh.data")
 
 
 class _HuggingFaceDataset(Protocol):
@@ -273,7 +272,7 @@ def from_pandas(
 ) -> Dataset:
     """Create a dataset from a `pandas.DataFrame` or a list of them.
 
-    A named index becomes the last column, with a warning, and an unnamed one is dropped. As in Ray, and in `from_arrow`
+    A named index becomes the last column, and an unnamed one is dropped. As in Ray, and in `from_arrow`
     and `from_numpy`, each table of up to 128 MiB is one block. `map_batches` gets all of it in one task, unless you
     pass `batch_size` or `override_num_blocks`.
     """
@@ -318,21 +317,17 @@ def _from_refs(refs: list[Any], caller: str | None) -> MaterializedDataset:
     converted_blocks = []
     for original, block, metadata in conversions:
         rows, size, schema = api.get(metadata)
-        if index := (schema.metadata or {}).get(_INDEX):
-            release_changes.warn_of_index(index.decode().split("\0"))
-        converted_blocks.append(
-            Block(original if caller is None else block, rows, size, schema.remove_metadata() if index else schema)
-        )
+        if _INDEX in (schema.metadata or {}):  # a worker of release 0.4.0 has added it
+            schema = schema.remove_metadata()
+        converted_blocks.append(Block(original if caller is None else block, rows, size, schema))
     return MaterializedDataset(Materialized(tuple(converted_blocks)))
 
 
 def _converted(value: Any, caller: str | None) -> Any:
     if caller == "from_numpy_refs":
         value = {"data": value}
-    table = from_batch(value, caller or "from_arrow_refs", warns=False)
-    names = index_columns(value)  # passed as schema metadata, since the driver may run another release
-    schema = table.schema.with_metadata({_INDEX: "\0".join(names)}) if names else table.schema
-    return None if caller is None else table, (len(table), table.nbytes, schema)
+    table = from_batch(value, caller or "from_arrow_refs")
+    return None if caller is None else table, (len(table), table.nbytes, table.schema)
 
 
 @_accepts_parallelism
@@ -393,7 +388,7 @@ def read_parquet(
     shuffle: Literal["files"] | RandomSeedConfig | None = None,
     ignore_missing_paths: bool = False,
     override_num_blocks: int | None = None,
-    file_extensions: Sequence[str] | None = ("parquet",),
+    file_extensions: Sequence[str] | None = _PARQUET_EXTENSIONS,
     partition_filter: Callable[[list[str]], list[str]] | None = None,
     on_error: OnError = "raise",
     filter: "compute.Expression | None" = None,  # noqa: A002  # its name in Ray
@@ -411,7 +406,7 @@ def read_parquet(
             layouts, pass a `zmesh.data.datasource.Partitioning`.
         include_paths: Add the column `path`.
         shuffle: "files" reads the files in a random order.
-        ignore_missing_paths: Skip paths that do not exist, with a warning.
+        ignore_missing_paths: Skip paths that do not exist.
         override_num_blocks: The number of blocks. By default it depends on the size of the data.
         file_extensions: In directories, read only files with these extensions. None reads all.
         partition_filter: Takes a list of paths and returns those to read, as a `PathPartitionFilter` does.
@@ -439,6 +434,7 @@ def read_parquet(
         skips=parse_on_error(on_error),
         wanted=partition_filter,
         is_parquet=True,
+        has_default_endings=file_extensions is _PARQUET_EXTENSIONS,
     )
     names = None if columns is None else tuple(parse_columns(columns))
     needed = names if filter is None else None  # the filter may use columns that are not selected
@@ -513,7 +509,7 @@ def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
         try:
             check_options(node.name, [name], (*READ_OPTIONS, *RAY_OPTIONS, "ray_remote_args"))
         except TypeError as error:  # None usually asks for the default, but not always
-            _log.warning("%s=None was ignored, as %s", name, error)
+            warn("data.ignored_option", f"{name}=None was ignored, as {error}")
     given |= given.pop("ray_remote_args", {})
     _check_read_options(node.name, given, reads_files=node.files is not None)
     step = Step("read", columns.identity, takes_frames=True)
@@ -532,6 +528,7 @@ def _pop_listing(paths: Paths, endings: Sequence[str], options: dict[str, Any], 
         ignore_missing=options.pop("ignore_missing_paths", False),
         skips=parse_on_error(options.pop("on_error", "raise")),
         wanted=options.pop("partition_filter", None),
+        has_default_endings=extensions is None,
         **(defaults if extensions is None else {}),
     )
     ordered = shuffle_files(found, options.pop("shuffle", None))

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base import pickling
-from zmesh.data._engine import arrow_numpy, optional_keys, release_changes
+from zmesh.data._engine import arrow_numpy, optional_keys
 from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.blocks import (
     EXACT_MAX,
@@ -38,12 +38,11 @@ NUMPY_ONLY_UNITS = {"M": ("[Y]", "[M]", "[W]", "[h]", "[m]"), "m": ("[W]", "[D]"
 Restore = Callable[[str, Any], "Column | None"]
 
 
-def from_batch(batch: Any, caller: str, restore: Restore | None = None, *, warns: bool = True) -> Table:
+def from_batch(batch: Any, caller: str, restore: Restore | None = None) -> Table:
     """Convert a dict of columns, or an Arrow, pandas or polars table, to an Arrow table.
 
     Args:
         caller: The function that supplied the batch, for error messages.
-        warns: Warn if a pandas index becomes a column.
 
     Raises:
         TypeError: The batch has an unsupported type.
@@ -66,7 +65,6 @@ def from_batch(batch: Any, caller: str, restore: Restore | None = None, *, warns
         for level, name in enumerate(batch.index.names):
             if name is not None and str(name) not in series:
                 series[str(name)] = batch.index.get_level_values(level).to_series()
-        release_changes.warn_of_index(index_columns(batch) if warns else ())
         columns = {name: _column(values, name, caller, restore, from_series) for name, values in series.items()}
         return pa.table(columns)
     if module == "polars" and hasattr(batch, "to_arrow"):
@@ -75,13 +73,6 @@ def from_batch(batch: Any, caller: str, restore: Restore | None = None, *, warns
         f"{caller} returned {type(batch).__name__}; a batch must be a dict of arrays or lists, a pandas.DataFrame or a "
         "pyarrow.Table"
     )
-
-
-def index_columns(batch: Any) -> list[str]:
-    """Return the columns that `from_batch` takes from the index of a pandas DataFrame."""
-    if type(batch).__module__.partition(".")[0] != "pandas" or not hasattr(batch, "columns"):
-        return []
-    return [str(name) for name in batch.index.names if name is not None and str(name) not in map(str, batch.columns)]
 
 
 def _column(

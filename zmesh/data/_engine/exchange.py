@@ -10,7 +10,6 @@ Source: shuffles as a library over futures, Luan et al., Exoshuffle, SIGCOMM 202
 """
 
 import itertools
-import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,6 +21,8 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._api import functions as api
+from zmesh._api import internal
+from zmesh._base.log import warn
 from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, joins, kernels, missing_columns
 from zmesh.data._engine.aliases import Seed, Table
 from zmesh.data._engine.columns import distinct_rows
@@ -42,8 +43,6 @@ MERGED_ROWS_MIN = 100_000  # the minimum number of partial aggregates for each t
 
 Blocks = Iterable[Block]
 
-_log = logging.getLogger("zmesh.data")
-
 
 def _partition_count(total_bytes: int, settings: RunSettings, requested: int | None = None) -> int:
     """Return the number of partitions for this many bytes: `requested`, if the object store can hold them."""
@@ -55,16 +54,15 @@ def _partition_count(total_bytes: int, settings: RunSettings, requested: int | N
 
 
 def _fits_store(size: int, settings: RunSettings) -> bool:
-    """Return whether the store can hold a block of the size that the user requested. If not, warn once per run."""
+    """Return whether the store can hold a block of the size that the user requested. If not, warn."""
     if size <= settings.max_bytes(size):
         return True
-    if not settings.warned_of_size:
-        settings.warned_of_size = True
-        _log.warning(
-            "a block of %s bytes is too large for the object store, so there are more blocks than requested; "
-            "increase object_store_memory",
-            f"{size:,}",
-        )
+    warn(
+        "data.block_size",
+        f"a block of {size:,} bytes is too large for the object store, so there are more blocks than requested; "
+        "increase object_store_memory",
+        key="",
+    )
     return False
 
 
@@ -148,8 +146,8 @@ def _partition(
             batch_blocks = [block for _, block in batch]
             remaining_bytes -= _total_bytes(batch_blocks)
             spans = [block.span for block in batch_blocks]
-            *part_refs, sizes = settings.placed(task).remote(
-                [number for number, _ in batch], spans, *[block.ref for block in batch_blocks]
+            *part_refs, sizes = internal.submit_unchanged(
+                settings.placed(task), [number for number, _ in batch], spans, *[block.ref for block in batch_blocks]
             )
             running[sizes] = part_refs, batch_blocks[0].schema, lineage_refs_of(batch_blocks)
             del batch, batch_blocks

@@ -4,19 +4,15 @@ After a user function, a task cannot tell a rare column from a misspelled one. I
 the driver withholds all output until some task has seen the column.
 """
 
-import logging
 from collections.abc import Iterable, Iterator
 
 import pyarrow as pa
 
+from zmesh._base.log import warn
 from zmesh.data._engine import blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import ColumnReports, column_reports
-
-WARN_AFTER_TASKS = 16  # warn about a column that this many tasks have not seen, because their output is being withheld
-
-_log = logging.getLogger("zmesh.data")
 
 
 def fill(tables: Iterable[Table | Frame], step: Step, number: int) -> Iterator[Table | Frame]:
@@ -41,7 +37,6 @@ class ColumnTracker:
 
     def __init__(self) -> None:
         self._reports: ColumnReports = {}
-        self._tasks = 0
 
     @property
     def is_waiting(self) -> bool:
@@ -51,9 +46,6 @@ class ColumnTracker:
     def add(self, reports: ColumnReports) -> None:
         """Add the report of a task."""
         self._reports |= {key: present for key, present in reports.items() if self._reports.get(key, ()) is not None}
-        self._tasks += 1
-        if self._tasks == WARN_AFTER_TASKS and self.is_waiting:
-            _log.warning("no row so far has the column %r; the run will fail unless one does", unseen(self._reports)[0])
 
     def check(self, has_unknown_columns: bool) -> None:
         """Call `require` for each column that no task has seen."""
@@ -68,6 +60,7 @@ def require(present: list[str], names: Iterable[str], has_unknown_columns: bool)
         blocks.check_names(present, names)
     for name in names:
         if name not in present:
-            _log.warning(
-                "the column %r was read as null, because one side of a join has no rows to show its columns", name
+            warn(
+                "data.unknown_column",
+                f"the column {name!r} was read as null, because one side of a join has no rows to show its columns",
             )

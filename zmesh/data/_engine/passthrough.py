@@ -22,10 +22,10 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base.sparse_dicts import Unpadded
-from zmesh.data._engine import arrow_numpy, blocks, optional_keys, release_changes
+from zmesh.data._engine import arrow_numpy, blocks, optional_keys
 from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
-from zmesh.data._engine.block_builder import from_batch, from_rows, from_series, index_columns, is_masked
+from zmesh.data._engine.block_builder import from_batch, from_rows, from_series, is_masked
 
 _TIMESTAMP_DTYPES = [f"datetime64[{unit}]" for unit in ("s", "ms", "us", "ns")]
 _INFERRED_TYPES = (pa.null(), pa.bool_(), pa.int64(), pa.float64(), pa.string(), pa.binary())
@@ -81,7 +81,6 @@ class RowInput:
         column = self._cells[name].find(values) if name in self._cells else None
         if column is None:
             return None
-        release_changes.warn_of_kept_type(name, column)
         kind = _wide_type(column.type)
         return column if kind == column.type else column.cast(kind)
 
@@ -127,24 +126,12 @@ class BatchInput:
 
     def to_table(self, batch: Any, caller: str) -> Table:
         """Convert a batch that the function has returned."""
-        table = from_batch(batch, caller, self._restore, warns=not self._is_aggregate(batch))
+        table = from_batch(batch, caller, self._restore)
         for field in self.table.schema if self._format in ("pyarrow", None) else ():
             index = table.schema.get_field_index(field.name) if isinstance(field.type, blocks.Dicts) else -1
             if index >= 0 and table[index].equals(self.batch[field.name]):
                 table = table.set_column(index, field.name, self.table[field.name])
         return optional_keys.keep_padding(optional_keys.padding(self.table), table, [batch])
-
-    def _is_aggregate(self, batch: Any) -> bool:
-        """Return whether the index of a result holds group keys, rather than a column that was moved into it."""
-        names = index_columns(batch)
-        if not names or len(batch) >= len(self.table) or not batch.index.is_unique:
-            return False
-        if self._format != "pandas" or not {*names} <= {*self.table.column_names}:
-            return True
-        keys = to_batch(self.table.select(names), "pandas")
-        with suppress(TypeError):  # they are not hashable, so the function has replaced them
-            return bool(keys.duplicated().any())
-        return True
 
     def _restore(self, name: str, values: Any) -> Column | None:
         is_same_array = id(values) in self._names

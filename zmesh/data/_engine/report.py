@@ -1,12 +1,12 @@
 """Execution statistics, and their display in the status line, the dashboard and `Dataset.stats()`."""
 
-import logging
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
 from zmesh.data._engine.aliases import SkippedRecord
@@ -18,31 +18,32 @@ REFRESH_INTERVAL_S = 1.0  # seconds between updates of the status line and dashb
 OPERATOR_TAG_MAX = 100  # the maximum length of the tag, because a filter's name includes its expression
 OPERATORS_MAX = 100  # the most operators that a driver publishes, because a process is limited to 1,000 series
 
-_log = logging.getLogger("zmesh.data")
 _tasks = Gauge("zmesh_data_tasks", "Tasks of an operator of datasets.", tag_keys=("operator", "state"))
 _published_operators: dict[str, None] = {}  # an ordered set
 
 
 class SourceWarnings:
-    """The warnings about one source. Each is logged once, however often the source is read."""
+    """Limits the warnings about one source, each of whose files may have the same problem."""
 
     def __init__(self) -> None:
         self._logged: dict[str, set[str]] = {}  # {topic: messages}
 
-    def log(self, topic: str, message: str) -> None:
-        """Log a warning, unless it was logged before or its topic has reached WARNINGS_MAX."""
-        logged = self._logged.setdefault(topic, set())
+    def log(self, name: str, message: str) -> None:
+        """Give a warning, unless WARNINGS_MAX others with its name have been given."""
+        logged = self._logged.setdefault(name, set())
         if message not in logged and len(logged) < WARNINGS_MAX:
             logged.add(message)
-            _log.warning("%s%s", message, " (further warnings like this are omitted)" * (len(logged) == WARNINGS_MAX))
+            ending = " (further warnings like this are omitted)" * (len(logged) == WARNINGS_MAX)
+            # A worker of an earlier release sends a topic instead of a name.
+            warn(name if name.startswith("data.") else "data.reader", message + ending, key=message)
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
         """Collect the warnings of file readers in this thread, and log them on exit."""
         with collect_diagnostics() as diagnostics:
             yield
-        for topic, message in diagnostics.warnings:
-            self.log(topic, message)
+        for name, message in diagnostics.warnings:
+            self.log(name, message)
 
 
 @dataclass(slots=True)
@@ -150,11 +151,11 @@ class RunStats:
         if self.skipped:
             first = next(iter(self.skipped.values()))
             where = f" in {first['file']}" if first["file"] else ""
-            _log.warning(
-                "%s rows, batches or parts of files were skipped (see Dataset.errors()); first error%s: %s",
-                f"at least {len(self.skipped)}" if len(self.skipped) >= SKIPPED_MAX else len(self.skipped),
-                where,
-                first["text"],
+            count = f"at least {len(self.skipped)}" if len(self.skipped) >= SKIPPED_MAX else len(self.skipped)
+            warn(
+                "data.skipped_rows",
+                f"{count} rows, batches or parts of files were skipped (see Dataset.errors()); first error{where}: "
+                f"{first['text']}",
             )
 
     def _publish_metrics(self) -> None:

@@ -1,6 +1,5 @@
 """Steps: the per-block operations of a plan. A step takes tables and yields tables, and may call a user function."""
 
-import dis
 import functools
 import inspect
 import itertools
@@ -13,8 +12,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh._base.sparse_dicts import PADDING_WARNING, Padded, Unpadded
-from zmesh.data._engine import arrow_numpy, blocks, kernels, optional_keys, release_changes
+from zmesh._base.sparse_dicts import Padded, Unpadded
+from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
@@ -290,9 +289,6 @@ class BatchStep(UdfStep):
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
-                    is_dict = self.batch_format in ("default", "numpy")  # only a dict can hide a column from `in`
-                    if not is_dict and _may_test_for(optional_keys.padding(table), self.function):
-                        release_changes.warn(PADDING_WARNING)
                     inputs.append(
                         BatchInput(
                             table,
@@ -315,23 +311,6 @@ class BatchStep(UdfStep):
 
 def _groups_of(run: GroupRun | Table, first: int = 0) -> list[Table]:
     return run.tables(first) if isinstance(run, GroupRun) else [run] * bool(len(run))
-
-
-def _may_test_for(names: list[str], function: Any) -> bool:
-    """Return whether the body of a function may look for one of these columns, as `"price" in batch.columns` does."""
-    if not names:
-        return False
-    if isinstance(function, partial):
-        return any(_may_test_for(names, part) for part in (function.func, *function.args))
-    body = function if inspect.isroutine(function) else type(function).__call__
-    if not hasattr(body, "__code__") or str(body.__module__).startswith("zmesh."):
-        return False
-    code = [instruction for instruction in dis.get_instructions(body.__code__) if instruction.opname != "LOAD_ATTR"]
-    for item, container, test in zip(code, code[1:], code[2:], strict=False):
-        is_other = item.opname == "LOAD_CONST" and item.argval not in names and container.opname.startswith("LOAD_")
-        if test.opname == "CONTAINS_OP" and container.opname != "LOAD_CONST" and not is_other:
-            return True
-    return False
 
 
 def is_callable_class(function: Any) -> bool:

@@ -10,7 +10,7 @@ from zmesh.data._engine.aliases import SkippedRecord
 
 _local = threading.local()
 SKIPPED_MAX = 1000  # the maximum number of skipped files and rows that a task lists
-WARNINGS_MAX = 5  # the maximum number of warnings per topic and source
+WARNINGS_MAX = 5  # the maximum number of warnings per name and source
 ERROR_TEXT_MAX = 500  # the maximum length of the error message of a skipped row
 
 # {(step index, a column that it reads): None once the column has been seen, or else the columns that were present}
@@ -67,7 +67,7 @@ class Diagnostics:
 
     Attributes:
         skipped: (row of the piece, error record) for each skipped row or file.
-        warnings: (topic, message) pairs.
+        warnings: (name, message) pairs.
         divisions: See `record_division`.
         files: The files that have been read, in order.
         rows: The number of rows read.
@@ -115,11 +115,11 @@ def record_skipped(
         records.append((row_of_piece, {"file": where, "row": row, "text": text}))
 
 
-def warn(topic: str, message: str) -> None:
-    """Have the driver log a warning about a file. It logs each message once, and only the first few per topic."""
+def record_warning(name: str, message: str) -> None:
+    """Record a warning about a file. The driver gives it, unless this was only an attempt to read the file."""
     warnings = _local.notes.warnings
-    if (topic, message) not in warnings and sum(other == topic for other, _ in warnings) <= WARNINGS_MAX:
-        warnings.append((topic, message))
+    if (name, message) not in warnings and sum(other == name for other, _ in warnings) <= WARNINGS_MAX:
+        warnings.append((name, message))
 
 
 def record_fallback(step: str, reason: str) -> None:

@@ -5,7 +5,6 @@ Stored results are found only as long as these values stay the same, which `test
 
 import functools
 import hashlib
-import logging
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -15,6 +14,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.log import warn
 from zmesh.data._engine.formats.paths import File, current_infos
 from zmesh.data._engine.lazy_modules import pc
 from zmesh.data._identity.recipes import BLOCKS, FILES, TABLES, Call, Recipe
@@ -108,17 +108,12 @@ def _remote_version(file: File, info: Any) -> list[Any]:
     It includes the time in the listing, because the dataset may keep what it has inferred from that version.
     """
     if info.is_file and not info.mtime_ns:
-        _warn_of_missing_times(file.filesystem.type_name)
+        warn(
+            "memo.no_file_times",
+            f"the filesystem {file.filesystem.type_name} reports no modification times, so memo= identifies a "
+            "dataset's files by their paths and sizes, and misses other changes. Read a local copy instead",
+        )
     return [file.filesystem, file.listed_mtime_ns, info.size, info.mtime_ns]
-
-
-@functools.cache
-def _warn_of_missing_times(filesystem: str) -> None:
-    logging.getLogger("zmesh.memo").warning(
-        "the filesystem %s reports no modification times, so memo= identifies a dataset's files by their paths and "
-        "sizes. Change memo_version when you rewrite one",
-        filesystem,
-    )
 
 
 def _version(path: str, is_small: bool) -> str | int | None:

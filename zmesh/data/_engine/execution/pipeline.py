@@ -7,7 +7,6 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh.data._engine import release_changes
 from zmesh.data._engine.aliases import SkippedRecord
 from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
@@ -229,11 +228,8 @@ class Pipeline:
             self._stats[assignment.stage].add(result)
             self._check_divisions(result)
             self._columns[assignment.stage].add(result.columns)
-            for topic, message in result.warnings:
-                if topic == release_changes.TOPIC:
-                    release_changes.log(message)
-                else:
-                    self._warnings.log(topic, message)
+            for warning in result.warnings:
+                self._warnings.log(*warning)
             for row, record in result.skipped:
                 self._settings.report.skipped[id(self), assignment.stage, assignment.number, row, *record.values()] = (
                     record

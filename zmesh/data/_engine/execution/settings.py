@@ -2,7 +2,6 @@
 
 import functools
 import itertools
-import logging
 import math
 import os
 import sys
@@ -14,6 +13,7 @@ from typing import Any
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._version import __version__
 from zmesh.data._engine.allocators import polars_variables
 from zmesh.data._engine.chain import count_live_hosts
@@ -51,7 +51,6 @@ class RunSettings:
         part_bytes: Larger inputs are partitioned before they are sorted, grouped or joined.
         is_followed: A consumer processes blocks while others are being computed.
         errors_left: The number of tasks that may still fail and have their output dropped; negative for no limit.
-        warned_of_size: The warning about blocks that are smaller than requested has been logged.
         has_unknown_columns: One side of a join had no rows, and so no columns.
         report: The statistics of the execution.
         task_cpus: The most CPUs that any task of the plan, or downstream of it, requests.
@@ -62,13 +61,15 @@ class RunSettings:
         self, report: RunStats | None = None, *, readers: int = 0, stop: threading.Event | None = None
     ) -> None:
         self._stop = stop
+        self._placed: dict[tuple[Any, str], Any] = {}  # by function and node, because each new one is pickled again
         self.readers, self.is_followed = readers, readers > 0 or stop is not None
         context = DataContext.get_current()
         resources = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
         limits = context.execution_options.resource_limits
         if limits.gpu not in (None, math.inf):
-            logging.getLogger("zmesh.data").warning(
-                "ExecutionResources.gpu has no effect: actors get the GPUs that map_batches requests"
+            warn(
+                "data.ignored_option",
+                "ExecutionResources.gpu has no effect: actors get the GPUs that map_batches requests",
             )
         self.cpus = max(1, int(min(resources.get("CPU", 1), limits.cpu or math.inf)))
         self._node_cpus, self._has_fixed_budget = internal.node_cpus(), bool(limits.object_store_memory)
@@ -87,7 +88,7 @@ class RunSettings:
         self.block_bytes = max(1, min(context.target_max_block_size or block_bytes_max, block_bytes_max))
         self.part_bytes = max(1, min(PART_BYTES, block_bytes_max))
         self.keeps_order = context.execution_options.preserve_order
-        self.warned_of_size = self.has_unknown_columns = False
+        self.has_unknown_columns = False
         self.errors_left = context.max_errored_blocks
         self.report = report or RunStats()
         self.report.show_progress = context.enable_progress_bars and sys.stderr.isatty()
@@ -166,9 +167,11 @@ class RunSettings:
             raise ConfigError(
                 f"this dataset needs a host with zmesh {__version__} and the resources {needs}; upgrade one"
             )
-        return function.options(
-            scheduling_strategy=NodeAffinitySchedulingStrategy(nodes[next(_placement_counter) % len(nodes)], soft=True)
-        )
+        node = nodes[next(_placement_counter) % len(nodes)]
+        if (function, node) not in self._placed:
+            strategy = NodeAffinitySchedulingStrategy(node, soft=True)
+            self._placed[function, node] = function.options(scheduling_strategy=strategy)
+        return self._placed[function, node]
 
     def max_bytes(self, input_bytes: int) -> int:
         """Return the maximum size of an output block, given the input size. Output that has not grown is not split."""

@@ -70,7 +70,7 @@ class ChainFunction:
 
 
 class TaskPool:
-    """Runs a chain in tasks."""
+    """Runs a chain in tasks. What its functions use is captured once, for the first task."""
 
     def __init__(self, chain: Chain, settings: RunSettings, rows_max: int | None) -> None:
         options = settings.options_for(dict(chain.resources.options))
@@ -87,7 +87,7 @@ class TaskPool:
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Submit a task, and return the refs of its block and its `TaskResult`."""
-        return self._function().remote(parts, task, *refs)
+        return internal.submit_unchanged(self._function(), parts, task, *refs)
 
     def done(self, result: Any) -> None:
         """Record that a task has finished."""

@@ -12,7 +12,7 @@ from zmesh.data._engine import blocks
 from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import File, without_compression
 from zmesh.data._engine.formats.streams import Storage
-from zmesh.data._engine.task_context import warn
+from zmesh.data._engine.task_context import record_warning
 
 DELIMITERS = (",", ";", "\t", "|")
 SAMPLE_LINES, SAMPLE_BYTES = 200, 1 << 20
@@ -346,7 +346,9 @@ def _find_table(
         chosen = next(fitting, default)
         for other in fitting:
             if _regularity(tables[other]) >= REGULAR_FRACTION:
-                warn("delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter=")
+                record_warning(
+                    "data.delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter="
+                )
         return chosen, tables[chosen]
 
     titles = {candidate: title_rows(rows) if options.skip_rows is None else 0 for candidate, rows in tables.items()}
@@ -356,7 +358,9 @@ def _find_table(
         chosen = max(regular, key=lambda candidate: len(bodies[candidate][0].fields))
         for other in regular:
             if other != chosen and not titles[other]:
-                warn("delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter=")
+                record_warning(
+                    "data.delimiter", f"{file.path} was split at {chosen!r}, but {other!r} fits too; pass delimiter="
+                )
     else:
         chosen = max(bodies, key=lambda candidate: (_regularity(bodies[candidate]), len(bodies[candidate][0].fields)))
         if not _regularity(bodies[chosen]) and len(delimiters) > 1:
@@ -364,8 +368,8 @@ def _find_table(
             return _single_column_table(tables, default, options, file)
     if titles[chosen]:
         count = bodies[chosen][0].start
-        warn(
-            "title",
+        record_warning(
+            "data.title",
             f"{file.path}: skipped a title or comment above the header in line {count + 1}; "
             f"pass skip_rows={count} to confirm that, or skip_rows=0 to keep it",
         )
@@ -393,8 +397,8 @@ def _check_other_delimiters(lines: Sequence[str], tried: Sequence[str], options:
         if other not in tried:
             rows = [row for row in records(lines, other, options.parsing.quote_char) if _has_content(row, options)]
             if rows and _regularity(rows) >= REGULAR_FRACTION:
-                warn(
-                    "delimiter",
+                record_warning(
+                    "data.delimiter",
                     f"{file.path} seems to be separated by {other!r}, but parse_options has a comma; "
                     f"pass delimiter={other!r}",
                 )
@@ -408,8 +412,8 @@ def _single_column_table(
     if default == "," and any(len(row.fields) > 1 for row in rows):
         if all(re.fullmatch(r"-?\d+(,\d+)?", ",".join(row.fields)) for row in rows[1:]):
             if options.decimal is None and (below := _table_below(rows, 1)):
-                warn(
-                    "delimiter",
+                record_warning(
+                    "data.delimiter",
                     f"{file.path} was read as one column with decimal commas; pass decimal=',' to confirm that, "
                     f"or skip_rows={below.start} if its first line is a title above two columns",
                 )
@@ -417,8 +421,8 @@ def _single_column_table(
         return default, rows
     for other, split in tables.items():
         if below := _table_below(split, 2):
-            warn(
-                "delimiter",
+            record_warning(
+                "data.delimiter",
                 f"{file.path} was read as one column; if it begins with a title, "
                 f"pass skip_rows={below.start} and delimiter={other!r}",
             )
@@ -430,7 +434,10 @@ def _single_column_table(
         widths = {len(row.fields[0].split()) for row in rows}
         has_quoted_names = re.fullmatch(r'"[^"]*"( +"[^"]*")+', rows[0].fields[0].strip())
         if has_quoted_names or (len(widths) == 1 and any(map(_VALUE.fullmatch, rows[1].fields[0].split()))):
-            warn("delimiter", f"{file.path} was read as one column; pass delimiter=' ' if spaces separate its values")
+            record_warning(
+                "data.delimiter",
+                f"{file.path} was read as one column; pass delimiter=' ' if spaces separate its values",
+            )
     return default, rows
 
 
@@ -519,10 +526,12 @@ def check_title(rows: Sequence[Record], file: File) -> None:
         return
     names = rows[0].cells
     if len(names) > 2 and names[0] and not any(names[1:]):
-        warn("title", f"{file.path}: only the first column has a name; if that line is a title, pass skip_rows=")
+        record_warning(
+            "data.title", f"{file.path}: only the first column has a name; if that line is a title, pass skip_rows="
+        )
     elif not _is_written_header(rows[0]) and (later := later_header(rows)):
-        warn(
-            "title",
+        record_warning(
+            "data.title",
             f"{file.path}: line {rows[0].start + 1} was read as the header; if that is line "
             f"{later.start + 1}, pass skip_rows={later.start}, or else skip_rows=0",
         )
@@ -536,7 +545,9 @@ def has_only_words(row: Record) -> bool:
 def check_names(rows: Sequence[Record], file: File, advice: str = _NO_HEADER_ADVICE) -> None:
     """Warn if the header may be the first row of data."""
     if not _is_written_header(rows[0]) and resembles_data(rows[0], rows[1:]):
-        warn("header", f"{file.path}: the header looks like a row of data; if the file has no header, {advice}")
+        record_warning(
+            "data.header", f"{file.path}: the header looks like a row of data; if the file has no header, {advice}"
+        )
 
 
 def resembles_data(header: Record, rows: Sequence[Record]) -> bool:
@@ -600,7 +611,7 @@ def _decimal(rows: Sequence[Record], file: File) -> str:
     clear = [cell for cell in numbers if not re.fullmatch(AMBIGUOUS_NUMBER, cell)]
     mark = "," if any("," in cell for cell in clear or numbers) else "."
     if numbers and not clear:
-        warn("decimal", decimal_warning(file.path, next(cell for cell in numbers if mark in cell)))
+        record_warning("data.decimal", decimal_warning(file.path, next(cell for cell in numbers if mark in cell)))
     return mark
 
 

@@ -18,7 +18,7 @@ from zmesh.data._engine.formats.csv_types import Converter, Profile
 from zmesh.data._engine.formats.files import Span
 from zmesh.data._engine.formats.paths import File, changed_error
 from zmesh.data._engine.lazy_modules import pc
-from zmesh.data._engine.task_context import record_skipped, warn
+from zmesh.data._engine.task_context import record_skipped, record_warning
 from zmesh.exceptions import ConfigError
 
 _TOTAL = re.compile(r"(grand )?totals?:?|sum:?|summe:?|gesamt\w*:?", re.IGNORECASE)
@@ -59,10 +59,10 @@ class _Rows:
         lines = self._text[-4096:].decode(errors="replace").splitlines()
         lines = [line for line in lines[len(self._text) > 4096 :] if line.strip(BLANKS + delimiter)]
         if lines and ends_in_totals([[cell.strip(' "') for cell in line.split(delimiter)] for line in lines]):
-            warn(
-                "totals",
+            record_warning(
+                "data.totals",
                 f"{self._file.path}: the last row seems to hold totals, and was read like the others; "
-                f"use filter to drop it: {blocks.short_repr(lines[-1])}",
+                f"remove it from the file: {blocks.short_repr(lines[-1])}",
             )
 
     def _checked_chunks(self, size: int | None) -> Iterator[csv_quotes.CheckedChunk]:
@@ -100,22 +100,22 @@ class _Rows:
             advice = "close it, or pass parse_options=pyarrow.csv.ParseOptions(quote_char=False)"
             self.reject(line, f"the quote that opens {shown!r} is not closed", advice)
         if checked.has_doubtful_escapes:
-            warn(
-                "backslash",
+            record_warning(
+                "data.backslash",
                 f"{self._file.path}: backslashes were read as escapes only in some quoted values; if they are "
                 "escapes everywhere, pass parse_options=pyarrow.csv.ParseOptions(escape_char='\\\\')",
             )
         for start in checked.stray[:1]:
-            warn(
-                "quote",
+            record_warning(
+                "data.quote",
                 f"{self._file.path}: the lines in quotes near byte {self._offset + start:,} were read as separate "
                 "rows; pass parse_options=pyarrow.csv.ParseOptions(quote_char=False) to confirm that, or "
                 "newlines_in_values=True if they are one value",
             )
         for start in checked.suspicious[:1]:
             shown = text[start : start + 60].decode(errors="replace")
-            warn(
-                "quote",
+            record_warning(
+                "data.quote",
                 f"{self._file.path}: the quoted value {shown!r} near byte {self._offset + start:,} holds "
                 "lines that look like rows; pass parse_options=pyarrow.csv.ParseOptions(quote_char=False) if the "
                 "quote is a stray one, or newlines_in_values=True if not",
@@ -162,12 +162,9 @@ class _Rows:
             if self._options.skip_empty_rows or not dialect.quotes_text:
                 is_dropped = is_empty
             if self._options.skip_empty_rows is None and is_empty.any():
-                outcome = (
-                    "kept; pass skip_empty_rows=True to drop"
-                    if dialect.quotes_text
-                    else "skipped; pass skip_empty_rows=False to keep"
-                )
-                warn("empty rows", f"{self._file.path}: empty rows were {outcome} them")
+                outcome = "kept" if dialect.quotes_text else "skipped"
+                advice = "pass skip_empty_rows=True to drop them, or skip_empty_rows=False to keep them"
+                record_warning("data.empty_rows", f"{self._file.path}: empty rows were {outcome}; {advice}")
         self._kept_rows = None
         if dialect.has_trailing_delimiter and self._options.ragged_rows != "truncate":
             for row in np.flatnonzero(~_blank_rows(table.select([all_names[-1]]))).tolist():
@@ -379,7 +376,9 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
     types, is_empty = [plan.types[columns[name]] for name in names], True
     for table in rows.tables(names):
         if len(names) > 1 and _repeats_header(table):
-            warn("header", f"{file.path} repeats its header among the rows, which makes all columns text")
+            record_warning(
+                "data.header", f"{file.path} repeats its header among the rows, which makes all columns text"
+            )
         try:
             arrays = _converted(table, options, types, converter)
         except pa.ArrowInvalid:
@@ -391,7 +390,10 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
             is_inferred_float = kind == pa.float64() and options.declared_type(name) is None
             if is_inferred_float and (version := csv_types.find_version(_cells(table[name]))):
                 doubt = f"{version!r} and {version[:-1]!r} become equal, but may be versions"
-                warn("versions", f"{file.path}: column {name!r} is read as numbers: {doubt}; pass column_types=")
+                record_warning(
+                    "data.number_column",
+                    f"{file.path}: column {name!r} is read as numbers: {doubt}; pass column_types=",
+                )
         is_empty = False
         yield pa.table(arrays, [columns[name] for name in names]) if names else table
     if rows.is_cut_in_quotes:

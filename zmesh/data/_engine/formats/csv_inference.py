@@ -1,7 +1,6 @@
 """Plans the reading of CSV files: which to read, where to split them, and one schema for all."""
 
 import codecs
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -11,6 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.log import warn
 from zmesh._base.validation import as_integer
 from zmesh.data._engine import blocks
 from zmesh.data._engine.formats import bundles, csv_dialect, files, streams
@@ -18,17 +18,12 @@ from zmesh.data._engine.formats.csv_dialect import DELIMITERS, Dialect, Options
 from zmesh.data._engine.formats.csv_files import Plan, Scan, classify, read, scan
 from zmesh.data._engine.formats.csv_types import Profile
 from zmesh.data._engine.formats.inference import SMALL_FILES, SchemaInference
-from zmesh.data._engine.formats.paths import File, without_compression
+from zmesh.data._engine.formats.paths import File, is_documentation, without_compression
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.task_context import collect_diagnostics
 
 SAMPLE_BYTES = 256 << 10  # read to guess the types
 EXPLAINED_FILES = 5
-_DOCUMENT_NAMES = (
-    r"(readme|read_me|licen[cs]e|copying|notice|changelog|changes|authors|citation|makefile|\w+sums)([-_.].*)?"
-)
-
-_log = logging.getLogger("zmesh.data")
 
 
 def build_options(
@@ -115,19 +110,17 @@ def exclude_non_tables(options: Options, found: list[File]) -> list[File]:
     known_columns = set().union(*map(names, tables[:EXPLAINED_FILES]))
     kept = {file.path for file in tables}
     for file in found:
-        is_documentation = re.fullmatch(_DOCUMENT_NAMES, file.path.rpartition("/")[2], re.IGNORECASE)
         if (
             file.path not in kept
-            and not is_documentation
+            and not is_documentation(file.path)
             and (not known_columns or not file.size or known_columns & names(file))
         ):
             kept.add(file.path)
-    if excluded := [file.path for file in found if file.path not in kept]:
-        _log.warning(
-            "%s files do not look like the tables beside them, and were skipped; pass file_extensions= to read "
-            "them: %s",
-            len(excluded),
-            ", ".join(excluded[:EXPLAINED_FILES]),
+    if excluded := [file.path for file in found if file.path not in kept and not is_documentation(file.path)]:
+        warn(
+            "data.skipped_files",
+            f"{len(excluded)} files do not look like the tables beside them, and were skipped; pass file_extensions= "
+            f"to read them: {', '.join(excluded[:EXPLAINED_FILES])}",
         )
     return [file for file in found if file.path in kept]
 
@@ -231,10 +224,10 @@ class CsvInference(SchemaInference):
         has_parsers = bool(self._options.converting.timestamp_parsers)
         for name, profile in self._profiles(scans, plan.spellings).items():
             if name in wanted and (advice := profile.advice(has_timestamp_parsers=has_parsers)):
-                self.warnings.log("text column", f"{source}: column {name!r} is read as text: {advice}")
+                self.warnings.log("data.text_column", f"{source}: column {name!r} is read as text: {advice}")
             if name in wanted and profile.doubt and profile.type != pa.string():
                 advice = f"{profile.doubt}; pass column_types= to choose a type"
-                self.warnings.log("number column", f"{source}: column {name!r} is read as numbers: {advice}")
+                self.warnings.log("data.number_column", f"{source}: column {name!r} is read as numbers: {advice}")
         for path, ranges in scans.items():
             profiles = [
                 (plan.spellings.get(name, name), profile) for part in ranges for name, profile in part.profiles.items()
@@ -245,14 +238,16 @@ class CsvInference(SchemaInference):
                 if profile.ambiguous and plan.types[name] == pa.float64()
             ]
             if numbers and not any(profile.has_decimal_point for _, profile in profiles):
-                self.warnings.log("decimal", csv_dialect.decimal_warning(path, numbers[0]))
+                self.warnings.log("data.decimal", csv_dialect.decimal_warning(path, numbers[0]))
         for written, name in plan.spellings.items():
-            self.warnings.log("case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
+            self.warnings.log(
+                "data.column_case", f"{source}: {written!r} and {name!r} differ only in case, and are one column"
+            )
         first = next((file_scans[0].dialect.names for file_scans in scans.values() if file_scans[0].dialect.names), ())
         shared = {name.casefold() for name in first}
         for path, (first_scan, *_) in scans.items():
             if first_scan.dialect.names and shared.isdisjoint(name.casefold() for name in first_scan.dialect.names):
-                self.warnings.log("columns", f"{path} shares no column with the first file; does it have a header?")
+                self.warnings.log("data.header", f"{path} shares no column with the first file; does it have a header?")
 
     def _sample(self) -> dict[str, list[Scan]]:
         """Return a scan of the first rows of the first file."""

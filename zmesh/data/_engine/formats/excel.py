@@ -13,7 +13,7 @@ from zmesh.data._engine import blocks
 from zmesh.data._engine.formats import csv_dialect, csv_files
 from zmesh.data._engine.formats.csv_dialect import Record
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.task_context import warn
+from zmesh.data._engine.task_context import record_warning
 
 Rows = dict[int, dict[int, Any]]  # {row: {column: value}} without the empty cells, counted from 1
 _FORMAT_LITERAL = re.compile(r'"[^"]*"|\[[^]]*]|[\\_*].')  # text, colors, conditions and spacing in a number format
@@ -43,10 +43,12 @@ def read_columns(file: File, sheet_name: str | int | None, skip_rows: int | None
     rows = {number: row for number, row in rows.items() if number >= first}
     csv_dialect.check_names(_records(rows, csv_dialect.SAMPLE_LINES), file, "insert one")
     if csv_files.ends_in_totals([row.cells for row in _records(dict([*rows.items()][1:][-100:] or rows), 100)]):
-        warn("totals", f"{file.path}: row {max(rows)} seems to hold totals, and was read like the others")
+        record_warning(
+            "data.totals", f"{file.path}: row {max(rows)} seems to hold totals, and was read like the others; remove it"
+        )
     header, *body = rows.values()
     if len(header) > 1 and header in body:
-        warn("header", f"{file.path} repeats its header among the rows, which makes all columns text")
+        record_warning("data.header", f"{file.path} repeats its header among the rows, which makes all columns text")
     columns = sorted({*itertools.chain.from_iterable(rows.values())})
     names = blocks.deduplicate_names(str(header.get(column, "")).strip() for column in columns)
     indexes = {number: index for index, number in enumerate([*rows][1:])}
@@ -76,7 +78,7 @@ def _values(
     doubtful = {}  # {(row, column): value} of the empty and zero cells, which may be uncalculated formulas
     for cell in _cells(file, content, sheet_name, skip_rows, data_only=True):
         if cell.data_type == "e":
-            warn("cell error", f"{file.path}: cells with the error {cell.value} were read as null")
+            record_warning("data.cell_error", f"{file.path}: cells with the error {cell.value} were read as null")
         elif cell.value is not None and str(value := _unescaped(cell.value)).strip():
             rows.setdefault(cell.row, {})[cell.column] = value
             if type(value) is int and not _shows_fractions(cell.number_format):
@@ -119,7 +121,9 @@ def _check_formulas(cells: Iterator[Any], doubtful: dict[tuple[int, int], Any], 
         if doubtful[cell.row, cell.column] is None:
             raise ValueError(f"{file.path}: the formula in {cell.coordinate} has no stored result; {advice}")
     for cell in formulas[:1]:
-        warn("formula", f"{file.path}: the formula in {cell.coordinate} gives 0, but may be uncalculated; {advice}")
+        record_warning(
+            "data.formula", f"{file.path}: the formula in {cell.coordinate} gives 0, but may be uncalculated; {advice}"
+        )
 
 
 def _unescaped(value: Any) -> Any:
@@ -166,13 +170,20 @@ def _cells(
         raise ValueError(f"{file.path} is damaged, encrypted or not in the .xlsx format: {error}") from None
 
 
+def _has_values(sheet: Any) -> bool:
+    sheet.reset_dimensions()  # some writers record wrong ones
+    return any(value is not None for row in sheet.iter_rows(values_only=True) for value in row)
+
+
 def _choose_sheet(sheets: Sequence[Any], name: str | int | None, file: File) -> Any:
     titles = [sheet.title for sheet in sheets]
     if name is None:
         visible = [sheet.title for sheet in sheets if sheet.sheet_state == "visible"]
         name = visible[0] if visible else 0
-        if len(visible) > 1:
-            warn("sheet", f"{file.path} has the sheets {visible}, of which the first was read; pass sheet_name=")
+        if any(_has_values(sheet) for sheet in sheets if sheet.title in visible[1:]):
+            record_warning(
+                "data.sheet", f"{file.path} has the sheets {visible}, of which the first was read; pass sheet_name="
+            )
     for index, sheet in enumerate(sheets):
         if name in (index, sheet.title):
             return sheet
@@ -198,7 +209,7 @@ def _find_header(rows: Sequence[Record], file: File) -> int:
         csv_dialect.check_title(rows, file)
     else:
         advice = f"pass skip_rows={header.start} to confirm that, or skip_rows=0 to keep it"
-        warn("title", f"{file.path}: skipped a title above the header in row {header.end}; {advice}")
+        record_warning("data.title", f"{file.path}: skipped a title above the header in row {header.end}; {advice}")
     return header.end
 
 
@@ -218,7 +229,7 @@ def _below_short_title(rows: Sequence[Record], file: File) -> Record:
             return rows[index] if _starts_with_names(rows[index:]) else first
         if later is None and len(rows) > 1 and csv_dialect.has_only_words(rows[1]):  # like a pandas Series of text
             advice = f"if it is a title, pass skip_rows={first.end}, or else skip_rows={first.start}"
-            warn("title", f"{file.path}: row {first.end} was read as the header; {advice}")
+            record_warning("data.title", f"{file.path}: row {first.end} was read as the header; {advice}")
     if later is None or _width(later) <= _width(first) or _is_annotated_data(later, rows):
         return first
     if csv_dialect.is_table(rows[: rows.index(later)], later, later.start > rows[rows.index(later) - 1].end):

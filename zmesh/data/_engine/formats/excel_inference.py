@@ -23,7 +23,7 @@ from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.paths import File, changed_error
 from zmesh.data._engine.lazy_modules import pc
 from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import warn
+from zmesh.data._engine.task_context import record_warning
 from zmesh.exceptions import ConfigError, SchemaError
 
 _NUMBERS = frozenset((pa.int64(), pa.uint64(), pa.float64()))
@@ -134,27 +134,25 @@ def _merge(options: Options, scans: Sequence[Mapping[str, _Cells]], source: str,
     if merged and (unknown := options.column_types.keys() - {name.casefold() for name in merged}):
         raise ConfigError(f"column_types has {min(unknown)!r}, but the columns of {source} are {[*merged]}")
     for written, name in spellings.items():
-        log("case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
+        log("data.column_case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
     for name, cells in merged.items():
         if name.casefold() in options.column_types or not cells.types:
             continue
         if cells.zero_padded and cells.type != pa.string():
             reason = f"is read as numbers, so {cells.zero_padded} loses the leading zeros of its format"
             log(
-                "leading zeros", f"{source}: column {name!r} {reason}; pass column_types={{{name!r}: str}} to keep them"
+                "data.leading_zeros",
+                f"{source}: column {name!r} {reason}; pass column_types={{{name!r}: str}} to keep them",
             )
         if cells.ambiguous:
             reason = f"is read as text, as the point in {cells.ambiguous!r} may be a thousands separator"
-            log("text column", f"{source}: column {name!r} {reason}; pass column_types= with float if it is not")
+            log("data.text_column", f"{source}: column {name!r} {reason}; pass column_types= with float if it is not")
         elif cells.type == pa.string():
             reason = "is read as text, as no other type holds all its values; pass column_types= to choose one"
-            log("text column", f"{source}: column {name!r} {reason}")
+            log("data.text_column", f"{source}: column {name!r} {reason}")
         elif cells.text is not None:
             reason = f"has cells of text, which became {cells.type} or null; pass column_types= to keep them"
-            log("number column", f"{source}: column {name!r} {reason}")
-        elif cells.is_float_by_format:
-            reason = "is float64 because its format shows decimals, whereas zmesh 0.3.0 read it as int64"
-            log("float column", f"{source}: column {name!r} {reason}; pass column_types= to choose a type")
+            log("data.number_column", f"{source}: column {name!r} {reason}")
     return _Plan(
         {name: options.column_types.get(name.casefold(), cells.type) for name, cells in merged.items()}, spellings
     )
@@ -184,7 +182,9 @@ def read(options: Options, plan: _Plan | None, file: File, span: files.Span = fi
     """Yield the table of a workbook. Without a plan, the types are inferred from this workbook alone."""
     columns = excel.read_columns(file, options.sheet_name, options.skip_rows)
     if plan is None:
-        plan = _merge(options, [{name: _describe(name, column) for name, column in columns.items()}], file.path, warn)
+        plan = _merge(
+            options, [{name: _describe(name, column) for name, column in columns.items()}], file.path, record_warning
+        )
     values = {plan.spellings.get(name, name): column for name, column in columns.items()}
     if not values.keys() <= plan.types.keys():
         raise changed_error(file)
@@ -219,7 +219,7 @@ class ExcelInference(SchemaInference):
         first = {name.casefold() for name in next(iter(scans.values()), ())}
         for path, scan in scans.items():
             if first.isdisjoint(name.casefold() for name in scan):
-                self.warnings.log("columns", f"{path} shares no column with the first file; does it have a header?")
+                self.warnings.log("data.header", f"{path} shares no column with the first file; does it have a header?")
 
     def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
         """See `SchemaInference`."""

@@ -19,7 +19,7 @@ from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import COMPRESSED, File, for_other_hosts, is_connection_lost, refresh_files
 from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import is_collecting, record_skipped, track_file, warn
+from zmesh.data._engine.task_context import is_collecting, record_skipped, record_warning, track_file
 from zmesh.exceptions import ConfigError
 
 PIECE_BYTES_MIN = 1 << 20  # smaller files are read together
@@ -136,7 +136,9 @@ def with_extra(table: Table, file: File) -> Any:
         if name not in table.column_names:
             table = table.append_column(name, pa.repeat(arrow_numpy.scalar(value), len(table)))
         elif name == "path" and is_collecting():
-            warn("path", "the files have a column 'path' of their own, so include_paths has no effect")
+            record_warning(
+                "data.ignored_option", "the files have a column 'path' of their own, so include_paths has no effect"
+            )
     return table
 
 

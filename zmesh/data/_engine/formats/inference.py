@@ -16,7 +16,7 @@ from zmesh.data._engine.formats.paths import File, refresh_files
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.report import SourceWarnings
 from zmesh.data._engine.schemas import conform
-from zmesh.data._engine.task_context import collect_diagnostics, warn
+from zmesh.data._engine.task_context import collect_diagnostics, record_warning
 
 SMALL_BYTES, SMALL_FILES = 256 << 10, 16  # up to these limits, scanning in the driver is faster than a task
 
@@ -136,8 +136,8 @@ def _scan_all(
 ) -> Iterator[Any]:
     with collect_diagnostics() as diagnostics:
         results = list(bundles.scan(form or bundles.SEPARATE, scan, group))
-    for topic, message in diagnostics.warnings:
-        warn(topic, message)
+    for name, message in diagnostics.warnings:
+        record_warning(name, message)
     cells = [results] if form else results  # a driver of release 0.2.0 passes no format, and expects a row for each
     yield pa.table({"result": arrow_numpy.array([*map(pickle.dumps, cells)])})
 

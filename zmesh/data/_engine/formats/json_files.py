@@ -23,7 +23,7 @@ from zmesh.data._engine.formats.files import Span
 from zmesh.data._engine.formats.json_types import Shape, TooDeepError
 from zmesh.data._engine.formats.paths import File, changed_error
 from zmesh.data._engine.formats.streams import Storage
-from zmesh.data._engine.task_context import collect_diagnostics, record_skipped, warn
+from zmesh.data._engine.task_context import collect_diagnostics, record_skipped, record_warning
 
 SCAN_BYTES = 1 << 20  # per chunk; Python parses a whole chunk if it has a new key or type
 SAMPLE_BYTES = 16 << 10  # parsed by Python for an initial schema, if an eighth of this was not enough
@@ -177,11 +177,15 @@ def _as_row(value: Any, text: str, start: int, end: int, file: File) -> dict[str
         numbers: list[str] = []
         json.loads(text[start:end], strict=False, parse_float=numbers.append)
         if any(math.isinf(float(number)) for number in numbers):
-            warn("range", f"{file.path}: a number beyond the range of float64 was read as infinity")
+            record_warning(
+                "data.number_range", f"{file.path}: a number beyond the range of float64 was read as infinity"
+            )
     if _SURROGATE.search(text, start, end):
         repaired, count = re.subn("[\ud800-\udfff]", "\ufffd", json.dumps(value, ensure_ascii=False))
         if count:
-            warn("surrogate", f"{file.path}: half of a surrogate pair, such as a cut emoji, was replaced by U+FFFD")
+            record_warning(
+                "data.surrogate", f"{file.path}: half of a surrogate pair, such as a cut emoji, was replaced by U+FFFD"
+            )
             return dict(json.loads(repaired))
     return value
 

@@ -77,19 +77,16 @@ class JsonInference(SchemaInference):
                 types[name] = self._types[name] = pa.string()
                 mixed.add(name)
                 self.warnings.log(
-                    "text column", f"{source}: column {name!r} is read as text, as no other type holds all its values"
+                    "data.text_column",
+                    f"{source}: column {name!r} is read as text, as no other type holds all its values",
                 )
             elif types[name] is None:
                 self._types[name] = blocks.Objects()
-                self.warnings.log(
-                    "object column",
-                    f"{source}: column {name!r} is read as Python objects: its values "
-                    "have mixed types or too many distinct keys",
-                )
             other, other_shape = spellings.setdefault(name.casefold(), (name, shape))
             if other != name and shape.count + other_shape.count <= rows.count:
                 self.warnings.log(
-                    "case", f"{source}: the keys {other!r} and {name!r} differ only in case, and are two columns"
+                    "data.column_case",
+                    f"{source}: the keys {other!r} and {name!r} differ only in case, and are two columns",
                 )
         self._plan = Plan(types, frozenset(mixed), refusals)
 

@@ -20,7 +20,7 @@ from zmesh.data._engine.formats.files import whole_file_pieces
 from zmesh.data._engine.formats.media_containers import is_truncated, split_recordings
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.pieces import Piece, SizeHints
-from zmesh.data._engine.task_context import warn
+from zmesh.data._engine.task_context import record_warning
 
 REORDERED_FRAMES_MAX = 16  # as in H.264
 FRAMES_PER_TABLE = 8
@@ -71,7 +71,10 @@ def _decode_recording(content: bytes, file: File) -> tuple[Any, int]:
         seconds = (samples.shape[1] + (1 if is_estimate else PADDING_SAMPLES)) / rate if frames else 0
         samples, rate = _decode_if_longer(content, seconds, file) or (samples, rate)
     elif is_estimate or (not frames and len(content) > EMPTY_AUDIO_BYTES):
-        warn("length", f"{file.path} does not record its length, so audio may be missing; install av to read all of it")
+        record_warning(
+            "data.audio_length",
+            f"{file.path} does not record its length, so audio may be missing; install av to read all of it",
+        )
     return samples, rate
 
 

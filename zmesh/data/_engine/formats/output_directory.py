@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import logging
 import os
 import re
 from collections.abc import Iterable
@@ -10,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh.data._engine.lazy_modules import fs
 
-_log = logging.getLogger("zmesh.data")
 # Followed by the ID of a write, this names its staging directory. With ".json" appended, it names its manifest.
 STAGING_PREFIX = ".zmesh-"
 MOVES_MAX = 16  # concurrent moves, because in object storage each move is a copy
@@ -100,13 +99,16 @@ class OutputDirectory:
                 "may hold rows of both; overwrite it again, with one write at a time"
             )
         if missing:
-            _log.warning(
-                "%s of the %s files that were written to %s are missing, such as %s. Unless another program has "
-                "consumed them, their rows are lost",
-                *(len(missing), len(own), self.path, min(missing)),
+            warn(
+                "data.missing_output",
+                f"{len(missing)} of the {len(own)} files that were written to {self.path} are missing, such as "
+                f"{min(missing)}. Unless another program has consumed them, their rows are lost",
             )
         elif others:
-            _log.warning("another write has added files while %s was overwritten, such as %s", self.path, min(others))
+            warn(
+                "data.concurrent_write",
+                f"another write has added files while {self.path} was overwritten, such as {min(others)}",
+            )
 
     def commit(self, run: str, old: Iterable[str]) -> None:
         """Write the manifest that replaces the `old` files with the staged files of a write."""
@@ -181,6 +183,6 @@ def recover_writes(filesystem: Any, paths: Iterable[str]) -> bool:
     ]
     for manifest in manifests:
         folder = manifest.rpartition("/")[0]
-        _log.warning("%s: completing an interrupted write by moving its files into place", folder)
+        warn("data.interrupted_write", f"{folder}: completing an interrupted write by moving its files into place")
         OutputDirectory(filesystem, folder).apply_manifest(manifest)
     return bool(manifests)

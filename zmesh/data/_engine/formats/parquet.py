@@ -1,7 +1,6 @@
 """Reads Parquet files. Their footers give the schema, the row counts, and the row groups that become pieces."""
 
 import itertools
-import logging
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from zmesh._base.log import warn
 from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_expressions, polars_types
 from zmesh.data._engine.blocks import is_numeric
 from zmesh.data._engine.formats import bundles
@@ -36,7 +36,6 @@ from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
 from zmesh.data._engine.task_context import record_fallback, record_skipped
 from zmesh.data.expressions import referenced_columns, where
 
-_log = logging.getLogger("zmesh.data")
 FOOTER_THREADS = 32  # for object storage, where each footer costs a round trip
 FOOTER_BATCH = 512  # footers that are in memory at once
 GROUP_COST_BYTES = 32 << 10  # decoding this much takes about as long as opening a row group
@@ -450,7 +449,10 @@ def _warn_of_spellings(names: Sequence[str], schemas: Sequence[pa.Schema], files
     for name in names:
         other = first.setdefault(name.casefold(), name)
         if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
-            _log.warning("%s: %r and %r differ only in case, and are two columns", describe_files(files), other, name)
+            warn(
+                "data.column_case",
+                f"{describe_files(files)}: {other!r} and {name!r} differ only in case, and are two columns",
+            )
             return
 
 

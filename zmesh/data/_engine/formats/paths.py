@@ -4,7 +4,6 @@ import contextlib
 import errno
 import importlib
 import io
-import logging
 import operator
 import os
 import random
@@ -21,9 +20,9 @@ from zmesh._api import internal
 from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
+from zmesh._base.log import warn
 from zmesh._base.pickling import Call
 from zmesh._base.urls import redact, redacted_errors, split_url
-from zmesh.data._engine import release_changes
 from zmesh.data._engine.aliases import FileSystem, Paths
 from zmesh.data._engine.formats import sent_files
 from zmesh.data._engine.formats.output_directory import recover_writes
@@ -33,6 +32,11 @@ from zmesh.exceptions import ConfigError
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # null in a partition directory's name, as in Arrow, polars and Spark
 COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
 LISTED_MAX = 5  # files that a message names
+_DOCUMENT_NAMES = (
+    r"(readme|read_me|licen[cs]e|copying|notice|changelog|changes|authors|citation|makefile|\w+sums)([-_.].*)?"
+)
+# A reader that does not take one of these extensions skips it silently, because it evidently names another format.
+_KNOWN_ENDINGS = (".csv", ".json", ".jsonl", ".parquet", ".jpg", ".png", ".txt", ".md", ".pdf", ".xml", ".yaml", ".py")
 _MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
 _TABLE_FORMATS = {
     r"/_delta_log/": "Delta Lake",
@@ -43,8 +47,6 @@ _NETWORK_ERRORS = (errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EHOSTUNR
 
 # Unpickles as `_on_arrival`. Earlier releases lack that, so they call `{}.get`, which returns the plain file.
 _ON_ARRIVAL = Call(getattr, Call(importlib.import_module, __name__), "_on_arrival", {}.get)
-
-_log = logging.getLogger("zmesh.data")
 
 
 @dataclass(frozen=True)
@@ -365,6 +367,7 @@ def list_files(
     sift: Callable[[list[File]], list[File]] | None = None,
     is_text: bool = False,
     is_parquet: bool = False,
+    has_default_endings: bool = False,
 ) -> list[File]:
     """Return the files to read, in the order of `paths`. Directories are listed recursively.
 
@@ -374,6 +377,7 @@ def list_files(
         sift: Takes the files of one directory, and returns those to read.
         is_text: Allow a compression suffix, such as `.gz`, after the extension.
         is_parquet: Refuse directories that belong to a Delta Lake, Hudi or Iceberg table.
+        has_default_endings: The user has not chosen `endings`, and is warned if they may exclude data.
 
     Raises:
         FileNotFoundError: A path does not exist.
@@ -385,10 +389,9 @@ def list_files(
     for location in locations:
         location_fs, path = resolve_arrow(os.fspath(location), filesystem, for_reading=True)
         info, shown = location_fs.get_file_info(path), redact(os.fspath(location))
-        if former := _former_location(location_fs, os.fspath(location), filesystem):
-            release_changes.warn(f"{shown} is read by its full name; zmesh 0.2.0 read and wrote {former} instead")
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:
+                former = _former_location(location_fs, os.fspath(location), filesystem)
                 hint = (
                     f"; if zmesh 0.2.0 wrote it, it is at {former}" if former else _missing_path_hint(location_fs, path)
                 )
@@ -400,13 +403,13 @@ def list_files(
                 entries = location_fs.get_file_info(fs.FileSelector(path, recursive=True))
             if is_parquet:
                 _refuse_table_formats(location_fs, path, [entry.path for entry in entries], shown)
-            if isinstance(location_fs, fs.LocalFileSystem):
+            if isinstance(location_fs, fs.LocalFileSystem) and not ignore_missing:
                 folders = [path, *(entry.path for entry in entries if entry.type == fs.FileType.Directory)]
-                _check_links(folders, endings, is_text, may_skip=ignore_missing or skips)
+                _check_links(folders, endings, is_text, may_skip=skips)
             infos = {entry.path: entry for entry in entries if entry.is_file}
             listed = [
                 File(name, infos[name].size, location_fs, listed_mtime_ns=infos[name].mtime_ns, listed_in=path)
-                for name in _select_files(infos, path, endings, is_text, shown)
+                for name in _select_files(infos, path, endings, is_text, shown, has_default_endings)
             ]
             files += sift(listed) if sift else listed
         else:
@@ -416,8 +419,6 @@ def list_files(
     if wanted is not None:
         kept = set(wanted([file.path for file in files]))
         files = [file for file in files if file.path in kept]
-    if missing:
-        _log.warning("%s of %s paths do not exist and were skipped", missing, len(locations))
     examples = {file.path.rpartition("/")[0]: file.path for file in reversed(files)}  # a file of each directory
     extras = {folder: _partitions(path, partitioning) for folder, path in examples.items()}
     is_small = sent_files.may_be_sent([file.size for file in files])
@@ -475,10 +476,17 @@ def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, 
             is_data = "=" in entry.name or ("." in entry.name and _has_extension(entry.name, endings, is_text))
             if is_data and not may_skip:
                 raise FileNotFoundError(f"{message}; repair or remove it, or pass ignore_missing_paths=True")
-            _log.warning("%s and was skipped", message)
+            warn("data.broken_link", f"{message} and was skipped; remove it, or pass ignore_missing_paths=True")
 
 
-def _select_files(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str) -> list[str]:
+def is_documentation(path: str) -> bool:
+    """Return whether a file has a name such as README."""
+    return bool(re.fullmatch(_DOCUMENT_NAMES, path.rpartition("/")[2], re.IGNORECASE))
+
+
+def _select_files(
+    paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str, has_default_endings: bool
+) -> list[str]:
     """Return the files of a directory to read, in order, and warn of others that may hold data."""
     names, private, prefix = [], [], os.path.join(root, "")
     for path in sorted(paths):
@@ -493,22 +501,26 @@ def _select_files(paths: Iterable[str], root: str, endings: Sequence[str], is_te
         elif _has_extension(path, endings, is_text):
             private.append("/".join(parts))
     if private:
-        _log.warning(
-            "%s: %s files were skipped because a name begins with '_'; list them by path to read them: %s",
-            shown,
-            len(private),
-            ", ".join(private[:LISTED_MAX]),
+        warn(
+            "data.skipped_files",
+            f"{shown}: {len(private)} files were skipped because a name begins with '_'; list them by path to read "
+            f"them: {', '.join(private[:LISTED_MAX])}",
         )
     matching = [name for name in names if _has_extension(name, endings, is_text)]
     if not matching:
         present = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
         expected = " or ".join(filter(None, endings)) or "anything"
         raise ValueError(f"{shown} has no file that ends in {expected}; found {present}")
-    if len(matching) < len(names):
-        others = sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in {*names} - {*matching}})
-        counts = len(names) - len(matching), len(names)
-        listed = ", ".join(others[:LISTED_MAX])
-        _log.warning("%s: %s of %s files have other extensions and were skipped: %s", shown, *counts, listed)
+    others = [
+        name for name in {*names} - {*matching} if not (is_documentation(name) or name.lower().endswith(_KNOWN_ENDINGS))
+    ]
+    if others and has_default_endings:
+        listed = sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in others})
+        warn(
+            "data.skipped_files",
+            f"{shown}: {len(others)} of {len(names)} files have other extensions and were skipped: "
+            f"{', '.join(listed[:LISTED_MAX])}; pass file_extensions= to choose the files",
+        )
     return matching
 
 

@@ -9,7 +9,6 @@ that is passed to a task or actor takes its files along in the same way. Content
 import contextlib
 import functools
 import hashlib
-import logging
 import os
 import socket
 import threading
@@ -22,6 +21,7 @@ import pyarrow as pa
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base import stamps
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.runtime_context import get_runtime_context
 
@@ -69,7 +69,11 @@ class Original(NamedTuple):
         if local.st_size != original.st_size:  # a shared file may have grown
             return local.st_ino == original.st_ino and not is_older
         if is_older:
-            _warn_of_older_copy(os.path.dirname(self.path))
+            warn(
+                "data.older_copy",
+                f"the host {socket.gethostname()} reads its own files in {os.path.dirname(self.path)}, which are "
+                "older than the program's. Copy them again",
+            )
         return True
 
     def fetch(self) -> pa.BufferReader:
@@ -93,14 +97,6 @@ def _digest_of(path: str, _changed_ns: int) -> bytes:
     with contextlib.suppress(OSError), open(path, "rb") as stream:
         return hashlib.file_digest(stream, "sha256").digest()
     return b""
-
-
-@functools.cache
-def _warn_of_older_copy(directory: str) -> None:
-    logging.getLogger("zmesh.data").warning(
-        "the host %s reads its own files in %s, which are older than the program's. Copy them again if they differ",
-        *(socket.gethostname(), directory),
-    )
 
 
 def may_be_sent(sizes: Sequence[int]) -> bool:

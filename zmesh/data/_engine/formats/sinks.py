@@ -1,8 +1,6 @@
 """Encodes blocks as files or SQL rows, in workers. A file has a temporary name until it is complete."""
 
-import functools
 import io
-import logging
 import os
 import re
 import tempfile
@@ -17,7 +15,7 @@ import pyarrow as pa
 
 from zmesh._base import stamps
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
-from zmesh.data._engine import arrow_numpy, blocks, kernels, release_changes
+from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import column_to_numpy, to_rows
 from zmesh.data._engine.block_builder import from_rows
@@ -25,7 +23,7 @@ from zmesh.data._engine.formats.paths import HIVE_NULL, resolve_path
 from zmesh.data._engine.grouping import split_by_key
 from zmesh.data._engine.lazy_modules import fs, pc, pq
 from zmesh.data._engine.schemas import concat_tables, conform, rebatch, unify_schemas
-from zmesh.data._engine.task_context import TaskContext, warn
+from zmesh.data._engine.task_context import TaskContext, record_warning
 from zmesh.exceptions import SchemaError
 
 SAMPLE_VALUES = 1000  # sampled per column to decide on dictionary encoding
@@ -84,8 +82,6 @@ class FileSink:
         if self.partition_cols or self.rows_max or self.ending != "parquet":
             table = kernels.as_table(table)
         written, is_shared = [], self.marker is None or stamps.is_shared(self.marker)
-        if self.marker and not is_shared and os.path.isdir(directory := os.path.dirname(self.marker[0])):
-            _warn_of_own_directory(directory)
         for folder, part in self._split_by_partition(table):
             parts = list(rebatch([part], self.rows_max)) if self.rows_max else [part]
             for number, file_rows in enumerate(parts):
@@ -266,8 +262,8 @@ def encode_csv(options: dict[str, Any], table: Table, stream: Any) -> None:
         table = pa.table([*map(_without_formulas, table.columns)], [*map(escape_formula, table.column_names)])
     if table.num_columns == 1 and table[0].null_count:  # a null would be an empty line, which readers skip
         if _is_text(table[0].type) or pa.types.is_null(table[0].type):  # other blocks may have the text
-            warn(
-                "single column",
+            record_warning(
+                "data.single_column",
                 f'write_csv writes the nulls of the only column, {table.column_names[0]!r}, as "", which is read back '
                 "as an empty string if the column is text. Add another column, or use Parquet or JSON",
             )
@@ -296,11 +292,6 @@ def encode_json(force_ascii: bool, table: Table, stream: Any) -> None:
     import json
 
     encode = json.JSONEncoder(default=_json_default, ensure_ascii=force_ascii, allow_nan=False).encode
-    for name in (column.name for column in table.schema if isinstance(column.type, blocks.Dicts)):
-        release_changes.warn(
-            f"write_json omits the keys that a dict of the column {name!r} lacks, whereas zmesh 0.2.0 wrote them as "
-            "null; read_json gives None for them, but other programs must not expect them"
-        )
     for row in to_rows(table):
         try:
             text = encode(row)
@@ -364,12 +355,3 @@ def insert_rows(statement: str, connection_factory: Callable[[], Any], table: Ta
     finally:
         connection.close()
     return table.slice(0, 0)
-
-
-@functools.cache
-def _warn_of_own_directory(directory: str) -> None:
-    logging.getLogger("zmesh.data").warning(
-        "the host %s has its own directory %s, but the files go to the program's; zmesh 0.3 and earlier left them "
-        "there. To keep data on each host, write it in map_batches",
-        *(os.uname().nodename, directory),
-    )

@@ -20,7 +20,7 @@ import pyarrow as pa
 
 from zmesh._base import text
 from zmesh.data._engine.formats.paths import File, changed_error
-from zmesh.data._engine.task_context import record_skipped, warn
+from zmesh.data._engine.task_context import record_skipped, record_warning
 
 CHUNK_BYTES = 8 << 20  # parsed at once
 HEAD_BYTES = 64 << 10  # examined for the encoding and the line ends
@@ -215,7 +215,11 @@ def check_unchanged(file: File, storage: Storage) -> None:
 
 def working_bytes(file: File, storage: Storage, start: int, size: int) -> Iterator[bytes]:
     """Yield the working bytes from `start` on, about `size` at a time, without regard to lines."""
-    decoder = text.Decoder(file.path, storage.encoding, partial(warn, "encoding")) if storage.is_transcoded else None
+    decoder = (
+        text.Decoder(file.path, storage.encoding, partial(record_warning, "data.encoding"))
+        if storage.is_transcoded
+        else None
+    )
     step = min(size, max(HEAD_BYTES, file.size)) if storage.compression is None else size
     with closing(_reads(file, storage.compression, step)) as parts:
         for raw in parts:
@@ -307,7 +311,7 @@ def to_utf8(data: bytes, file: File, storage: Storage, first_line: int | None = 
         UnicodeDecodeError: The lines are invalid in the encoding that the user specified.
     """
     if not storage.is_transcoded:
-        text.check_appended_utf16(data, file.path, partial(warn, "encoding"))
+        text.check_appended_utf16(data, file.path, partial(record_warning, "data.encoding"))
     if storage.is_transcoded or data.isascii() or (storage.encoding is None and _is_utf8(data)):
         return data
     if storage.encoding is None:
@@ -328,7 +332,7 @@ def to_utf8(data: bytes, file: File, storage: Storage, first_line: int | None = 
 
 def warn_of_encoding(message: str) -> None:
     """Report a warning of the decoder, with the option that resolves it."""
-    warn("encoding", f"{message}; pass encoding= to confirm that or to choose another")
+    record_warning("data.encoding", f"{message}; pass encoding= to confirm that or to choose another")
 
 
 def _is_utf8(data: bytes) -> bool:

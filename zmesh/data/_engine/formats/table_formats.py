@@ -5,7 +5,6 @@ retried after a conflict. An overwrite commits against the version at the start 
 or are a conflict. If its dataset reads the same table, so are the commits of other processes since `read_delta`.
 """
 
-import logging
 import os
 import re
 import struct
@@ -19,6 +18,7 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from zmesh._base.log import warn
 from zmesh.data._engine import blocks
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.arithmetic import is_number
@@ -35,7 +35,6 @@ _CONFLICT = re.compile(r"concurrent|changed since|already exists|transaction: \d
 _MAINTENANCE = ("OPTIMIZE", "VACUUM", "SET TBLPROPERTIES", "ADD CONSTRAINT", "DROP CONSTRAINT")  # these change no rows
 _WRITER_KEY, _WRITER_ID = "zmeshWriter", uuid.uuid4().hex
 _last_read_versions: dict[tuple[str, str], int] = {}  # by `_table_key`
-_log = logging.getLogger("zmesh.data")
 _EPOCH = datetime(1970, 1, 1)
 _ICEBERG_VALUES: dict[str, Callable[[Any], Any]] = {  # {Iceberg type: converter of a stored bound}
     "int": int,
@@ -261,7 +260,7 @@ def write_delta(
                 ) from None
         else:
             if warning:
-                _log.warning("%s", warning)
+                warn("data.replaced_commits", warning)
             if target is not None and mode == "overwrite":
                 _last_read_versions.pop(_table_key(target), None)
             return
@@ -362,7 +361,10 @@ def _commit(
             raise errors[0] from None
         raise
     for name in sorted(relaxed):
-        _log.warning("the column %r has nulls, so the overwrite has removed its NOT NULL constraint", name)
+        warn(
+            "data.dropped_constraint",
+            f"the column {name!r} has nulls, so the overwrite has removed its NOT NULL constraint",
+        )
 
 
 def _has_constraints(field: pa.Field) -> bool:
