@@ -2,12 +2,12 @@
 
 import io
 import json
-import logging
 import re
 from collections import Counter
 from typing import Any
 
 from zmesh._base.extras import missing_package
+from zmesh._base.log import warn
 from zmesh._base.text import read_settings
 from zmesh.exceptions import ConfigError
 
@@ -15,8 +15,6 @@ DEPTH_MAX = 100
 ALIASED_CHARS_MAX = 1_000_000  # by which aliases may enlarge a file
 _NODE_CHARS = 10  # what a value counts in addition to its text
 _UNIQUE_KEYS = ("applications", "http_options", "token")  # losing one deletes applications or disables authentication
-
-_log = logging.getLogger("zmesh.serve")
 
 
 def parse_file(path: str) -> Any:
@@ -82,7 +80,7 @@ def _check_duplicates(path: str, keys: list[str]) -> None:
         if count > 1 and key in _UNIQUE_KEYS:
             raise ValueError(f"duplicate key {key!r}; merge its entries into one")
         if count > 1 and key != "<<":
-            _log.warning("%s has a duplicate key %r; only its last value is used", path, key)
+            warn("serve.duplicate_key", f"{path} has a duplicate key {key!r}; only its last value is used")
 
 
 def _check_mappings(path: str, node: Any) -> None:

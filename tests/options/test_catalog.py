@@ -12,7 +12,7 @@ import zmesh.testing
 from tests.options import catalog
 from zmesh import data, serve, tune
 from zmesh._options import environments
-from zmesh.serve import config, schema
+from zmesh.serve import schema
 
 
 def documented(heading):
@@ -106,7 +106,6 @@ SETTERS = {
 @pytest.mark.parametrize("key", sorted(WARNED))
 @pytest.mark.expects_warnings("runtime_env.ignored_option")
 def test_an_ignored_option_warns(key, caplog):
-    config._warn_ignored.cache_clear()
     owner, name = key.rstrip(")").split("(")
     SETTERS[owner](name)
     assert re.search(f"{name.replace('_', '_?')}.* has no effect", caplog.text, re.IGNORECASE)

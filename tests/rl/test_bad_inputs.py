@@ -102,7 +102,7 @@ def test_non_finite_losses_are_skipped_and_then_raise_diverged_error(caplog: pyt
                 algo.train()
         after = algo.get_module().forward_inference({"obs": np.zeros((1, 1))})["action_dist_inputs"]
     assert (before == after).all()
-    assert len(caplog.records) == 3
+    assert len(caplog.records) == 1
 
 
 class PopsConfig(Corridor):

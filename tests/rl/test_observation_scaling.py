@@ -141,13 +141,9 @@ def test_a_custom_model_gets_an_image_within_a_dict_unchanged():
     assert set(feature_scaling(build(space, model(lambda self, x: x.flip(1).cumsum(1) / 255)), space)) == {"raw"}
 
 
-@pytest.mark.parametrize(("mode", "warnings"), [("auto", 1), ("MeanStdFilter", 0), ("NoFilter", 0)])
-def test_standardizing_for_a_custom_model_is_reported_unless_it_was_asked_for(mode, warnings, caplog):
-    from zmesh.rl._unused_options import warn_once  # this file must also be importable with earlier releases
-
-    warn_once.cache_clear()
-    build(SENSORS, model(), observation_filter=mode).train()
-    assert caplog.text.count("6 features are standardized") == warnings
+def test_standardizing_for_a_custom_model_gets_no_warning(caplog):
+    build(SENSORS, model()).train()
+    assert not caplog.text
 
 
 def test_an_explicit_filter_standardizes_all_but_index_features():

@@ -9,7 +9,6 @@ from gymnasium import spaces  # noqa: E402
 
 import zmesh  # noqa: E402
 from zmesh import rl  # noqa: E402
-from zmesh.rl._unused_options import warn_once  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +43,6 @@ class Pair(rl.MultiAgentEnv):
 
 
 def config_for(env, **env_config):
-    warn_once.cache_clear()
     config = rl.PPOConfig().environment(env, env_config=env_config)
     return config.training(train_batch_size=64, minibatch_size=64, num_epochs=1)
 

@@ -12,37 +12,26 @@ import zmesh
 from tests.rl.small import TWO_POLICIES, random_features, small_config
 from zmesh import rl
 from zmesh.exceptions import ConfigError
-from zmesh.rl._unused_options import warn_once
 
 
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
+@pytest.mark.parametrize(("algo", "options"), [("PPO", {"kl_coeff": 0.3}), ("DQN", {"target_network_update_freq": 8})])
+def test_an_implied_option_gets_no_warning(algo, options, caplog):
+    small_config(algo, **options).build_algo()
+    assert not caplog.text
 
 
-@pytest.mark.parametrize(
-    ("algo", "options", "text", "count"),
-    [
-        ("PPO", {"kl_coeff": 0.3}, "enables use_kl_loss", 1),
-        ("PPO", {"kl_coeff": 0.3, "use_kl_loss": True}, "enables use_kl_loss", 0),
-        ("PPO", {"kl_coeff": 0.0}, "enables use_kl_loss", 0),
-        ("DQN", {"target_network_update_freq": 8}, "makes tau 1", 1),
-        ("DQN", {"target_network_update_freq": 8, "tau": 1.0}, "makes tau 1", 0),
-        ("DQN", {}, "makes tau 1", 0),
-    ],
-)
-def test_an_implied_option_gets_one_warning(algo, options, text, count, caplog):
-    for _ in range(2):
-        small_config(algo, **options).build_algo()
-    assert caplog.text.count(text) == count
+def test_dqn_warns_only_of_an_activation_that_was_given(caplog):
+    rl.DQNConfig().rl_module(model_config=rl.DefaultModelConfig(fcnet_hiddens=[8]))
+    assert not caplog.text
+    rl.DQNConfig().rl_module(model_config=rl.DefaultModelConfig(fcnet_activation="tanh"))
+    assert "keeps 'relu'" in caplog.text
 
 
-def test_only_a_merge_that_keeps_entries_gets_a_warning(caplog):
+def test_a_merge_that_keeps_entries_gets_no_warning(caplog):
     config = rl.PPOConfig().environment(env_config={"a": {"b": 1}})
     config.environment(env_config={"a": {"b": np.arange(2)}, "c": 3})
-    assert not caplog.text
     config.environment(env_config={"a": {"d": 4}})
-    assert "env_config keeps c, a/b" in caplog.text
+    assert not caplog.text
 
 
 def test_sac_trains_with_unbounded_actions(caplog):
@@ -70,13 +59,12 @@ def test_a_mapping_that_later_names_an_unknown_policy_is_refused():
         two_policies(lambda agent, episode: next(names))
 
 
-def test_only_a_mapping_that_varies_without_the_episode_gets_a_warning(caplog):
+def test_a_mapping_that_varies_gets_no_warning(caplog):
     two_policies(lambda agent, episode: "ab"[agent])
     two_policies(lambda agent, episode: "ab"[int(episode.id_, 16) % 2])
-    assert not caplog.text
     names = itertools.cycle("aab")
     two_policies(lambda agent, episode: next(names))
-    assert "called in every episode" in caplog.text
+    assert not caplog.text
 
 
 @pytest.mark.slow

@@ -100,7 +100,6 @@ def test_accepting_pauses_and_resumes_when_file_descriptors_run_out(tmp_path, mo
         async with serving(tmp_path, App()) as connect:
             assert (await fetch(await connect(), "GET / HTTP/1.1")).status == 200
 
-    monkeypatch.setattr(accept_loop, "_warned_s", -math.inf)
     monkeypatch.setattr(socket.socket, "accept", exhausted)
     asyncio.run(run())
     assert attempts[2] - attempts[0] > 1.9 * accept_loop.PAUSE_S

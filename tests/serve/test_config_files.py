@@ -88,7 +88,8 @@ def test_other_duplicate_keys_warn_unless_they_override_a_merge(tmp_path, caplog
     path = tmp_path / "serve.yaml"
     path.write_text("[&base {token: a}, {<<: *base, token: b}, {port: 1, port: 2}]")
     assert parse_file(str(path)) == [{"token": "a"}, {"token": "b"}, {"port": 2}]
-    assert caplog.messages == [f"{path} has a duplicate key 'port'; only its last value is used"]
+    (message,) = caplog.messages
+    assert f"{path} has a duplicate key 'port'; only its last value is used" in message
 
 
 @pytest.mark.parametrize("rest", [": *hunter2", ": !hunter2", ": !hunter2!x", ":hunter2", "=hunter2"])

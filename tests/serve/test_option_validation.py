@@ -7,7 +7,6 @@ import pytest
 
 from zmesh import serve
 from zmesh.exceptions import ConfigError
-from zmesh.serve import config
 from zmesh.serve.config import AutoscalingConfig, DeploymentOptions
 
 
@@ -71,7 +70,6 @@ def test_the_error_for_an_invalid_option_names_it(given: dict[str, Any], message
 def test_max_surge_percent_is_ignored_with_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     warnings: list[str] = []
     monkeypatch.setattr(logging.getLogger("zmesh.serve"), "warning", lambda text, *args: warnings.append(text % args))
-    config._warn_ignored.cache_clear()
     deployment = serve.deployment(max_surge_percent=None)(Empty)
     assert not warnings
     deployment.options(max_surge_percent=20).options(max_surge_percent=0)

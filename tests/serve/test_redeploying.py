@@ -320,7 +320,6 @@ def test_an_unexpected_replacement_of_replicas_is_logged_once(caplog):
         return " ".join(record.message for record in caplog.records if record.levelname == "WARNING")
 
     assert not warnings()
-    assert "repeated unchanged" in warnings()
     assert not warnings() + warnings(user_config={"a": 1, "b": 2})
     assert "one of its keys, was removed" in warnings(user_config={"a": 1})
     assert not warnings(user_config={"a": 1}, version="2")

@@ -49,11 +49,8 @@ def test_a_config_file_overrides_the_options_of_an_imported_application(
             schema.read(invalid)
 
 
-@pytest.mark.parametrize(("own", "count"), [({"B": "2"}, 1), ({"A": "2"}, 0), (None, 0)])
-def test_a_runtime_env_that_inherits_variables_gets_one_warning(own, count, caplog):
-    schema._warn_inherited.cache_clear()
-    options = {"name": "Process", "ray_actor_options": {"runtime_env": {"env_vars": own}} if own else {}}
+def test_a_runtime_env_that_inherits_variables_gets_no_warning(caplog):
+    options = {"name": "Process", "ray_actor_options": {"runtime_env": {"env_vars": {"B": "2"}}}}
     application = {"import_path": "tests.serve.updated_apps:Process", "runtime_env": {"env_vars": {"A": "1"}}}
-    for _ in range(2):
-        schema.read({"applications": [application | {"deployments": [options]}]})
-    assert caplog.text.count("also gets A") == count
+    schema.read({"applications": [application | {"deployments": [options]}]})
+    assert not caplog.text

@@ -144,7 +144,7 @@ def test_an_exception_in_the_iterable_fails_the_run():
         read(lambda: (1 / number for number in range(-1000, 9)))
 
 
-def test_an_order_that_cannot_be_checked_warns(caplog):
+def test_an_order_that_cannot_be_checked_gets_no_warning(caplog):
     shard = Datasets({"rows": Rows("a b".split)}, DataConfig()).shards(2, per_process=True)[1]["rows"]
     assert list(shard) == list(shard) == ["b"]
-    assert caplog.text.count("cannot check the order") == 1
+    assert not caplog.text

@@ -1,7 +1,6 @@
 """TorchTrainer, its helpers, and libraries that discover their ranks as under torchrun."""
 
 import importlib
-import logging.handlers
 import os
 import pathlib
 import subprocess
@@ -163,19 +162,15 @@ def test_a_loader_with_a_batch_sampler_or_without_batching_is_sharded() -> None:
     assert fit(loop) == [[[0, 2, 4], [6, 8]], [[0, 2, 4]], [[0, 2, 4, 6], [8]], [0, 2, 4, 6, 8]]
 
 
-def test_splitting_a_subset_sampler_logs_a_warning() -> None:
-    """Without a warning, the ranks could silently train on held-out samples."""
+@pytest.mark.parametrize("differs", [False, True])
+def test_splitting_a_subset_sampler_warns_if_the_ranks_have_different_indices(differs, caplog) -> None:
+    def loop() -> None:
+        first, torch_data = differs * torch.distributed.get_rank(), torch.utils.data
+        for indices in ([8, 9], [first, 2]):
+            prepare_data_loader(torch_data.DataLoader(range(10), sampler=torch_data.SubsetRandomSampler(indices)))
 
-    def loop() -> list[str]:
-        data, torch_data = list(range(10)), torch.utils.data
-        handler = logging.handlers.BufferingHandler(10)
-        logging.getLogger("zmesh.train").addHandler(handler)
-        for sampler in (None, torch_data.RandomSampler(data), torch_data.SubsetRandomSampler([0, 1])):
-            prepare_data_loader(torch_data.DataLoader(data, sampler=sampler))
-        return [record.getMessage() for record in handler.buffer]
-
-    (message,) = fit(loop)
-    assert "SubsetRandomSampler" in message
+    fit(loop)
+    assert ("different indices" in caplog.text) == differs
 
 
 def test_the_indices_of_a_random_sampler_are_split() -> None:

@@ -207,12 +207,12 @@ def test_invalid_datasets_are_rejected_with_advice(datasets: Any, names: Any, te
         DataParallelTrainer(epochs, datasets=datasets, dataset_config=train.DataConfig(datasets_to_split=names))
 
 
-def test_only_the_first_dict_checkpoint_is_kept_with_a_warning() -> None:
+def test_only_the_first_dict_checkpoint_is_kept_with_a_warning(caplog) -> None:
     def shard() -> None:
         train.report({}, train.Checkpoint.from_dict({"rank": train.get_context().get_world_rank()}))
 
-    with pytest.warns(UserWarning, match="only the first dict is kept"):
-        result = DataParallelTrainer(shard, scaling_config=train.ScalingConfig(num_workers=2)).fit()
+    result = DataParallelTrainer(shard, scaling_config=train.ScalingConfig(num_workers=2)).fit()
+    assert "only the first dict is kept" in caplog.text
     assert result.checkpoint is not None
     assert result.checkpoint.to_dict() == {"rank": 0}
 
@@ -376,10 +376,10 @@ def test_a_rank_may_hold_a_checkpoint_while_it_reports_others(workers: int) -> N
     assert result.return_value == [max(1, workers) * [epoch] for epoch in "012"]
 
 
-def test_a_missing_checkpoint_score_attribute_causes_a_warning() -> None:
+def test_a_missing_checkpoint_score_attribute_causes_a_warning(caplog) -> None:
     run = RunConfig(checkpoint_config=CheckpointConfig(checkpoint_score_attribute="los"))
-    with pytest.warns(UserWarning, match="'los' is missing from the report, which contains 'loss'"):
-        DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
+    DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
+    assert "'los' is missing from the report, which contains 'loss'" in caplog.text
 
 
 @pytest.mark.slow  # CI installs the extras for slow tests

@@ -131,7 +131,7 @@ def test_a_stalled_collective_call_is_reported_once() -> None:
     group = started_group(2)
     group.collective_call(1, REPORT, ({}, None), 1)
     assert group.tick(STALL_WARNING_S) is None
-    assert group.tick(1 + STALL_WARNING_S) == "waited 10 s for rank 0 to join rank 1 in its 1st train.report()"
+    assert group.tick(1 + STALL_WARNING_S) == "waited 300 s for rank 0 to join rank 1 in its 1st train.report()"
     assert group.tick(2 + STALL_WARNING_S) is None
     assert group.status == WorkerGroupStatus.RUNNING
 
@@ -140,7 +140,7 @@ def test_a_rank_still_running_long_after_another_returned_is_reported() -> None:
     group = started_group(2)
     group.on_rank_returned(0, None, 1)
     assert group.tick(STALL_WARNING_S) is None
-    assert (group.tick(1 + STALL_WARNING_S), group.missing()) == ("rank 0 returned 10 s ago", [1])
+    assert (group.tick(1 + STALL_WARNING_S), group.missing()) == ("rank 0 returned 300 s ago", [1])
 
 
 def test_a_worker_group_grows_at_a_checkpoint_without_losing_reports() -> None:

@@ -56,14 +56,14 @@ class Interrupt(tune.Callback):
 
 @pytest.mark.parametrize("expression", ["train", "Steps"])
 @pytest.mark.parametrize("is_edited", [False, True])
-def test_resuming_warns_of_an_edit(tmp_path, caplog, expression, is_edited):
+def test_resuming_warns_of_an_edit(tmp_path, caplog, capsys, expression, is_edited):
     def search(trainable, *callbacks):
-        config = tune.RunConfig(name="search", storage_path=tmp_path, callbacks=list(callbacks), verbose=0)
+        config = tune.RunConfig(name="search", storage_path=tmp_path, callbacks=list(callbacks))
         return tune.Tuner(trainable, param_space={"x": tune.grid_search([1, 2, 3])}, run_config=config).fit()
 
     with zmesh.testing.mesh():
         with pytest.raises(KeyboardInterrupt):
             search(define(expression), Interrupt())
         assert len(search(define(expression, "* 2", "* 3" if is_edited else "* 2"))) == 3
-    assert "resuming the experiment" in caplog.text
+    assert "resuming the experiment" in capsys.readouterr().err
     assert (f"the code of {expression} has changed" in caplog.text) == is_edited

@@ -72,4 +72,4 @@ def test_resuming_with_a_reordered_grid_is_rejected(tmp_path, caplog):
         with pytest.raises(ConfigError, match="differs in file"):
             search("cba")
         assert sorted(result.metrics["name"] for result in search("abc")) == list("abc")
-    assert "may differ" not in caplog.text
+    assert "differ from" not in caplog.text

@@ -88,7 +88,8 @@ def test_loggers_write_their_files_and_a_failing_logger_is_disabled(
         lines = [json.loads(line) for line in (folder / "result.json").read_text().splitlines()]
         assert [line["training_iteration"] for line in lines] == [1, 2, 3]
         assert json.loads((folder / "params.json").read_text()) == result.config
-    assert [record.message for record in caplog.records] == ["Broken failed and has been disabled: OSError('no route')"]
+    (message,) = caplog.messages
+    assert "Broken failed and has been disabled: OSError('no route')" in message
 
 
 def test_a_custom_logger_can_write_to_the_trial_directory() -> None:

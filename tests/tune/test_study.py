@@ -561,10 +561,9 @@ def test_max_preemption_failures_limits_host_losses(limit, starts):
     assert study.trials[0].losses == starts
 
 
-@pytest.mark.parametrize(("samples", "count"), [(1, 0), (5, 1), (6, 1), (7, 0)])
-def test_hyperband_warns_if_its_strictest_bracket_stays_empty(samples, count, caplog):
-    simulate(make_study(samples, total=samples, scheduler=HyperBandScheduler(max_t=4, reduction_factor=2)), 1)
-    assert caplog.text.count("stops few or none") == count
+def test_a_small_hyperband_search_gets_no_warning(caplog):
+    simulate(make_study(5, total=5, scheduler=HyperBandScheduler(max_t=4, reduction_factor=2)), 1)
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(("limit", "count"), [(2, 1), (100, 0)])

@@ -345,9 +345,17 @@ def test_an_unpicklable_report_fails_only_its_trial() -> None:
     assert isinstance(results.errors[0], SerializationError)
 
 
-def test_a_stop_condition_on_a_minimized_metric_warns(caplog: pytest.LogCaptureFixture) -> None:
-    Tuner(curve, tune_config=TuneConfig(metric="loss", mode="min"), run_config=RunConfig(stop={"loss": 0.1}))
-    assert "at least 0.1" in caplog.text
+@pytest.mark.parametrize(
+    ("stop", "warnings"),
+    [({"loss": 0.1}, ["stop_direction"]), ({"loss": 100}, []), ({"los": 1}, ["missing_stop_metric"])],
+)
+def test_a_stop_condition_warns_if_it_stops_trials_at_once_or_never_applies(stop, warnings, caplog) -> None:
+    def train(config: dict[str, Any]) -> None:
+        for loss in (2, 1):
+            tune.report({"loss": loss})
+
+    Tuner(train, tune_config=TuneConfig(metric="loss", mode="min"), run_config=RunConfig(stop=stop)).fit()
+    assert [record.name.removeprefix("zmesh.tune.") for record in caplog.records] == warnings
 
 
 def test_a_stop_condition_may_use_a_metric_that_some_reports_lack() -> None:
@@ -355,8 +363,7 @@ def test_a_stop_condition_may_use_a_metric_that_some_reports_lack() -> None:
         for step in range(10):
             tune.report({"step": step} | ({"accuracy": step / 10} if step % 2 else {}))
 
-    with pytest.warns(UserWarning, match="missing from the report, which contains 'step'"):
-        (result,) = Tuner(train, run_config=RunConfig(stop={"accuracy": 0.4})).fit()
+    (result,) = Tuner(train, run_config=RunConfig(stop={"accuracy": 0.4})).fit()
     assert result.metrics["accuracy"] == 0.5
 
 
@@ -651,13 +658,13 @@ def test_a_stop_condition_may_use_a_nested_metric() -> None:
     assert results[0].metrics["val/step"] == 3
 
 
-def test_a_trial_that_ignores_its_checkpoint_causes_a_warning() -> None:
+def test_a_trial_that_ignores_its_checkpoint_causes_a_warning(caplog) -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"x": 1}, checkpoint=tune.Checkpoint.from_dict({}))
         raise ValueError("again")
 
-    with pytest.warns(UserWarning, match="without calling tune.get_checkpoint"):
-        Tuner(train, run_config=RunConfig(failure_config=tune.FailureConfig(max_failures=1))).fit()
+    Tuner(train, run_config=RunConfig(failure_config=tune.FailureConfig(max_failures=1))).fit()
+    assert "without calling tune.get_checkpoint" in caplog.text
 
 
 def test_resuming_with_a_changed_constant_warns(caplog):

@@ -8,7 +8,6 @@ are identified by their value; if that is not ready yet, the worker computes its
 import contextlib
 import functools
 import inspect
-import logging
 import re
 import uuid
 import weakref
@@ -16,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.extras import missing_package
+from zmesh._base.log import warn
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
 from zmesh._memo.keys import Deferred, Scheme, completed, files_of, have_changed, join_digests, keys_of, latest_stamp
@@ -36,7 +36,6 @@ _FUNCTION = "function"  # the key of the function's digest; those of arguments s
 
 _PLAIN = (bool, int, float, str, type(None))  # their repr is their digest, which is 100 times faster
 
-_log = logging.getLogger("zmesh.memo")
 # {ObjectID and class digests: digest of the value} for each session. In local mode, all sessions use the same IDs.
 _ref_digests: "weakref.WeakKeyDictionary[object, dict[bytes, str]]" = weakref.WeakKeyDictionary()
 
@@ -98,7 +97,7 @@ class Memo:
         module, name = (getattr(function, one, "") for one in ("__module__", "__qualname__"))
         self._place = re.sub(r"[^\w.-]+", "-", f"{module}.{name or type(function).__name__}")[-100:].lstrip(".-")
         self._checked = False
-        self._failed = False  # a write has failed in this process; the warning is logged once
+        self._failed = False  # only workers of releases before 0.5.0 read it
         self._code = ""
         self._classes = b""  # the `_class_digests` of the refs that the function uses
         self._excerpt: CapturedGlobals | None = None  # detects changes in the globals that the function uses
@@ -177,9 +176,11 @@ class Memo:
         try:
             self._folder.write(file, value)
         except OSError as error:
-            if not self._failed:
-                _log.warning("cannot cache the results of %s in %s: %s", self._place, self._folder, error)
-            self._failed = True
+            warn(
+                "memo.not_saved",
+                f"cannot cache the results of {self._place} in {self._folder}: {error}",
+                key=self._place,
+            )
         return value
 
     def _check(self) -> None:
@@ -231,7 +232,11 @@ class Memo:
         except ConfigError:  # it has a newer format, and must not be overwritten
             raise
         except (AttributeError, ImportError, TypeError, ValueError) as error:  # a class that has changed since
-            _log.warning("a cached result of %s cannot be read and will be recomputed: %r", self._place, error)
+            warn(
+                "memo.unreadable_result",
+                f"a cached result of {self._place} cannot be read and will be recomputed: {error!r}",
+                key=self._place,
+            )
             return None
 
 

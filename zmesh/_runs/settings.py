@@ -3,16 +3,15 @@
 These classes are pickled into `study.db`, so their names and attribute names are a stored format.
 """
 
-import logging
 import os
 import time
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, count
 from typing import Any, Literal
 
+from zmesh._base.log import warn
 from zmesh._base.urls import join, redacted_repr
 from zmesh._base.validation import check_integer
 from zmesh._runs.metrics import MISSING, keys, lookup, score
@@ -87,9 +86,9 @@ class CheckpointConfig:
         """Warn if a checkpoint's report lacks the score metric, in which case the checkpoint ranks last."""
         key = self.checkpoint_score_attribute
         if key is not None and lookup(metrics, key, MISSING) is MISSING:
-            warnings.warn(
+            warn(
+                "tune.missing_score",
                 f"checkpoint_score_attribute {key!r} is missing from the report, which contains {keys(metrics)}",
-                stacklevel=5,
             )
 
     def best(self, kept: list[tuple[Any, dict[str, Any]]]) -> list[tuple[Any, dict[str, Any]]]:
@@ -106,10 +105,10 @@ class SyncConfig:
     def __init__(self, **settings: object) -> None:
         self.settings = settings
         for name in settings:
-            logging.getLogger("zmesh").warning(
-                "SyncConfig(%s=...) has no effect: checkpoints are always synced, and other files that a trial writes "
-                "on another host stay there",
-                name,
+            warn(
+                "tune.ignored_option",
+                f"SyncConfig({name}=...) has no effect: checkpoints are always synced, and other files that a trial "
+                "writes on another host stay there",
             )
 
 

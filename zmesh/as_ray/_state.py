@@ -1,7 +1,6 @@
 """Ray's state API and its private views of the cluster. Rows have Ray's keys in addition to those of zmesh."""
 
 import contextlib
-import logging
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -10,6 +9,7 @@ from typing import Any
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._base.validation import as_integer
 from zmesh._jobs.manager import manager_name
 from zmesh._options.limits import HEAD_RESOURCE
@@ -204,7 +204,7 @@ def _lister(kind: str) -> Callable[..., list[Row]]:
                 row for row in rows if passes({key: "" if row[name] is None else row[name]}, [(key, relation, wanted)])
             ]
         if len(rows) > limit:
-            logging.getLogger("zmesh").warning("listing %d of %d %s: raise the limit for more", limit, len(rows), kind)
+            warn("as_ray.truncated_list", f"listing {limit} of {len(rows)} {kind}: raise the limit for more", key=kind)
         return rows[:limit]
 
     return list_rows

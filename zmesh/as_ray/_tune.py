@@ -2,7 +2,6 @@
 
 import copy
 import functools
-import logging
 import operator
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -11,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from zmesh._base.log import warn
 from zmesh._base.ray_variants import native
 from zmesh.exceptions import ConfigError
 from zmesh.tune import reporting
@@ -34,8 +34,6 @@ EVALUATION_RESULTS, LEARNER_RESULTS = "evaluation", "learners"
 UNDEFINED_METRIC_MODE = "{cls} requires a metric and a mode; got metric={metric} and mode={mode}"
 UNDEFINED_SEARCH_SPACE = "{cls} requires a search space: pass it as {space}, or as the Tuner's param_space"
 UNRESOLVED_SEARCH_SPACE = "the argument {par} of {cls} contains Tune's domains: pass them as the Tuner's param_space"
-
-_log = logging.getLogger("zmesh.tune")
 
 
 # Libraries import these only to test what a user has given them.
@@ -77,7 +75,11 @@ class _ReplacedSearch(OptunaSearch):
         if space is not None and not (isinstance(space, dict) and any(_variants.parts(space))):
             raise ConfigError(f"under zmesh, the space of {name} must consist of domains such as tune.uniform(0, 1)")
         unused = f", and ignores {', '.join(ignored)}" if ignored else ""
-        _log.warning("zmesh is standing in for Ray: %s uses Optuna's TPE instead of its library%s", name, unused)
+        warn(
+            "tune.replaced_searcher",
+            f"zmesh is standing in for Ray: {name} uses Optuna's TPE instead of its library{unused}. Use "
+            "OptunaSearch to confirm that",
+        )
         super().__init__(space, metric, mode, points, seed=seed)
 
 

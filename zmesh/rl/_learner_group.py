@@ -4,7 +4,6 @@ The driver keeps its own copy of the learner, and applies each update's changes 
 provides policies and checkpoints. If an actor dies, all are recreated from it and repeat the update.
 """
 
-import logging
 import os
 import threading
 import weakref
@@ -13,6 +12,7 @@ from math import inf
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError, TrainingFailedError
@@ -34,8 +34,6 @@ from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 SLOW_START_S = 30.0  # warn if the learners have no resources after this long
 CLOSE_TIMEOUT_S = 5.0  # time for the first rank to remove its rendezvous file
-
-_log = logging.getLogger("zmesh.rl")
 
 
 class LearnerGroup:
@@ -175,5 +173,9 @@ def _release(group: PlacementGroup) -> None:
 
 def _await_resources(refs: list[ObjectRef[Any]]) -> list[Any]:
     if pending := api.wait(refs, num_returns=len(refs), timeout=SLOW_START_S)[1]:
-        _log.warning("the learners have not started after %.0f s: %s", SLOW_START_S, api.explain(pending[0]))
+        warn(
+            "rl.slow_start",
+            f"the learners have not started after {SLOW_START_S:.0f} s: {api.explain(pending[0])}",
+            key="",
+        )
     return api.get(refs)

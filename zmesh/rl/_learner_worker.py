@@ -1,15 +1,13 @@
 """The learner actor, which is a rank of Train."""
 
-import logging
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh.rl._learners.sharding import PeerLostError
 from zmesh.train._execution.worker import RankWorker
 from zmesh.train.context import get_context
 from zmesh.train.torch import TorchConfig, _connect, get_device
-
-_log = logging.getLogger("zmesh.rl")
 
 
 class TorchPeers:
@@ -49,7 +47,7 @@ class Learner(RankWorker):
         """Select a device and join the process group."""
         self._device = str(get_device()) if gpus else "cpu"
         if gpus and self._device == "cpu":
-            _log.warning("this learner has reserved a GPU that torch cannot use, so it learns on the CPU")
+            warn("rl.unused_gpu", "this learner has reserved a GPU that torch cannot use, so it learns on the CPU")
         self._peers = None
         if get_context().get_world_size() > 1:
             uses_nccl = self._device != "cpu" and gpus >= 1  # NCCL rejects ranks that share a GPU

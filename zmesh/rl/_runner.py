@@ -3,13 +3,13 @@
 A runner samples a whole fragment per call, because one message per step would cost more than most environments do.
 """
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
+from zmesh._base.log import warn
 from zmesh.exceptions import EnvError
 from zmesh.rl._callbacks import Callbacks
 from zmesh.rl._episodes import SingleAgentEpisode, episode_id
@@ -25,7 +25,6 @@ from zmesh.rl.module import RLModule
 
 EVALUATION_FRAGMENT_STEPS = 32  # steps per fragment during evaluation
 
-_log = logging.getLogger("zmesh.rl")
 
 OLD_STEP_API_MESSAGE = (
     "step() returned 4 values, as in the old Gym API. It must return 5: "
@@ -297,12 +296,12 @@ class EnvRunner:
                 remaining[env_index] = 0
                 finished.append(self._finish_episode(env_index, MAX_EPISODE_STEPS))
             if endless:
-                _log.warning(
-                    "%d episodes of %s did not finish within %d steps and were truncated. Set a limit with "
-                    "gymnasium.wrappers.TimeLimit(env, max_episode_steps=...)",
-                    len(endless),
-                    self._factory.name,
-                    MAX_EPISODE_STEPS,
+                warn(
+                    "rl.endless_episodes",
+                    f"{len(endless)} episodes of {self._factory.name} did not finish within {MAX_EPISODE_STEPS} "
+                    "steps and were truncated. Set a limit with gymnasium.wrappers.TimeLimit(env, "
+                    "max_episode_steps=...)",
+                    key=self._factory.name,
                 )
         return finished
 
@@ -350,7 +349,7 @@ class EnvRunner:
                 if hasattr(env, "close"):
                     env.close()
             except Exception as error:
-                _log.warning("close() of %s failed: %r", self._factory.name, error)
+                warn("rl.close_failed", f"close() of {self._factory.name} failed: {error!r}")
 
 
 class TorchEnvRunner(EnvRunner):

@@ -1,6 +1,5 @@
 """A group of environment runners that are called together, as actors or as one runner in this process."""
 
-import logging
 import time
 from dataclasses import replace
 from typing import Any
@@ -8,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import ActorError, GetTimeoutError
@@ -20,8 +20,6 @@ from zmesh.rl.envs import EnvFactory
 ATTEMPTS_MAX = 5  # attempts per call; after that, another restart is unlikely to help
 SLOW_RUNNER_S = 30.0  # warn about a runner that takes longer than this
 CLOSE_TIMEOUT_S = 30.0  # time for a runner to finish its fragment and close its environments
-
-_log = logging.getLogger("zmesh.rl")
 
 
 class EnvRunnerGroup:
@@ -67,7 +65,6 @@ class EnvRunnerGroup:
         self._calls: list[tuple[str, tuple[Any, ...]]] = []  # each runner's latest call
         self._refs: list[ObjectRef[Any]] = []
         self._order = list(range(count))  # runner indices, least recently served by `next_result` first
-        self._has_warned = False
         self._sent_at = [0.0] * count
         self.restarts = 0
         self._runners = [self._create_runner(number) for number in range(max(1, count))]
@@ -162,17 +159,21 @@ class EnvRunnerGroup:
                 self._replace(number, error)
 
     def _warn_if_slow(self, number: int, wait_s: float = SLOW_RUNNER_S) -> None:
-        """Warn once about a runner that is slow to respond."""
-        if not self._has_warned and self._timeout_s is None:
-            self._has_warned = not api.wait([self._refs[number]], timeout=wait_s)[0]
-            if self._has_warned:
-                reason = api.explain(self._refs[number])  # slow environments, or no CPU for the actor
-                _log.warning("runner %d has not responded for %.0f s: %s", number, SLOW_RUNNER_S, reason)
+        """Warn about a runner that is slow to respond."""
+        if self._timeout_s is None and not api.wait([self._refs[number]], timeout=wait_s)[0]:
+            reason = api.explain(self._refs[number])  # slow environments, or no CPU for the actor
+            warn(
+                "rl.slow_runner",
+                f"runner {number} has not responded for {SLOW_RUNNER_S:.0f} s: {reason}. If that is expected, set a "
+                "longer sample_timeout_s",
+                key="",
+            )
 
     def _replace(self, number: int, error: Exception) -> None:
         """Restart a runner and resubmit its call."""
         self.restarts += 1
-        _log.warning("restarting runner %d: %s", number, str(error).partition("\n")[0])
+        cause = str(error).partition("\n")[0]
+        warn("rl.restart", f"restarting runner {number}: {cause}")
         self._close([self._runners[number]])
         self._runners[number] = self._create_runner(number)
         if self._count:
@@ -196,7 +197,10 @@ def close_and_kill(actors: list[Any], timeout_s: float = CLOSE_TIMEOUT_S) -> Non
     try:
         refs = [actor.close.remote() for actor in actors]
         if refs and (late := api.wait(refs, num_returns=len(refs), timeout=timeout_s)[1]):
-            _log.warning("killing %d actors that did not close their environments within %g s", len(late), timeout_s)
+            warn(
+                "rl.close_failed",
+                f"killing {len(late)} actors that did not close their environments within {timeout_s:g} s",
+            )
     finally:
         for actor in actors:
             kill(actor)

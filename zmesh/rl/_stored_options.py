@@ -1,6 +1,5 @@
 """Stores options as JSON without changing their values or types. What cannot be stored is recorded as missing."""
 
-import logging
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any
 import numpy as np
 from gymnasium import spaces
 
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _checkpoint
 from zmesh.rl._multi_agent.team import StoredMapping
@@ -35,8 +35,6 @@ CODECS: dict[type, tuple[Callable[[Any], Any], Callable[..., Any]]] = {
 }
 DECODERS = {kind.__name__: rebuild for kind, (_, rebuild) in CODECS.items()}
 ARRAY_ITEMS_MAX = 100_000  # a larger array is data, which should not be copied into every checkpoint
-
-_log = logging.getLogger("zmesh.rl")
 
 
 def _bounds(box: Any) -> list[Any]:
@@ -127,7 +125,10 @@ def load_options(state: dict[str, Any], overrides: dict[str, Any]) -> tuple[dict
         if "target_network_update_freq" in options:
             options.setdefault("tau", 0.005)
         for name in sorted(missing):
-            _log.warning("the checkpoint lacks %s, so the default is used. You can pass it to from_checkpoint()", name)
+            warn(
+                "rl.incomplete_checkpoint",
+                f"the checkpoint lacks {name}, so the default is used. You can pass it to from_checkpoint()",
+            )
         missing.clear()
     require(missing & {"observation_space", "action_space", "fcnet_hiddens", "conv_filters"})
     return options | overrides, missing

@@ -1,56 +1,26 @@
-"""Warnings for valid options that have no effect, or a surprising one, in combination with other options."""
+"""Warnings for valid options that have no effect in combination with other options."""
 
-import functools
-import logging
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.policy import MaskedPolicy, Policy
-from zmesh.rl._options import Option, is_prioritized, merged
+from zmesh.rl._options import Option, is_prioritized
 
 REPLAY_TYPES = re.compile("(MultiAgent)?(Prioritized)?(Episode)?ReplayBuffer")
-
-_log = logging.getLogger("zmesh.rl")
 
 
 def warn_unused(name: str, reason: str) -> None:
     """Warn that an option has no effect."""
-    _log.warning("%s has no effect, because %s", name, reason)
-
-
-@functools.cache
-def warn_once(message: str) -> None:
-    """Log a warning once per process."""
-    _log.warning("%s", message)
+    warn("rl.ignored_option", f"{name} has no effect, because {reason}")
 
 
 def check_masks(policy: Policy, observations: Array, acted: Array | bool = True) -> None:
     """Warn if a policy has acted on an observation whose action mask allows nothing."""
     if isinstance(policy, MaskedPolicy) and (acted & ~observations[..., policy.mask].any(-1)).any():
-        warn_once("an action_mask forbids every action, so it is ignored")
-
-
-def check_implied(options: Mapping[str, Any], given: Collection[str]) -> None:
-    """Warn if one option has changed the default of another. In zmesh 0.2, defaults were independent."""
-    if options.get("use_kl_loss") and options["kl_coeff"] and "use_kl_loss" not in given:
-        warn_once("kl_coeff or kl_target enables use_kl_loss, unlike in zmesh 0.2. Set use_kl_loss to confirm that")
-    if options.get("tau") == 1 and "tau" not in given:
-        warn_once("target_network_update_freq makes tau 1, which was 0.005 in zmesh 0.2. Set tau to confirm that")
-
-
-def check_merge(name: str, base: Any, changes: Any, advice: str) -> None:
-    """Warn if merging keeps entries that replacing the dict, as zmesh 0.2 did, would drop."""
-    if kept := _kept_keys(merged(base, changes), changes):
-        warn_once(f"{name} keeps {', '.join(kept)} from its earlier value, unlike in zmesh 0.2. {advice}")
-
-
-def _kept_keys(result: Any, changes: Any) -> list[str]:
-    if result is changes:
-        return []
-    nested = [f"{key}/{path}" for key in changes for path in _kept_keys(result[key], changes[key])]
-    return [*(str(key) for key in result if key not in changes), *nested]
+        warn("rl.empty_mask", "an action_mask forbids every action, so it is ignored")
 
 
 def check_unused(options: Mapping[str, Any], known: Mapping[str, Option]) -> None:

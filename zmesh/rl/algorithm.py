@@ -1,6 +1,5 @@
 """`Algorithm`, which connects environment runners to a learner, and evaluates and saves the policy."""
 
-import logging
 import os
 import sys
 import tempfile
@@ -18,6 +17,7 @@ import numpy as np
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.extras import missing_package
+from zmesh._base.log import warn
 from zmesh._base.urls import redact
 from zmesh._runs.storage import is_url, plain_path
 from zmesh.exceptions import (
@@ -52,7 +52,7 @@ from zmesh.rl._options import learner_resources, merged
 from zmesh.rl._runner import RunnerConfig
 from zmesh.rl._runner_group import ATTEMPTS_MAX, EnvRunnerGroup
 from zmesh.rl._seeding import GlobalGenerators
-from zmesh.rl._unused_options import check_implied, check_merge, check_single_step, check_unused, warn_once, warn_unused
+from zmesh.rl._unused_options import check_single_step, check_unused, warn_unused
 from zmesh.rl.config import AlgorithmConfig, config_of
 from zmesh.rl.envs import EnvFactory, Spaces, env_factory
 from zmesh.rl.module import RLModule
@@ -73,8 +73,6 @@ LEARNER_SEED, RUNNER_SEED, EVALUATION_SEED = range(3)  # the independent random 
 
 
 LEARNERS: dict[str, type[PPO | SAC | DQN]] = {"PPO": PPO, "SAC": SAC, "DQN": DQN, "APPO": APPO, "IMPALA": APPO}
-
-_log = logging.getLogger("zmesh.rl")
 
 
 class Algorithm:
@@ -102,7 +100,6 @@ class Algorithm:
         if "train_batch_size" not in options:
             options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
         check_unused(options, config.known)
-        check_implied(options, set(config))
         if options["num_learners"] == 1 and _holds_resources(*learner_resources(options)):
             options["num_learners"] = 0  # an actor might wait forever for the resources that this process holds
         if (
@@ -110,7 +107,10 @@ class Algorithm:
             and not options["num_gpus_per_learner"]
             and not _is_serializable(options.get("rl_module_spec"))
         ):
-            warn_once("learning in this process, because rl_module_spec cannot be pickled for a learner actor")
+            warn(
+                "rl.local_learner",
+                "learning in this process, because rl_module_spec cannot be pickled for a learner actor",
+            )
             options["num_learners"] = 0
         if options["num_learners"] > 1 and find_spec("torch") is None:
             raise missing_package("num_learners above 1", "torch")
@@ -125,7 +125,6 @@ class Algorithm:
         self._metrics = {"env_runners": Metrics(), "result": Metrics()}
         self._missing: set[str] = set()  # options that the checkpoint could not store
         self._learner_restarts = 0
-        self._has_warned = False
         self.episodes: list[Episode] = []
         self.iteration = self._steps = 0
         self._seconds = 0.0
@@ -160,7 +159,10 @@ class Algorithm:
         function = self._options["policy_mapping_fn"]
         has_actors = self._options["num_env_runners"] or self._options["evaluation_num_env_runners"]
         if has_actors and self._policy_agents and is_fixed(self._policy_agents) and not _is_serializable(function):
-            warn_once("each agent keeps its first policy, because policy_mapping_fn cannot be pickled for the runners")
+            warn(
+                "rl.fixed_policies",
+                "each agent keeps its first policy, because policy_mapping_fn cannot be pickled for the runners",
+            )
             self._options["policy_mapping_fn"] = StoredMapping(self._policy_agents)
         if self._policy_agents is None and self._options["policies_to_train"] is not None:
             warn_unused("policies_to_train", "the environment has a single agent")
@@ -195,9 +197,10 @@ class Algorithm:
             with_torch = count > 1 or getattr(self._learner.policy(), "net", None) is not None
             self._learner_group = _learner_group.LearnerGroup(self._learner, create, count, with_torch)
             if count == 1 and with_torch and options["num_gpus_per_learner"] is None and _has_gpu():
-                warn_once(
+                warn(
+                    "rl.unused_gpu",
                     "num_learners=1 learns in an actor without a GPU, although this process has one. Set "
-                    "num_gpus_per_learner, or num_learners=0"
+                    "num_gpus_per_learner, or num_learners=0",
                 )
 
     def _seed(self, stream: int) -> np.random.SeedSequence:
@@ -318,14 +321,18 @@ class Algorithm:
         callbacks = {name for name in self._missing if name.startswith("on_")}
         _stored_options.require(self._missing - callbacks - {"evaluation_config"})
         for name in sorted(callbacks):
-            _log.warning("training without %s, which a checkpoint cannot store. Pass it to from_checkpoint()", name)
+            warn(
+                "rl.incomplete_checkpoint",
+                f"training without {name}, which a checkpoint cannot store. Pass it to from_checkpoint()",
+            )
         self._missing -= callbacks
         if self.config.name == "SAC" and not self._legacy_actions:
             for spaces in self._spaces.values():
                 if not spaces.action.is_bounded("both"):
-                    warn_once(
+                    warn(
+                        "rl.unbounded_actions",
                         f"SAC keeps each unbounded action of {spaces.action} within 1 of the valid value nearest to "
-                        "0. For a wider range, set finite bounds or use PPO"
+                        "0. For a wider range, set finite bounds or use PPO",
                     )
 
     def _with_learners(self, call: Callable[["LearnerGroup"], Any]) -> Any:
@@ -343,7 +350,8 @@ class Algorithm:
                 if attempts == ATTEMPTS_MAX or not isinstance(error, ActorError | PeerLostError):
                     raise
                 self._learner_restarts += 1
-                _log.warning("restarting the learners: %s", str(error).partition("\n")[0])
+                cause = str(error).partition("\n")[0]
+                warn("rl.restart", f"restarting the learners: {cause}")
 
     def _start_learners(self, group: "LearnerGroup") -> None:
         """Start the learner actors. If the loss of a host becomes known meanwhile, start them with fewer CPUs."""
@@ -477,11 +485,6 @@ class Algorithm:
         total_cpus = float(cluster.cluster_resources().get("CPU", 0)) if needed else 0.0
         if not total_cpus or needed <= total_cpus:
             return 1.0
-        if not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "actors that need %g CPUs are sharing %g; fewer actors would be just as fast", needed, total_cpus
-            )
         share: float = floor(1000 / ceil(needed / total_cpus)) / 1000  # if rounded up, the last actor might not fit
         return share
 
@@ -520,7 +523,11 @@ class Algorithm:
         is_finite = all(isfinite(value) for metrics in learner_metrics for value in metrics.values())
         self._diverged = 0 if is_finite else self._diverged + 1
         if self._diverged:
-            _log.warning("the loss is not finite after %d steps; the latest updates were skipped", self._steps)
+            warn(
+                "rl.non_finite_loss",
+                f"the loss is not finite after {self._steps} steps; the latest updates were skipped. Try a smaller lr",
+                key="",
+            )
         if self._diverged == DIVERGED_MAX:
             raise DivergedError(
                 f"the loss was not finite in {DIVERGED_MAX} consecutive updates (last gradient norm "
@@ -544,10 +551,6 @@ class Algorithm:
             by_steps = options["evaluation_duration_unit"] == "timesteps"
             width = 1 if by_steps else min(EVALUATION_ENVS_MAX, -(-count // runners))
             runner_config = RunnerConfig(changes.get("explore", False), **self._shared_runner_config())
-            for key, value in changes.get("env_config", {}).items():
-                check_merge(
-                    f"env_config[{key!r}]", options["env_config"].get(key), value, "Set them in evaluation_config"
-                )
             factory = (
                 self._factory_for(merged(options["env_config"], changes["env_config"]))
                 if "env_config" in changes
@@ -683,7 +686,10 @@ class Algorithm:
         self._learner.load(state["learner"], arrays)
         for name in self._options.keys() & {"fcnet_activation", "observation_filter"}:
             if (stored := state["options"].get(name, self.config.known[name].default)) != self._options[name]:
-                _log.warning("the checkpoint was trained with %s=%r, not %r", name, stored, self._options[name])
+                warn(
+                    "rl.changed_option",
+                    f"the checkpoint was trained with {name}={stored!r}, not {self._options[name]!r}",
+                )
         self._legacy_actions = state.get("legacy_actions", True)
         self._factory = replace(self._factory, legacy_actions=self._legacy_actions)
         for name, spaces in self._spaces.items():

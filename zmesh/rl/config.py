@@ -10,7 +10,7 @@ from zmesh.exceptions import ConfigError
 from zmesh.rl import _options
 from zmesh.rl._callbacks import RLlibCallback, callback_methods
 from zmesh.rl._options import Option
-from zmesh.rl._unused_options import check_merge, warn_unused
+from zmesh.rl._unused_options import warn_unused
 from zmesh.rl.envs import portable_env
 from zmesh.rl.trainable import APPO, DQN, IMPALA, PPO, SAC, AlgorithmTrainable
 from zmesh.tune.trainables import register_trainable
@@ -34,6 +34,10 @@ def _keeps_omitted(method: _Method) -> _Method:
     return cast("_Method", call)
 
 
+# This string is not interned, so that `is` tells it from a "tanh" that a program passes.
+_DEFAULT_ACTIVATION: Any = b"tanh".decode()
+
+
 @dataclass
 class DefaultModelConfig:
     """The architecture of the default networks.
@@ -48,7 +52,7 @@ class DefaultModelConfig:
     """
 
     fcnet_hiddens: tuple[int, ...] | list[int] = (64, 64)
-    fcnet_activation: Literal["tanh", "relu"] = "tanh"
+    fcnet_activation: Literal["tanh", "relu"] = _DEFAULT_ACTIVATION
     conv_filters: Sequence[Sequence[int]] | None = None
     vf_share_layers: bool | None = None
     use_lstm: bool = False
@@ -81,8 +85,6 @@ class AlgorithmConfig(Mapping[str, Any]):
         for name, value in given.items():
             self._resolve_name(name, accepted)
             is_merged = name in ("env_config", "evaluation_config", "replay_buffer_config")
-            if is_merged:
-                check_merge(name, self._given.get(name), value, f"To replace it, assign to config.{name}")
             self.set(**{name: _options.merged(self._given.get(name), value) if is_merged else value})
         return self
 
@@ -168,12 +170,13 @@ class AlgorithmConfig(Mapping[str, Any]):
         """
         if isinstance(model_config, DefaultModelConfig):
             defaults = vars(DefaultModelConfig())
+            has_activation = model_config.fcnet_activation is not _DEFAULT_ACTIVATION
             model_config = {
                 name: value
                 for name, value in vars(model_config).items()
                 if value != defaults[name] or (name in self._given and name != "fcnet_activation")
             }
-            if "fcnet_activation" not in model_config and self.fcnet_activation != "tanh":
+            if has_activation and "fcnet_activation" not in model_config and self.fcnet_activation != "tanh":
                 warn_unused(
                     'fcnet_activation="tanh" in DefaultModelConfig',
                     f"it is that class's default, and {self.name} keeps {self.fcnet_activation!r}. Pass model_config "

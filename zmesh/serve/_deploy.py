@@ -16,6 +16,7 @@ from zmesh import actor
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.extras import require
+from zmesh._base.log import warn
 from zmesh._options.archives import files_of
 from zmesh.exceptions import ActorDiedError, ActorError, ConfigError, MeshError
 from zmesh.serve._controller import bootstrap, rolling_update
@@ -29,7 +30,6 @@ from zmesh.serve.deployment import DeploymentPlan, has_app_factory
 from zmesh.serve.exceptions import RayServeException
 
 _log = logging.getLogger("zmesh.serve")
-_logged_reasons: set[tuple[str, str]] = set()  # (application, reason for replacing its replicas), logged before
 _ABORT_TIMEOUT_S = 5.0  # a controller that does not reply within this time is assumed not to have started
 # For this many seconds, a starting process is checked for a shortage of file descriptors on the node. A shortage that
 # then lasts equally long is reported.
@@ -94,18 +94,12 @@ def run_in_replicas(
     digest = _digest([part.comparable for part in packed], plans)
     _require_capacity(options.values())
     if running is not None:
-        level, reason = _why_replace(running, digest, options, prefix, source)
+        reason = _why_replace(running, digest, options, prefix, source)
         if not reason:
             _warn_if_too_large(plans)
             _wait_for_update(running["controller"].update.remote(options, prefix))
             return
-        _log.log(
-            logging.INFO if (name, reason) in _logged_reasons else level,
-            "replacing the replicas of %r: %s",
-            name,
-            reason,
-        )
-        _logged_reasons.add((name, reason))
+        _log.info("replacing the replicas of %r: %s", name, reason)
     created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
     here = this_host()
     scarce = frozenset() if running is None else rolling_update.scarce_resources(options.values())
@@ -164,8 +158,8 @@ def _why_replace(
     options: dict[str, DeploymentOptions],
     prefix: str | None,
     source: dict[str, Any],
-) -> tuple[int, str]:
-    """Return a log level and the reason why a running application needs new replicas, or "" if it does not.
+) -> str:
+    """Return the reason why a running application needs new replicas, or "" if it does not.
 
     A program that repeats an identical `serve.run` must want new replicas, for a reason that zmesh cannot see, such as
     new weights in a bucket. `zmesh serve deploy`, which sets `source`, is declarative instead: it leaves an unchanged
@@ -173,28 +167,27 @@ def _why_replace(
     """
     old_prefix, old_options = running["config"][1]
     if running["digest"] != digest or (old_prefix is None) != (prefix is None):
-        return logging.INFO, "its code, its arguments, its version or an option that replicas start with has changed"
+        return "its code, its arguments, its version or an option that replicas start with has changed"
     for name, new in options.items():
         if _removes_setting(old_options[name].user_config, new.user_config):
-            return logging.WARNING, (
-                f"the user_config of {name}, or one of its keys, was removed, which reconfigure() may not undo. To "
-                "keep the replicas and their state, give each key a value"
+            reason = f"the user_config of {name}, or one of its keys, was removed, which reconfigure() may not undo"
+            warn(
+                "serve.removed_setting",
+                f"replacing the replicas: {reason}. To keep them and their state, give each key a value",
             )
+            return reason
     is_repeated = old_prefix == prefix and all(
         _is_same_value(getattr(old_options[name], field.name), getattr(new, field.name))
         for name, new in options.items()
         for field in fields(new)
     )
     if not source and is_repeated:
-        return logging.WARNING, (
-            "serve.run was repeated unchanged, which loads the model afresh and discards the replicas' state. To use "
-            "the running application, call serve.get_app_handle"
-        )
+        return "serve.run was repeated unchanged"
     if not source and internal.has_ray_semantics():
-        return logging.INFO, "serve.run always does so with ray_semantics"
+        return "serve.run always does so with ray_semantics"
     if _has_outdated_replica(running):
-        return logging.WARNING, "a module or file that they loaded has changed, or they did not check that in time"
-    return logging.INFO, ""
+        return "a module or file that they loaded has changed, or they did not check that in time"
+    return ""
 
 
 def _has_outdated_replica(running: dict[str, Any]) -> bool:
@@ -254,7 +247,7 @@ def _wait_for_processes(ref: Any) -> None:
                 f"Serve needs one process for the port, one per application and one per replica, but {shortage}"
             )
         if shortage:
-            _log.warning("replicas may have to wait until other work finishes: %s", shortage)
+            warn("serve.open_files", f"replicas are waiting until other work finishes: {shortage}")
         break
     api.get(ref)
 
@@ -301,20 +294,18 @@ def _warn_if_too_large(plans: list[DeploymentPlan]) -> None:
         if per_node_max is not None and options.first_replicas > per_node_max * sum(
             node["Alive"] for node in cluster.nodes()
         ):
-            _log.warning(
-                "%s cannot start all its replicas until more hosts join, because max_replicas_per_node is %d",
-                options.name,
-                per_node_max,
+            warn(
+                "serve.waiting_for_hosts",
+                f"{options.name} cannot start all its replicas until more hosts join, because max_replicas_per_node "
+                f"is {per_node_max}",
             )
     for name, amount in needed.items():
         available = cluster.cluster_resources().get(name, 0)
         if available < amount:
-            _log.warning(
-                "the replicas need %g %s, but the mesh has %g; waiting for more hosts, without a time limit. Add a "
-                "host, or press Ctrl-C and lower num_replicas or ray_actor_options",
-                amount,
-                name,
-                available,
+            warn(
+                "serve.waiting_for_hosts",
+                f"the replicas need {amount:g} {name}, but the mesh has {available:g}; waiting for more hosts, "
+                "without a time limit. Add a host, or press Ctrl-C and lower num_replicas or ray_actor_options",
             )
 
 

@@ -29,15 +29,13 @@ from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._base.fingerprints import Fingerprinter, qualified_name
+from zmesh._base.log import warn
 from zmesh._base.pickling import Call
 from zmesh.exceptions import ConfigError, SerializationError
 from zmesh.serve._module_variables import (
-    Summaries,
     importable_modules,
     literal_targets,
-    summarize_variables,
     user_modules,
-    warn_of_changes,
 )
 from zmesh.serve._nested_apps import app_classes, is_router, nested_apps
 from zmesh.serve.deployment import INGRESS, DeploymentPlan, is_asgi
@@ -45,7 +43,6 @@ from zmesh.serve.deployment import INGRESS, DeploymentPlan, is_asgi
 SEARCH_DEPTH_MAX = 4  # references followed from a module variable, to find the parts of an app that it holds
 SEARCH_WIDTH_MAX = 1000  # references followed from one object
 
-_log = logging.getLogger("zmesh.serve")
 _pickling = threading.RLock()  # held while a class may have a placeholder for its app
 _GUARDS = ("the middleware ", "the dependency ", "the override ")
 _NOT_SETTINGS = ("routes", "state", "user_middleware", "dependency_overrides", "middleware_stack", "openapi_schema")
@@ -63,7 +60,7 @@ class _Origin(NamedTuple):
     outline: Outline
     shared: tuple[str, ...]  # module globals whose objects a copy of the app would duplicate
     has_runtime_env: bool  # if so, a replica's import may differ on purpose
-    summaries: Summaries
+    summaries: tuple[Any, ...]  # unused, but release 0.4.0 sends and expects it
 
 
 class PackedDeployment(NamedTuple):
@@ -97,11 +94,11 @@ def pack(plan: DeploymentPlan) -> PackedDeployment:
                 if not names:
                     raise
                 blob, refs = _serialize_by_reference(plan, *names[0])
-    summaries, comparable = summarize_variables(), internal.comparable(blob)
-    if app is None and not summaries:
+    comparable = internal.comparable(blob)
+    if app is None:
         return PackedDeployment(blob, refs, comparable)
     has_runtime_env = bool(plan.options.ray_actor_options.get("runtime_env"))
-    origin = names, outline, tuple(map(".".join, shared)), has_runtime_env, summaries
+    origin = names, outline, tuple(map(".".join, shared)), has_runtime_env, ()
     # Earlier releases lack `choose_app`, so they call `{}.get`, which returns the arguments unchanged.
     choose = Call(getattr, Call(importlib.import_module, "zmesh.serve._deploy"), "choose_app", {}.get)
     chosen = Call(operator.call, choose, origin, Call(internal.deserialize, blob))
@@ -271,7 +268,6 @@ def choose_app(sent: tuple[Any, ...], loaded: tuple[Any, ...]) -> Arguments:
         target = _choose_target(origin, target, variables)
     elif origin.shared:
         _serve_copy(origin, variables, "an app", "it is not a variable of an importable module")
-    warn_of_changes(origin.summaries, has_runtime_env=origin.has_runtime_env)
     return target, args, kwargs
 
 
@@ -297,7 +293,10 @@ def _choose_target(origin: _Origin, target: Any, variables: Variables) -> Any:
             raise ConfigError(
                 f"replicas import {label}, which then lacks {guards[0]}. Add that in the module, not after importing it"
             )
-        _log.warning("serving %s as its module defines it, although %s", label, reason)
+        warn(
+            "serve.changed_app",
+            f"serving {label} as its module defines it, although {reason}. Complete the app in its module",
+        )
     if not inspect.isclass(target):
         return imported
     setattr(target, INGRESS, imported)
@@ -311,12 +310,11 @@ def _serve_copy(origin: _Origin, variables: Variables, app: str, reason: str) ->
         for (module, name), copy in loaded.items():
             setattr(sys.modules[module], name, copy)
     elif origin.shared:
-        _log.warning(
-            "replicas serve a copy of %s, because %s. The copy does not see what functions change in %s, nor they its "
-            "changes. Complete the app in its module, or pass serve.ingress a function that builds it",
-            app,
-            reason,
-            ", ".join(origin.shared),
+        warn(
+            "serve.copied_app",
+            f"replicas serve a copy of {app}, because {reason}. The copy does not see what functions change in "
+            f"{', '.join(origin.shared)}, nor they its changes. Complete the app in its module, or pass "
+            "serve.ingress a function that builds it",
         )
 
 

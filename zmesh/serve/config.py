@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import functools
 import logging
 import re
 from collections.abc import Mapping
@@ -11,6 +10,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from zmesh._api import internal
+from zmesh._base.log import warn
 from zmesh._base.validation import check_integer
 from zmesh._options import actors as actor_options
 from zmesh.exceptions import ConfigError
@@ -418,9 +418,8 @@ def parse(kind: type[Options], given: Mapping[str, Any], what: str, base: Option
         raise ConfigError(f"{what}: {error}") from None
 
 
-@functools.cache  # warn only once per process
 def _warn_ignored(name: str, reason: str) -> None:
-    logging.getLogger("zmesh.serve").warning("%s has no effect: %s", name, reason)
+    warn("serve.ignored_option", f"{name} has no effect: {reason}")
 
 
 def _is_same_value(old: Any, new: Any) -> bool:

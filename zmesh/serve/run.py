@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import functools
 import ipaddress
-import logging
 import signal
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 from zmesh import actor
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._parallel.latch import Latch
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.serve import schema
@@ -43,7 +43,6 @@ from zmesh.serve.schema import (
 if TYPE_CHECKING:
     from zmesh.serve._types import ReplicaKeywords, StartKeywords
 
-_log = logging.getLogger("zmesh.serve")
 _PORT_STATUS_TIMEOUT_S = 5.0
 _SHUTDOWN_HINT = "close it first with serve.shutdown() or `zmesh serve shutdown`"
 
@@ -77,10 +76,10 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
     require_http_packages()
     http.ssl_context()  # fail now, before the port is opened with these options
     if http.host not in ("127.0.0.1", "localhost", "::1") and not http.token:
-        _log.warning(
-            "anyone who can reach %s:%s can call the applications; set http_options={'token': ...} to require a token",
-            http.host,
-            http.port,
+        warn(
+            "serve.no_token",
+            f"anyone who can reach {http.host}:{http.port} can call the applications; set http_options={{'token': "
+            "...} to require a token",
         )
     listener = get_or_create_listener(None if http_options is None else http)
     if (location := others.get("proxy_location")) not in (None, "EveryNode"):
@@ -91,15 +90,15 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
     if http.token not in (None, effective.token) or (http.ssl_certfile and not effective.ssl_certfile):
         raise ConfigError(f"the port is already open without this token or certificate; {_SHUTDOWN_HINT}")
     if differing:
-        _log.warning(
-            "the port is already open with a different %s, which is kept; to change it, %s",
-            differing[0],
-            _SHUTDOWN_HINT,
+        warn(
+            "serve.port_options",
+            f"the port is already open with a different {differing[0]}, which is kept; to change it, {_SHUTDOWN_HINT}",
         )
     if http.location in ("Disabled", "NoServer"):
-        _log.warning(
+        warn(
+            "serve.ignored_option",
             "the hosts that run Serve open their port despite the proxy location; use route_prefix=None to disable "
-            "HTTP for an application"
+            "HTTP for an application",
         )
     api.get(listener.listen.remote())
 
@@ -123,7 +122,7 @@ def address() -> str:
     return url
 
 
-@functools.lru_cache(maxsize=1)  # warn once, although a program may call `address` for each request
+@functools.lru_cache(maxsize=1)  # this asks the mesh, and a program may call `address` for each request
 def _warn_if_unreachable(url: str, host: str, relay: str) -> None:
     listening = ipaddress.ip_address(host)
     member_address = next((node["NodeManagerAddress"] for node in cluster.nodes() if node["NodeID"] == relay), None)
@@ -136,8 +135,9 @@ def _warn_if_unreachable(url: str, host: str, relay: str) -> None:
         probe.bind((member_address, 0))
         return  # the member is on this machine
     remedy = "set `host` and `token` in http_options" if listening.is_loopback else "use that address"
-    _log.warning(
-        "%s works only on the host %s, where Serve runs. To connect from here, %s", url, member_address, remedy
+    warn(
+        "serve.local_address",
+        f"{url} works only on the host {member_address}, where Serve runs. To connect from here, {remedy}",
     )
 
 

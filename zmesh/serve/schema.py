@@ -1,13 +1,11 @@
 """The result types of `serve.status()`, and the config files of `zmesh serve run` and `zmesh serve deploy`."""
 
-import functools
 import importlib
 import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
-from logging import getLogger
 from typing import Any
 
 from zmesh.exceptions import ConfigError
@@ -159,16 +157,6 @@ def _run_target(values: Any, logging: Any, importer: Importer) -> RunTarget:
     return RunTarget(app, values.get("name", "default"), values.get("route_prefix", "/"), logging)
 
 
-@functools.cache  # warn only once per process
-def _warn_inherited(deployment: str, names: str) -> None:
-    getLogger("zmesh.serve").warning(
-        "%s has its own runtime_env, and unlike in zmesh 0.2 also gets %s from its application's. Repeat or override "
-        "them in its own to confirm that",
-        deployment,
-        names,
-    )
-
-
 def _with_overrides(deployment: Deployment, overrides: Mapping[str, Any], environment: Mapping[str, Any]) -> Deployment:
     """Return a deployment with the options from a config file applied.
 
@@ -186,10 +174,6 @@ def _with_overrides(deployment: Deployment, overrides: Mapping[str, Any], enviro
         merged = {key: value for key, value in environment.items() if key not in replaced} | dict(own)
         if "env_vars" in merged:
             merged["env_vars"] = {**(environment.get("env_vars") or {}), **(own.get("env_vars") or {})}
-        inherited = [key for key in merged if key not in own and key != "env_vars"]
-        inherited += [name for name in merged.get("env_vars", ()) if name not in (own.get("env_vars") or ())]
-        if own and inherited:
-            _warn_inherited(deployment.name, ", ".join(inherited))
         deployment = deployment.options(ray_actor_options={**actor_options, "runtime_env": merged})
     return deployment
 

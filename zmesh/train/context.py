@@ -6,12 +6,12 @@ a training run, a script acts as the only rank, or as one of torchrun's ranks.
 
 import os
 import threading
-import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh._runs import scratch
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.metrics import plain
@@ -163,17 +163,17 @@ def report(
     session = current()
     if session is None:
         if names:
-            warnings.warn("checkpoint_dir_name has no effect outside a trainer", stacklevel=2)
+            warn("train.ignored_option", "checkpoint_dir_name has no effect outside a trainer")
         reporting.report(metrics, checkpoint)
         return
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
         checkpoint = None  # commonly, every rank passes a directory but only rank 0 writes to it
     if checkpoint is not None:
         if checkpoint.has_values and session.rank_info.rank == 1:
-            warnings.warn(
-                "several ranks reported Checkpoint.from_dict(), but only the first dict is kept. Save per-rank state "
-                "as files",
-                stacklevel=2,
+            warn(
+                "train.dropped_checkpoint",
+                "several ranks reported Checkpoint.from_dict(), but only the first dict is kept. Report it on rank 0 "
+                "only, or save per-rank state as files",
             )
         if session.lend_dir and not checkpoint.is_shared:
             checkpoint = checkpoint.lent(session.lend_dir)

@@ -1,7 +1,6 @@
 """`DataParallelTrainer`, which runs a training function in several processes on one host or many."""
 
 import inspect
-import logging
 import os
 import shutil
 import time
@@ -11,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh._runs.types import RunCallback
@@ -28,8 +28,6 @@ from zmesh.train.scaling import ScalingConfig
 from zmesh.tune.reporting import get_context, report
 from zmesh.tune.search._variants import merged
 from zmesh.tune.trainables import TrainableSpec
-
-_log = logging.getLogger("zmesh.train")
 
 
 class DataParallelTrainer:
@@ -132,7 +130,10 @@ class DataParallelTrainer:
         except BaseException as caught:
             run.close(caught)
             if isinstance(caught, KeyboardInterrupt):
-                _log.warning("training was interrupted. To resume it, run it again with RunConfig(name=%r)", run.name)
+                warn(
+                    "train.interrupted",
+                    f"training was interrupted. To resume it, run it again with RunConfig(name={run.name!r})",
+                )
             raise
         run.close(finished=True)
         return run.result(value)
@@ -269,7 +270,7 @@ def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
     if parameters:
         return (config or {},)
     if config:
-        _log.warning("%s() takes no arguments, so train_loop_config is ignored", name)
+        warn("train.ignored_option", f"{name}() takes no arguments, so train_loop_config is ignored")
     return ()
 
 

@@ -4,7 +4,6 @@ A dataset with a `streaming_split` method splits itself. For lists, arrays, tabl
 every n-th item.
 """
 
-import logging
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
@@ -12,12 +11,11 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.train._execution.order import fingerprinted
 from zmesh.train._execution.worker import _ActorSession
 from zmesh.train.context import current
-
-_log = logging.getLogger("zmesh.train")
 
 
 @dataclass(frozen=True)
@@ -137,8 +135,9 @@ def _shard(dataset: Any, rank: int, size: int, name: str) -> Any:
         return _EveryNth(dataset, rank, size, name)
     length = _length(dataset) // size
     if not length and not rank:
-        _log.warning(
-            "a dataset has fewer items than the %d ranks; shards have equal length, so all of them are empty", size
+        warn(
+            "train.empty_shards",
+            f"a dataset has fewer items than the {size} ranks; shards have equal length, so all of them are empty",
         )
     try:
         part = dataset[rank : length * size : size]
@@ -156,7 +155,6 @@ class _EveryNth:
     """Every n-th item of an iterable, starting at index `rank`."""
 
     _name: str | None = None  # None if the driver runs an earlier release, which does not accept fingerprints
-    _has_warned = False
 
     def __init__(self, dataset: Any, rank: int, size: int, name: str | None = None) -> None:
         self._dataset, self._rank, self._size, self._name = dataset, rank, size, name
@@ -173,21 +171,14 @@ class _EveryNth:
 
     def __iter__(self) -> Iterator[Any]:
         items, session = iter(self._dataset), current()
-        if self._size > 1:
-            if self._name is not None and isinstance(session, _ActorSession) and session.pid == os.getpid():
-                items = fingerprinted(items, partial(session.record_order, self._name), self._warn_unchecked)
-            else:
-                self._warn_unchecked("in this process")
+        if (
+            self._size > 1
+            and self._name is not None
+            and isinstance(session, _ActorSession)
+            and session.pid == os.getpid()
+        ):
+            items = fingerprinted(items, partial(session.record_order, self._name))
         return (group[self._rank] for group in zip(*[items] * self._size, strict=False))
-
-    def _warn_unchecked(self, reason: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "cannot check the order of a %s %s. Its shards overlap unless it yields the same order on every rank",
-                type(self._dataset).__name__,
-                reason,
-            )
 
 
 class _EveryNthOfSequence:

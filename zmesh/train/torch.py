@@ -4,7 +4,6 @@ This module imports torch only in the ranks, so the driver does not pay for the 
 """
 
 import contextlib
-import logging
 import os
 import random
 import socket
@@ -16,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from zmesh import _system
+from zmesh._base.log import warn
 from zmesh._runs import scratch
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import RunConfig
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from torch.utils.data import DataLoader
 
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl", "hccl")
-
-_log = logging.getLogger("zmesh.train")
 
 
 @dataclass
@@ -153,7 +151,7 @@ def _store_for_user_code(port: int) -> Iterator[None]:
     try:
         _server = _start_store_server(LOOPBACK, port)
     except OSError as error:
-        _log.warning("cannot serve a TCPStore at MASTER_PORT: %s", error)
+        warn("train.store_port", f"cannot serve a TCPStore at MASTER_PORT: {error}")
     distributed.TCPStore.__init__ = init
     try:
         yield
@@ -296,20 +294,17 @@ def _with_distributed_sampler(loader: "DataLoader[Any]", rank_info: RankInfo) ->
     if type(sampler) in (data.RandomSampler, data.WeightedRandomSampler, data.SubsetRandomSampler) and not (
         is_permutation and len(sampler) == len(loader.dataset)
     ):
-        from zmesh.train._samplers import ShardedSampler
+        from zmesh.train._samplers import ShardedSampler, check_same_indices
 
-        if rank_info.rank == 0 and type(sampler) is data.SubsetRandomSampler:
-            _log.warning(
-                "splitting the indices of the loader's SubsetRandomSampler, which must be the same on every rank. If "
-                "each rank has its own, pass add_dist_sampler=False"
-            )
+        if type(sampler) is data.SubsetRandomSampler:
+            check_same_indices(sampler)
         sharded = ShardedSampler(sampler, rank_info.world_size, rank_info.rank)
         return data.DataLoader(loader.dataset, sampler=sharded, **settings)
     if rank_info.rank == 0 and not (is_permutation or isinstance(sampler, data.SequentialSampler)):
-        _log.warning(
-            "replacing the loader's %s with a DistributedSampler over the whole dataset. Pass add_dist_sampler=False "
-            "to keep it",
-            type(sampler).__name__,
+        warn(
+            "train.replaced_sampler",
+            f"replacing the loader's {type(sampler).__name__} with a DistributedSampler over the whole dataset. Pass "
+            "add_dist_sampler=False to keep it",
         )
     shuffle = not isinstance(sampler, data.SequentialSampler)
     distributed_sampler: Any = data.DistributedSampler(loader.dataset, rank_info.world_size, rank_info.rank, shuffle)

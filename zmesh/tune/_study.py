@@ -4,7 +4,6 @@ The controller calls `next_trial` when a slot is free, and reports what happened
 it directly.
 """
 
-import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -12,6 +11,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, NamedTuple
 
+from zmesh._base.log import warn
 from zmesh._runs.metrics import FLOAT_MAX, MISSING, keys, lookup, score
 from zmesh._runs.settings import CheckpointConfig
 from zmesh.exceptions import ConfigError, TuneError
@@ -26,8 +26,6 @@ MAX_HOST_LOSSES = 5  # restarts of a trial after host failures; these do not cou
 _SEEN_STUDY_ATTRIBUTE = "_zmesh_study"  # set on a stopper, to the name of the study whose results it has received
 
 _DECISIONS_BY_PRECEDENCE = (TrialScheduler.CONTINUE, TrialScheduler.PAUSE, TrialScheduler.STOP)
-
-_log = logging.getLogger("zmesh.tune")
 
 
 class _StoredReport(NamedTuple):
@@ -106,7 +104,7 @@ class Study:
         self._folders: dict[str, Trial] = {}  # {directory name: trial}, if `trial_dirname_creator` is set
         self._pending: deque[Trial] = deque()  # trials to retry or resume
         self._paused: deque[Trial] = deque()
-        self.non_finite_report = ""  # describes the first report of a NaN or infinite metric
+        self.non_finite_report = ""  # describes a report of a NaN or infinite metric, until the controller takes it
         self.dropped: list[Trial] = []  # trials terminated without running; the controller empties the list
         self._needs_results = type(rules.scheduler) is not FIFOScheduler or rules.searcher.learns
 
@@ -430,10 +428,11 @@ class Study:
             if is_retained and stopper(trial.trial_id, trial.result(index)):
                 stopped.add(trial)
         self.closing = stopper.stop_all()
-        if self.closing and reports:
-            _log.warning(
+        if self.closing and reports and not type(stopper).__module__.startswith("zmesh."):
+            warn(
+                "tune.stopped_on_resume",
                 "the stopper has received the stored results again, and ends the resumed experiment at once. If its "
-                "limit is meant for one run of the program, make it ignore results with an earlier timestamp"
+                "limit is meant for one run of the program, make it ignore results with an earlier timestamp",
             )
         return stopped
 

@@ -1,10 +1,10 @@
 """`tune.run`, Ray's older API for running an experiment, and the `ExperimentAnalysis` that it returns."""
 
-import logging
 import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
+from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_variant
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
@@ -37,9 +37,6 @@ if TYPE_CHECKING:
         resume: bool | str
         resume_config: ResumeConfig | None
         raise_on_failed_trial: bool
-
-
-_log = logging.getLogger("zmesh.tune")
 
 
 class ExperimentAnalysis:
@@ -209,9 +206,9 @@ def run(
     )
     defaults = {"failure_config": FailureConfig(max_failures, fail_fast), "checkpoint_config": checkpoints}
     if "checkpoint_config" in settings and checkpoints != CheckpointConfig(checkpoint_at_end=False):
-        _log.warning("the other checkpoint options have no effect, because checkpoint_config is given")
+        warn("tune.ignored_option", "the other checkpoint options have no effect, because checkpoint_config is given")
     if "failure_config" in settings and (max_failures or fail_fast):
-        _log.warning("max_failures and fail_fast have no effect, because failure_config is given")
+        warn("tune.ignored_option", "max_failures and fail_fast have no effect, because failure_config is given")
     if local_dir is not None:
         defaults["storage_path"] = local_dir
     tune_config, run_config = split_settings({**defaults, **settings})

@@ -1,6 +1,5 @@
 """`Tuner`, its configuration, and the `minimize` and `maximize` shortcuts."""
 
-import logging
 import os
 import sqlite3
 import sys
@@ -13,6 +12,7 @@ from enum import StrEnum
 from math import inf
 from typing import TYPE_CHECKING, Any, Unpack
 
+from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_variant
 from zmesh._base.urls import redact, split_query
 from zmesh._base.validation import check_integer
@@ -45,8 +45,6 @@ from zmesh.tune.trainables import check_call, to_trainable_spec
 if TYPE_CHECKING:
     from zmesh.tune._types import SearchOptions
     from zmesh.tune.trainables import TrainableLike
-
-_log = logging.getLogger("zmesh.tune")
 
 
 @dataclass
@@ -292,14 +290,6 @@ class Tuner:
             for key, value in flat(stop).items():
                 if not isinstance(value, int | float):
                     raise ConfigError(f"stop[{key!r}] must be a number; got {value!r}")
-                if key == metric and mode == "min":
-                    _log.warning(
-                        'stop={%r: %s} stops a trial as soon as %s is at least %s, even though mode is "min"',
-                        key,
-                        value,
-                        key,
-                        value,
-                    )
             return None
         if stop is None or isinstance(stop, Stopper):
             return stop
@@ -362,16 +352,21 @@ class Tuner:
                     if run.name
                     else f"call Tuner.restore({location!r}, {self._called}).fit()"
                 )
-                _log.warning("the experiment was interrupted. To resume it, %s", instructions)
+                warn("tune.interrupted", f"the experiment was interrupted. To resume it, {instructions}")
             db.close(failure=error)
             raise
         db.close()
+        self._check_stop_direction(study)
         errors = [trial.error for trial in study.trials if trial.error is not None]
         if errors and run.failure_config.fail_fast == "raise":
             raise errors[0]
         if errors and run.verbose:
             count = len(study.trials)
-            _log.warning("%d of %d trials failed, the first with %r; see results.errors", len(errors), count, errors[0])
+            warn(
+                "tune.failed_trials",
+                f"{len(errors)} of {count} trials failed, the first with {errors[0]!r}; see results.errors",
+                key=folder,
+            )
         return ResultGrid(
             study.trials, study.goals, db.location, db.folder, rules.metric, rules.mode, run.checkpoint_config
         )
@@ -393,6 +388,20 @@ class Tuner:
         domains = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
         values = {key: outline(value) for key, value in flat(self._space).items()}
         return domains, values, describe_objects(self._space)
+
+    def _check_stop_direction(self, study: Study) -> None:
+        """Warn if a limit on a metric that is minimized has stopped most trials at their first report."""
+        metric, stop = study.rules.metric, self._run.stop
+        if study.rules.mode != "min" or not isinstance(stop, dict) or metric is None or metric not in flat(stop):
+            return
+        limit = flat(stop)[metric]
+        values = [flat(trial.result(0)).get(metric) for trial in study.trials if len(trial.rows) == 1]
+        if 2 * sum(isinstance(value, int | float) and value >= limit for value in values) > len(study.trials):
+            warn(
+                "tune.stop_direction",
+                f"most trials stopped at their first report: stop= ends one as soon as {metric} is at least {limit}, "
+                'even though mode is "min". To stop below a value, pass a function',
+            )
 
     def _check_same_experiment(self, db: StudyDB, name: str, metadata: dict[str, Any]) -> None:
         """Raise ConfigError if the stored experiment has another trainable or other domains. Warn of other changes."""
@@ -417,28 +426,26 @@ class Tuner:
                 f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
                 "space or choose a different name"
             )
-        if uncertain := [key for key in objects if verdicts[key] is None or "objects" not in metadata]:
-            _log.warning(
-                "the objects in %s may differ from those of the experiment in %s. Unless they are the same, in the "
-                "same order, the search will skip some; in that case, choose a different name",
-                ", ".join(uncertain),
-                db.folder,
+        if uncertain := [key for key in objects if verdicts[key] is None and earlier_objects.get(key) != objects[key]]:
+            warn(
+                "tune.changed_space",
+                f"the objects in {', '.join(uncertain)} differ from those of the experiment in {db.folder}. "
+                "Unless they are equivalent, in the same order, the search will skip some; in that case, choose a "
+                "different name",
             )
         earlier_code = metadata.get("code", {}).get(sys.implementation.cache_tag)  # earlier releases did not store it
         if earlier_code and earlier_code != code_fingerprint(self._trainable.function):
-            _log.warning(
-                "the code of %s has changed since the experiment in %s began. Its existing results are kept, so they "
-                "will be a mix of both versions. To start afresh, choose a different name",
-                name,
-                db.folder,
+            warn(
+                "tune.changed_code",
+                f"the code of {name} has changed since the experiment in {db.folder} began. Its existing results are "
+                "kept, so they will be a mix of both versions. To start afresh, choose a different name",
             )
         earlier_values = metadata.get("values", values)
         if changed := ", ".join(sorted(key for key in earlier_values if earlier_values[key] != values.get(key))):
-            _log.warning(
-                "param_space differs in %s from the experiment in %s. Its existing trials keep the earlier values, "
-                "so the results will be a mix of both. To start afresh, choose a different name",
-                changed,
-                db.folder,
+            warn(
+                "tune.changed_space",
+                f"param_space differs in {changed} from the experiment in {db.folder}. Its existing trials keep the "
+                "earlier values, so the results will be a mix of both. To start afresh, choose a different name",
             )
 
     def _resume_study(self, db: StudyDB, study: Study, metadata: dict[str, Any]) -> None:
@@ -465,7 +472,8 @@ class Tuner:
         for trial in unfinished:
             if trial.is_finished():  # `resume` has skipped or terminated it
                 db.persist_checkpoints(trial, last=True)
-        _log.warning("resuming the experiment in %s; %d trials have finished", db.folder, study.ended_count)
+        if self._run.verbose:
+            print(f"resuming the experiment in {db.folder}; {study.ended_count} trials have finished", file=sys.stderr)
 
     def _save_new_experiment(self, db: StudyDB, name: str, prefix: str) -> None:
         """Store what a later program needs to recognize this experiment and to restore it."""
@@ -486,8 +494,9 @@ class Tuner:
                 return
             except Exception as error:  # pickling a user's object can raise anything
                 cause = error
-        _log.warning(
-            "Tuner.restore() will not work for this experiment because its settings cannot be pickled: %s", cause
+        warn(
+            "tune.not_restorable",
+            f"Tuner.restore() will not work for this experiment because its settings cannot be pickled: {cause}",
         )
 
     @classmethod

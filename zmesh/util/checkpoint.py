@@ -1,7 +1,6 @@
 """Checkpoints in files, from which a program, task or actor can resume after a crash."""
 
 import functools
-import logging
 import os
 import pathlib
 import socket
@@ -9,12 +8,11 @@ import urllib.parse
 from typing import Any
 
 from zmesh._base import stamps
+from zmesh._base.log import warn
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._memo.folder import Folder
 from zmesh._options.limits import is_text
 from zmesh.exceptions import ConfigError
-
-_log = logging.getLogger("zmesh.checkpoint")
 
 
 class Store:
@@ -97,7 +95,7 @@ class Store:
                 return loaded[0]
             tried.add(steps[-1])
             if self._folder.has(file):
-                _log.warning("checkpoint %s is damaged and was skipped", self._folder.describe(file))
+                warn("checkpoint.damaged", f"checkpoint {self._folder.describe(file)} is damaged and was skipped")
         return default
 
     def steps(self, name: str) -> list[int]:
@@ -131,13 +129,13 @@ def _origin_of(path: str) -> tuple[str, stamps.Stamp] | None:
     return None
 
 
-@functools.lru_cache(maxsize=64)  # so that each store warns only once
+@functools.lru_cache(maxsize=64)  # the check reads a file system that may be slow
 def _warn_unless_shared(path: str, host: str, stamp: stamps.Stamp) -> None:
     if socket.gethostname() != host and not stamps.is_shared(stamp):
-        _log.warning(
-            "%s on the host %s is not the directory of that name on %s, so each sees only its own checkpoints. Give "
-            "the Store a URL, or a directory that all hosts share",
-            *(path, socket.gethostname(), host),
+        warn(
+            "checkpoint.not_shared",
+            f"{path} on the host {socket.gethostname()} is not the directory of that name on {host}, so each sees "
+            "only its own checkpoints. Give the Store a URL, or a directory that all hosts share",
         )
 
 

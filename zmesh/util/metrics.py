@@ -16,7 +16,6 @@ The scraping process logs both cases.
 
 import math
 import threading
-import warnings
 import zlib
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
@@ -24,6 +23,7 @@ from time import monotonic
 from typing import Any
 
 from zmesh._api import observer
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 
 _NAME_RULE = "only letters, digits and underscores, and do not start with a digit"
@@ -88,7 +88,7 @@ class Metric:
                 self._entries[key] = entry
                 if entry < 0:
                     text = f"metric {self._name!r}: a process can have up to 1,000 series, each up to 400 bytes"
-                    warnings.warn(f"{text} including tags. Others are dropped; use fewer tag values", stacklevel=4)
+                    warn("metrics.too_many_series", f"{text} including tags. Others are dropped; use fewer tag values")
             if entry >= 0:
                 (table.add if add else table.set)(entry, amount, monotonic())
 

@@ -20,7 +20,6 @@ from zmesh.rl._learners.policy import Policy, with_mask
 from zmesh.rl._learners.scaling import choose_divisors, is_plain_array
 from zmesh.rl._learners.sharding import Peers, ShardedActorCritic
 from zmesh.rl._options import at_step
-from zmesh.rl._unused_options import warn_once
 
 SCALE_DECAY = 0.9  # per-batch decay of the running scale of returns
 SCALE_MIN = 1e-3
@@ -166,12 +165,8 @@ class PPO:
         self._kl_coeff = scalars["kl_coeff"] if initial and is_option_unchanged else initial
 
     def _check_scale(self, observations: Array) -> None:
-        """Warn if a custom model may not expect its inputs. The probe cannot see every use of a feature."""
-        if count := self._filter.standardized:
-            warn_once(
-                f"{count} features are standardized before they reach the custom model, unlike in zmesh 0.3. If it "
-                'needs their original values, set observation_filter="NoFilter". "MeanStdFilter" hides this warning'
-            )
+        """Warn if features that are not standardized reach the layers of a custom model as large values."""
+        count = self._filter.standardized
         if count < observations.shape[1] and not is_image_space(self._config["observation_space"]):
             self._custom.warn_if_unscaled(self._filter(observations))
 

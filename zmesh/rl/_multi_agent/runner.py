@@ -1,12 +1,12 @@
 """The runner for multi-agent environments."""
 
-import logging
 from collections.abc import Mapping
 from math import isfinite
 from typing import Any
 
 import numpy as np
 
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError, EnvError
 from zmesh.rl._episodes import MultiAgentEpisode, episode_id
 from zmesh.rl._learners.fragment import Episode
@@ -17,17 +17,14 @@ from zmesh.rl._multi_agent.team import MultiAgentFragment, StoredMapping, policy
 from zmesh.rl._multi_agent.trajectory import Step, Trajectory, take_fragment
 from zmesh.rl._multi_agent.turns import ALL, Turns
 from zmesh.rl._runner import EnvRunner
-from zmesh.rl._unused_options import check_masks, warn_once
+from zmesh.rl._unused_options import check_masks
 from zmesh.rl.module import RLModule
-
-_log = logging.getLogger("zmesh.rl")
 
 
 class MultiAgentEnvRunner(EnvRunner):
     """Steps environments in which agents act simultaneously or in turns. See `EnvRunner`."""
 
     _policy: Any  # {name: policy}
-    _has_warned = _has_warned_unknown = False
 
     def _read_spaces(self) -> None:
         env, policy_agents = self._envs[0], self._runner_config.policy_agents
@@ -160,9 +157,10 @@ class MultiAgentEnvRunner(EnvRunner):
         if ALL not in terminated and not isinstance(self._envs[env_index], MultiAgentEnv | TurnBasedEnv):
             skipped = actions.keys() - rows.keys() - ended.keys()
             if skipped and actions.keys() <= rewards.keys() & terminated.keys() and len(actions) > 1:
-                warn_once(
+                warn(
+                    "rl.omitted_observations",
                     f"{self._factory.name} omits the observations of unfinished agents, so they do not act in the next "
-                    "step, unlike in zmesh 0.2. Return their observations, or subclass rl.MultiAgentEnv to take turns"
+                    "step. Return their observations, or subclass rl.MultiAgentEnv to take turns",
                 )
         self._observe(env_index, rows)
         for agent, is_terminated in ended.items():
@@ -178,11 +176,11 @@ class MultiAgentEnvRunner(EnvRunner):
     def _credit_reward(self, env_index: int, agent: Any, value: Any) -> None:
         """Add a reward to an agent's return, and credit it to the agent's latest action, if it has acted."""
         if agent not in self._fitting:
-            if not self._has_warned_unknown:
-                self._has_warned_unknown = True
-                _log.warning(
-                    "%s: ignoring the reward for %r, which is not in possible_agents", self._location(env_index), agent
-                )
+            warn(
+                "rl.unknown_agent",
+                f"{self._location(env_index)}: ignoring the reward for {agent!r}, which is not in possible_agents",
+                key=self._factory.name,
+            )
             return
         try:
             reward = float(value)
@@ -196,13 +194,12 @@ class MultiAgentEnvRunner(EnvRunner):
             return
         if trajectory.steps:
             trajectory.steps[-1].reward += reward
-        elif reward and not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "%s: %r received a reward after it had finished, too late to learn from it. To reward an inactive "
-                "agent, omit its observations instead of terminating it",
-                self._location(env_index),
-                agent,
+        elif reward:
+            warn(
+                "rl.late_reward",
+                f"{self._location(env_index)}: {agent!r} received a reward after it had finished, too late to learn "
+                "from it. To reward an inactive agent, omit its observations instead of terminating it",
+                key=self._factory.name,
             )
 
     def _finish_episode(self, env_index: int, step: int) -> Episode:

@@ -1,6 +1,5 @@
 """Assigns policies to agents, and combines the policies' learners into one."""
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -8,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.rl._episodes import MultiAgentEpisode, episode_id
 from zmesh.rl._learners.fragment import Episode, Fragment
@@ -16,7 +16,6 @@ from zmesh.rl._learners.policy import Policy
 from zmesh.rl._learners.sharding import Peers
 from zmesh.rl._multi_agent.adapters import agent_spaces, is_multi_agent, possible_agents
 from zmesh.rl._multi_agent.turns import Turns
-from zmesh.rl._unused_options import warn_once
 from zmesh.rl.envs import EnvFactory, Spaces
 from zmesh.rl.module import RLModule
 
@@ -24,7 +23,6 @@ DEFAULT_POLICY = "default_policy"
 PROBED_EPISODES = 64  # episodes simulated to discover which policies policy_mapping_fn gives each agent
 PROBED_EPISODES_MAX = 10_000  # the limit while some policy has no agent yet, and thus no known spaces
 
-_log = logging.getLogger("zmesh.rl")
 
 PolicyAgents = dict[str, tuple[Any, ...]]  # {policy: the agents for which it is known to act}
 
@@ -114,16 +112,19 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
     seen: dict[str, dict[Any, None]] = {name: {} for name in names}
     rng, is_uniform = np.random.default_rng(0), _has_uniform_spaces(env)
     first_assignment: PolicyAgents = {}
-    probe = _MappingProbe(PolicyMapping(function, names))
+    mapping = PolicyMapping(function, names)
     for count in range(PROBED_EPISODES_MAX):
         if count >= PROBED_EPISODES and (is_uniform or all(seen.values())):
             break
-        episode = MultiAgentEpisode(episode_id(rng), probe)
+        episode = MultiAgentEpisode(episode_id(rng), mapping)
         try:
             chosen = {agent: episode.module_for(agent) for agent in agents}
         except (LookupError, StopIteration) as error:
-            if first_assignment and not probe.reads_episode:
-                warn_once(f"policy_mapping_fn raised {error!r} in a later episode, so agents keep their first policies")
+            if first_assignment and not _needs_episode(mapping, agents):
+                warn(
+                    "rl.fixed_policies",
+                    f"policy_mapping_fn raised {error!r} in a later episode, so agents keep their first policies",
+                )
                 options["policy_mapping_fn"] = StoredMapping(first_assignment)
                 return first_assignment
             if not isinstance(error, LookupError):
@@ -135,13 +136,7 @@ def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
         for agent, name in chosen.items():
             seen[name][agent] = None
         first_assignment = first_assignment or {name: tuple(agents) for name, agents in seen.items()}
-    policy_agents = {name: tuple(agents) for name, agents in seen.items()}
-    if not probe.reads_episode and not is_fixed(policy_agents):
-        warn_once(
-            "policy_mapping_fn gives an agent different policies, and is called in every episode; zmesh 0.2 kept its "
-            "first result. Choose by the agent alone for a fixed assignment, or by episode.id_ for a varying one"
-        )
-    return policy_agents
+    return {name: tuple(agents) for name, agents in seen.items()}
 
 
 def is_fixed(policy_agents: PolicyAgents) -> bool:
@@ -150,25 +145,14 @@ def is_fixed(policy_agents: PolicyAgents) -> bool:
     return len(agents) == len(set(agents))
 
 
-class _MappingProbe:
-    """Calls a mapping function, and records whether it looks at the episode."""
-
-    def __init__(self, mapping: PolicyMapping) -> None:
-        self._mapping, self.reads_episode = mapping, False
-
-        class WatchedEpisode(MultiAgentEpisode):
-            def __getattribute__(episode, name: str) -> Any:
-                self.reads_episode = True
-                return super().__getattribute__(name)
-
-        self._watched = WatchedEpisode
-
-    def __call__(self, agent: Any, episode: Any) -> str:
-        before, episode.__class__ = type(episode), self._watched
-        try:
-            return self._mapping(agent, episode)
-        finally:
-            episode.__class__ = before
+def _needs_episode(mapping: PolicyMapping, agents: tuple[Any, ...]) -> bool:
+    """Return whether a mapping function that has failed to look something up fails otherwise without an episode."""
+    try:
+        for agent in agents:
+            mapping(agent, None)
+    except Exception as error:
+        return not isinstance(error, LookupError | StopIteration)
+    return False
 
 
 def _has_uniform_spaces(env: Any) -> bool:
@@ -297,7 +281,10 @@ class MultiAgentLearner:
         if len(missing) == len(self._learners):
             raise ConfigError(f"the checkpoint does not contain the policies {missing}; it has {list(scalars)}")
         if missing:
-            _log.warning("the checkpoint does not contain the policies %s, so they keep their weights", missing)
+            warn(
+                "rl.incomplete_checkpoint",
+                f"the checkpoint does not contain the policies {missing}, so they keep their weights",
+            )
         for name, learner in self._learners.items():
             if name in missing:
                 continue

@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import logging
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -11,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from zmesh._base.log import warn
 from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.networks import TANH, Array
 from zmesh.rl._learners.policy import CATEGORICAL, GAUSSIAN, Policy
@@ -22,8 +22,6 @@ from zmesh.rl._pytorch.networks import TorchParameters, learner_device, select_d
 MULTITHREADED_WEIGHTS_MIN = 100_000  # networks with at least this many weights train faster with several threads
 INFERENCE_ROWS_MAX = 1024  # rows per inference call; a whole batch of images would need gigabytes
 LAYER_INPUT_MAX = 100  # a newly initialized layer saturates on inputs of this magnitude
-
-_log = logging.getLogger("zmesh.rl")
 
 
 def to_tensor(observations: Array, shape: tuple[int, ...], device: torch.device) -> Tensor:
@@ -159,11 +157,12 @@ class TorchActorCritic:
         with torch.random.fork_rng(devices=[]), threads(1):
             size = largest_layer_input(module, lambda: module(rows, None, None))
         if size > LAYER_INPUT_MAX:
-            _log.warning(
-                "the layers of the custom model get values as large as %.0f, and may not learn. Images, indexes and "
-                "features that it computes with are not standardized. Scale them yourself, or set "
+            warn(
+                "rl.unscaled_inputs",
+                f"the layers of the custom model get values as large as {size:.0f}, and may not learn. Images, "
+                "indexes and features that it computes with are not standardized. Scale them yourself, or set "
                 'observation_filter="MeanStdFilter"',
-                size,
+                key="",
             )
 
     def values(self, observations: Array, memory: Array) -> Array:

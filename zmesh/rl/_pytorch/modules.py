@@ -9,9 +9,9 @@ import torch
 from gymnasium.spaces import Box, Dict, MultiBinary, flatdim
 from torch import Tensor, nn
 
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.images import is_image_space
-from zmesh.rl._unused_options import warn_once
 
 DEFAULT_CONV_FILTERS = ((16, 8, 4), (32, 4, 2))  # the default for images. Source: Mnih et al. 2013, arXiv:1312.5602
 ACTIVATIONS = {"tanh": nn.Tanh, "relu": nn.ReLU}
@@ -140,9 +140,10 @@ class Own(nn.Module):  # type: ignore[misc]
         if not isinstance(self.module, nn.Module):
             raise ConfigError(f"rl_module_spec must return a torch.nn.Module; got {self.module!r}")
         if layers := sorted({type(layer).__name__ for layer in self.module.modules() if _needs_training_mode(layer)}):
-            warn_once(
+            warn(
+                "rl.eval_mode",
                 f"{type(self.module).__name__} runs in eval mode, so its {' and '.join(layers)} layers drop nothing "
-                "and update no statistics. Remove them, use LayerNorm, or call eval() on them to confirm that"
+                "and update no statistics. Remove them, use LayerNorm, or call eval() on them to confirm that",
             )
         self.eval()  # an action must have the same probability during sampling and learning
         result = self._probe(spaces[0], torch.zeros(2, *shape))

@@ -5,7 +5,6 @@ Each vector step costs one round trip per actor, so it is worthwhile only for en
 
 import functools
 import itertools
-import logging
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -31,10 +30,6 @@ if TYPE_CHECKING:
     from zmesh.rl._types import EnvLike
     from zmesh.rl.vector.sb3 import SB3VecEnv
 
-EFFICIENCY_CHECK_STEPS = 200  # steps after which to warn if a single process would be faster
-
-_log = logging.getLogger("zmesh.rl")
-
 
 class EnvShard:
     """An actor that holds some of the environments. The first call creates them, so that it raises their errors."""
@@ -56,7 +51,7 @@ class EnvShard:
         return result
 
     def step(self, actions: Any) -> tuple[Any, ...]:
-        """Step each environment. The last item of the result is the elapsed time in seconds."""
+        """Step each environment. The last item of the result is the elapsed seconds, which older drivers expect."""
         started_at = time.perf_counter()
         result = self._vector_env().step(actions)
         return *result, time.perf_counter() - started_at
@@ -144,8 +139,6 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         self._seed = seed
         self._seen: list[Any] = [None] * workers  # the latest observations of each shard
         self._asked: list[ObjectRef[Any]] = []  # the pending step of each shard
-        # For the efficiency check: `_inside` is the time spent in the environments since the time `_begun`.
-        self._steps, self._inside, self._begun = 0, 0.0, 0.0
 
     def reset(
         self, *, seed: int | Sequence[int | None] | None = None, options: dict[str, Any] | None = None
@@ -178,8 +171,6 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
 
     def step_async(self, actions: Any) -> None:
         """Start a step in every environment without waiting."""
-        if self._steps == EFFICIENCY_CHECK_STEPS // 2:
-            self._inside, self._begun = 0.0, time.perf_counter()
         batches = [_slice_actions(self.single_action_space, actions, span) for span in self._slices]
         self._asked = [shard.step.remote(batch) for shard, batch in zip(self._open_shards, batches, strict=True)]
 
@@ -187,9 +178,8 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """Wait for the step, and return (observations, rewards, terminations, truncations, infos)."""
         results = api.get(self._asked)
         self._asked = []
-        observations, *columns, infos, seconds = zip(*results, strict=True)
+        observations, *columns, infos, _ = zip(*results, strict=True)
         self._seen = list(observations)
-        self._warn_if_inefficient(sum(seconds))
         rewards, terminated, truncated = (np.concatenate(column) for column in columns)
         return self._joined(self._seen), rewards, terminated, truncated, self._merged(list(infos))
 
@@ -197,21 +187,6 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         """Step every environment, and return (observations, rewards, terminations, truncations, infos)."""
         self.step_async(actions)
         return self.step_wait()
-
-    def _warn_if_inefficient(self, env_time_s: float) -> None:
-        """Warn once if the round trips take longer than stepping all environments in sequence would."""
-        self._steps += 1
-        self._inside += env_time_s
-        if self._steps == EFFICIENCY_CHECK_STEPS:
-            elapsed_s = time.perf_counter() - self._begun
-            if self._inside < 0.8 * elapsed_s:
-                steps = EFFICIENCY_CHECK_STEPS // 2
-                _log.warning(
-                    "these environments would run faster in one process: %.1f ms per step in a SyncVectorEnv, %.1f "
-                    "ms in this VecEnv",
-                    1000 * self._inside / steps,
-                    1000 * elapsed_s / steps,
-                )
 
     def call(self, name: str, *arguments: Any, **options: Any) -> tuple[Any, ...]:
         """Call a method, or get an attribute, of each environment."""

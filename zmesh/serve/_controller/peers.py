@@ -7,12 +7,12 @@ for replicas or as a successor of the leader, or if it has a listener. The remai
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any
 
 from zmesh import actor
+from zmesh._base.log import warn
 from zmesh.exceptions import ActorError, ActorNotFoundError, MeshError
 from zmesh.serve._controller.app_spec import BaseAppSpec
 from zmesh.serve._controller.app_state import AppState
@@ -25,8 +25,6 @@ BOOTSTRAP_RETRY_MAX_S = 30.0  # the longest delay while a controller cannot be c
 STARTUP_TIMEOUT_S = 30.0  # how long the first replicas wait for unresponsive hosts
 UNUSED_HOST_INTERVAL_S = 30.0  # the longest delay between checks whether an unused host has a listener
 NEW_MEMBER_TIMEOUT_S = 5.0  # how long `include` waits for a host that has just joined to be discovered
-
-_log = logging.getLogger("zmesh.serve")
 
 
 class Peers:
@@ -73,7 +71,10 @@ class Peers:
                 self.update()
                 await self._all_contacted()
         except TimeoutError:
-            _log.warning("application %s is starting without some hosts, which are not responding", self._spec.name)
+            warn(
+                "serve.unresponsive_hosts",
+                f"application {self._spec.name} is starting without some hosts, which are not responding",
+            )
         self._may_bootstrap = self._knows_leader = True
         self.update()
 
@@ -170,8 +171,11 @@ class Peers:
                     await self._poll_reports(host, controller)
                     delay_s = RETRY_DELAY_S
             except MeshError as error:
-                if delay_s <= RETRY_DELAY_MAX_S or delay_s == BOOTSTRAP_RETRY_MAX_S:
-                    _log.warning("cannot start application %s on host %s: %s", self._spec.name, host, error)
+                warn(
+                    "serve.host_failed",
+                    f"cannot start application {self._spec.name} on host {host}: {error}",
+                    key=f"{self._spec.name} {host}",
+                )
                 # Keep retrying at growing intervals, because the host may only have been suspended.
                 delay_s, delay_max_s = max(delay_s, RETRY_DELAY_MAX_S), BOOTSTRAP_RETRY_MAX_S
             self._contacted[host].set()

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 
 from zmesh import actor as actors
 from zmesh import remote_function
+from zmesh._base.log import warn
 from zmesh.exceptions import ActorError, MeshError, TaskUnschedulableError
 from zmesh.serve._controller.app_state import DeploymentReport
 from zmesh.serve._controller.autoscaling import Autoscaler
@@ -508,7 +509,10 @@ class ReplicaSet:
             if health_error != replica.health_error:
                 replica.health_error = health_error
                 self._changed()
-        _log.warning("replacing %s after %d failed health checks. %s", replica.tag, failures, replica.health_error)
+        warn(
+            "serve.unhealthy_replica",
+            f"replacing {replica.tag} after {failures} failed health checks. {replica.health_error}",
+        )
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await replica.actor.exists.remote()
@@ -587,7 +591,10 @@ class ReplicaSet:
                 with contextlib.suppress(MeshError):  # `_replace_on_death` handles a dead replica
                     is_inconsistent = await replica.actor.is_inconsistent.remote()
                     if is_inconsistent and replica in self.running and not self._context.retiring:
-                        _log.warning("replacing %s, which may retain part of a rejected user_config", replica.tag)
+                        warn(
+                            "serve.rejected_config",
+                            f"replacing {replica.tag}, which may retain part of a rejected user_config",
+                        )
                         self._retire(replica)
                         self._changed()
                 raise

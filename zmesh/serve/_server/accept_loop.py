@@ -2,19 +2,14 @@
 
 import asyncio
 import errno
-import logging
-import math
 import socket
 from collections.abc import Callable
-from time import monotonic
+
+from zmesh._base.log import warn
 
 PAUSE_S = 0.1
-WARN_INTERVAL_S = 60.0
 # After these errors the connection stays in the backlog, so retrying at once would spin.
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-
-_log = logging.getLogger("zmesh.serve")
-_warned_s = -math.inf
 
 
 def accept(listening: socket.socket, resume: Callable[[], None]) -> socket.socket | None:
@@ -24,7 +19,6 @@ def accept(listening: socket.socket, resume: Callable[[], None]) -> socket.socke
         listening: A socket for which the running loop has a reader.
         resume: Called after a pause, to add that reader again.
     """
-    global _warned_s
     try:
         connection, _ = listening.accept()
     except OSError as error:  # usually the client has disconnected, or another process was faster
@@ -32,11 +26,10 @@ def accept(listening: socket.socket, resume: Callable[[], None]) -> socket.socke
             loop = asyncio.get_running_loop()
             loop.remove_reader(listening.fileno())
             loop.call_later(PAUSE_S, resume)
-            if monotonic() - _warned_s >= WARN_INTERVAL_S:
-                _warned_s = monotonic()
-                _log.warning(
-                    "cannot accept new connections for now: %s. Check the limit with `ulimit -Hn`", error.strerror
-                )
+            warn(
+                "serve.open_files",
+                f"cannot accept new connections for now: {error.strerror}. Check the limit with `ulimit -Hn`",
+            )
         return None
     connection.setblocking(False)
     return connection

@@ -1,15 +1,13 @@
 """Admission control: limits the number of requests that run in a replica, and queues the rest in order of arrival."""
 
 import asyncio
-import logging
 import math
 from collections.abc import Callable
 
+from zmesh._base.log import warn
 from zmesh.serve.exceptions import BackPressureError, ElsewhereError, RetiredError
 
 _CLOSED = "the replica is not accepting requests"
-
-_log = logging.getLogger("zmesh.serve")
 
 
 class ConcurrencyLimiter:
@@ -177,7 +175,7 @@ class ConcurrencyLimiter:
                 reason = (
                     f"reconfigure() has not returned within {limit_s:g} s; it is slow, or waits for its own request"
                 )
-                _log.warning("rejecting %d requests: %s", len(expired), reason)
+                warn("serve.rejected_requests", f"rejecting {len(expired)} requests: {reason}", key=reason)
                 for waiter in expired:
                     del self._waiting[waiter]
                     waiter.set_exception(BackPressureError(reason))

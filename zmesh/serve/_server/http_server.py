@@ -22,6 +22,7 @@ from starlette.requests import ClientDisconnect
 
 from zmesh import _system
 from zmesh._base.escaping import escape_unprintable
+from zmesh._base.log import warn
 from zmesh.exceptions import MeshError
 from zmesh.serve import context
 from zmesh.serve._outages import Outage, health
@@ -116,7 +117,6 @@ class HTTPServer:
         self._rare_headers = _RARE_HEADERS | _PROXY_HEADERS if http.forwarded_allow_ips is None else _RARE_HEADERS
         self._published_ports: list[int] = []
         self._websockets = 0  # number of WebSockets that hold a slot
-        self._has_warned_of_websockets = False
         self._app = app
         self._deployment = settings["name"]
         self._router = router
@@ -321,7 +321,7 @@ class HTTPServer:
             send_connection(path, transport.get_extra_info("socket").fileno(), head)
         except OSError as error:  # the destination has just died; the listener can choose another replica
             if not self._failover_client.move(slot, path, head, failover.SEND_TIMEOUT_S):
-                _log.warning("cannot transfer a connection to another replica: %s", error)
+                warn("serve.transfer_failed", f"cannot transfer a connection to another replica: {error}")
                 return False
         return True
 
@@ -413,11 +413,11 @@ class HTTPServer:
         client, _ = scope.get("client") or ("", 0)
         if not _PROXY_HEADERS.isdisjoint(headers) and client.startswith(("127.", "::1", "::ffff:127.")):
             self._rare_headers = _RARE_HEADERS
-            _log.warning(
-                "ignoring the X-Forwarded headers from %s, so all clients of that proxy appear to be local. To trust "
-                "them as uvicorn does, set http_options={'forwarded_allow_ips': %r}; [] silences this warning",
-                client,
-                client,
+            warn(
+                "serve.untrusted_proxy",
+                f"ignoring the X-Forwarded headers from {client}, so all clients of that proxy appear to be local. "
+                f"To trust them as uvicorn does, set http_options={{'forwarded_allow_ips': {client!r}}}; [] silences "
+                "this warning",
             )
 
     def _transfer_to_model(self, connection: Connection, model_id: str, route: Route) -> bool:
@@ -476,13 +476,11 @@ class HTTPServer:
     async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
         """Run a WebSocket that has a slot, and warn once if no slot is left for anything else."""
         self._websockets += 1
-        if self._websockets == self._limiter.slots and not self._has_warned_of_websockets:
-            self._has_warned_of_websockets = True
-            _log.warning(
-                "WebSockets hold all %d slots of a replica of %s, so its other requests wait until one closes. Raise "
-                "max_ongoing_requests",
-                self._websockets,
-                self._deployment,
+        if self._websockets == self._limiter.slots:
+            warn(
+                "serve.websocket_slots",
+                f"WebSockets hold all {self._websockets} slots of a replica of {self._deployment}, so its other "
+                "requests wait until one closes. Raise max_ongoing_requests",
             )
         try:
             await self._asgi(scope, receive, send)

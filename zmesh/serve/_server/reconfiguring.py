@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh.serve._server.admission import ConcurrencyLimiter
 from zmesh.serve._server.request_state import RequestState
 from zmesh.serve._server.user_callable import UserCallable
@@ -40,7 +41,6 @@ class Reconfigurer:
         self._wait_s = 0.0  # remaining time for which new requests may be paused while running ones finish
         self._hold_reason = ""  # why requests are paused until `reconfigure` returns, or "" if they are not
         self._held_at = 0.0
-        self._has_warned = False
 
     async def apply(self, user_config: Any, wait_s: float, limit_s: float, previous: Any = None) -> None:
         """Call `reconfigure`.
@@ -155,7 +155,11 @@ class Reconfigurer:
             self._warn_of_long_requests()
 
     def _warn_of_long_requests(self) -> None:
-        _log.warning("calling reconfigure() while %d long requests are still running", self._limiter.running)
+        warn(
+            "serve.long_requests",
+            f"calling reconfigure() while {self._limiter.running} long requests are still running",
+            key="",
+        )
 
     async def _drain(self) -> None:
         """Queue new requests, and wait for the running ones."""
@@ -174,11 +178,10 @@ class Reconfigurer:
 
     def _warn_if_slow(self) -> None:
         seconds = time.monotonic() - self._held_at
-        if self._hold_reason and seconds > SLOW_PAUSE_S and self._limiter.has_queued and not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "requests were paused for %.1f s because reconfigure() %s. To keep serving, load into local variables "
-                "in an `async def`, and assign them after the last `await`",
-                seconds,
-                self._hold_reason,
+        if self._hold_reason and seconds > SLOW_PAUSE_S and self._limiter.has_queued:
+            warn(
+                "serve.paused_requests",
+                f"requests were paused for {seconds:.1f} s because reconfigure() {self._hold_reason}. To keep "
+                "serving, load into local variables in an `async def`, and assign them after the last `await`",
+                key=self._hold_reason,
             )

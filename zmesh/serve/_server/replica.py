@@ -10,6 +10,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._base.log import warn
 from zmesh.actor import exit_actor
 from zmesh.serve import context
 from zmesh.serve._routing import event_loop, router
@@ -139,14 +140,14 @@ class Replica:
                 _log.error("%s", error)
 
     def _warn_blocked(self, seconds: float) -> None:
-        """Warn, only once, that user code blocked the event loop."""
+        """Warn that user code blocked the event loop, and stop watching it."""
         _on_blocked_loop(None)
         name = self._context.deployment
-        _log.warning(
-            "%s blocked the event loop for %.1f s, delaying other requests; define blocking methods with `def` "
-            "instead of `async def`",
-            name,
-            seconds,
+        warn(
+            "serve.blocked_loop",
+            f"{name} blocked the event loop for {seconds:.1f} s, delaying other requests; define blocking methods "
+            "with `def` instead of `async def`",
+            key=name,
         )
 
     async def start_accepting(self, listener: Any, path: str) -> None:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
@@ -214,7 +215,6 @@ class TrainController:
     def _reserve(self) -> PlacementGroup:
         """Reserve and return a placement group with one bundle per rank."""
         group, bundle = self._group, self._scaling.bundle
-        has_warned = False
         deadline = time.monotonic() + (HOST_WAIT_S if group.trial.losses else 0.0)
         capacity = count_fitting_ranks(bundle, "total")
         while True:
@@ -226,7 +226,10 @@ class TrainController:
                 ready = reservation.ready()
                 is_ready = bool(api.wait([ready], timeout=RESOURCE_WAIT_S)[0])
                 if not is_ready and not is_elastic:
-                    _log.warning("waiting for resources that are in use: %d ranks need %s each", size, bundle)
+                    warn(
+                        "train.waiting_for_resources",
+                        f"waiting for resources that are in use: {size} ranks need {bundle} each",
+                    )
                     is_ready = bool(api.wait([ready])[0])
                 if is_ready:
                     api.get(ready)
@@ -248,10 +251,10 @@ class TrainController:
                         f"the cluster can fit {capacity} ranks of {bundle}, but the run {problem}: {error}. Start more "
                         f"hosts, or set {remedy}"
                     ) from None
-                elif not has_warned:
-                    has_warned = True
-                    _log.warning(
-                        "the cluster can fit %d ranks but %d are needed; waiting for another host", capacity, size
+                else:
+                    warn(
+                        "train.waiting_for_hosts",
+                        f"the cluster can fit {capacity} ranks but {size} are needed; waiting for another host",
                     )
                 time.sleep(TICK_S)
             except BaseException:
@@ -273,7 +276,7 @@ class TrainController:
             except (ObjectLostError, FileNotFoundError) as error:
                 if not group.trial.kept:
                     raise
-                _log.warning("the latest checkpoint was lost; using the previous one: %s", error)
+                warn("train.lost_checkpoint", f"the latest checkpoint was lost; using the previous one: {error}")
                 group.lose_checkpoint()
         return None
 
@@ -319,7 +322,7 @@ class TrainController:
         if stall is not None:
             self._progress.hide()
             locations = "; ".join(f"rank {rank} is at {self._source_lines.get(rank, '?')}" for rank in group.missing())
-            _log.warning("training is stalled: %s; %s", stall, locations)
+            warn("train.stalled", f"training is stalled: {stall}; {locations}", key=locations)
         if group.status in (WorkerGroupStatus.PENDING, WorkerGroupStatus.FAILED) and group.errors:
             self._progress.hide()
             self._run.on_failure(group.errors)
@@ -329,8 +332,9 @@ class TrainController:
                 f"from the checkpoint of report {len(group.trial.rows)}" if group.trial.rows else "from the beginning"
             )
             description = describe_error(cause)
-            _log.warning(
-                "restarting all ranks %s because rank %d of %d failed: %s", origin, rank, group.size, description
+            warn(
+                "train.restart",
+                f"restarting all ranks {origin} because rank {rank} of {group.size} failed: {description}",
             )
 
     def _fetch_exception(self, rank: int, now: float) -> None:
@@ -367,8 +371,7 @@ class TrainController:
                     part.own()
             metrics = [rank_metrics for rank_metrics, _ in arguments]
             if group.report(metrics[0], [part for _, part in arguments], time.monotonic(), time.time()):
-                self._progress.hide()
-                _log.warning("more ranks now fit; restarting all ranks from the latest checkpoint")
+                _log.info("more ranks now fit; restarting all ranks from the latest checkpoint")
             reply = checkpoint_of(group.trial.rows[-1])
         if group.status == WorkerGroupStatus.RUNNING:
             self._calls |= {actor.advance.remote((reply,)): index for index, actor in enumerate(self._ranks)}

@@ -1,10 +1,10 @@
 """Runs the training function in the calling process when `num_workers=0`, for debugging or under torchrun."""
 
 import sys
-import warnings
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh.train._execution.worker_group import REPORT
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
@@ -27,9 +27,9 @@ class _InlineSession(TrainSession):
         if call != REPORT:
             return None
         if self.rank_info.rank == 1 and argument[1] is not None:
-            warnings.warn(
+            warn(
+                "train.dropped_checkpoint",
                 "under torchrun, only the checkpoint of rank 0 is saved. Set num_workers to save those of all ranks",
-                stacklevel=3,
             )
         self._on_report(*argument)
         return argument[1]

@@ -1,7 +1,6 @@
 """Checks that the ranks' copies of an iterable dataset yield the same order. Otherwise their shards overlap."""
 
 import hashlib
-import logging
 import pickle
 import sys
 from collections import defaultdict
@@ -9,9 +8,9 @@ from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 
-_log = logging.getLogger("zmesh.train")
 _ADVICE = "Shuffle with the same seed on every rank before each pass, or pass a list or a zmesh.data dataset"
 
 
@@ -35,9 +34,7 @@ class _ValuePickler(pickle.Pickler):
         return NotImplemented
 
 
-def fingerprinted(
-    items: Iterator[Any], record: Callable[[Fingerprint], None], on_unpicklable: Callable[[str], None]
-) -> Iterator[Any]:
+def fingerprinted(items: Iterator[Any], record: Callable[[Fingerprint], None]) -> Iterator[Any]:
     """Yield the items, recording a fingerprint at the end and, since a pass may stop early, at each power of two."""
     order, contents, length = hashlib.sha256(), 0, 0
     for length, item in enumerate(items, start=1):
@@ -46,8 +43,7 @@ def fingerprinted(
         pickler.fast = True  # ignore the identity of objects
         try:
             pickler.dump(item)
-        except Exception as error:
-            on_unpicklable(f"because its items cannot be compared ({error})")
+        except Exception:  # the items cannot be compared
             break
         order.update(digest.digest())
         contents += int.from_bytes(digest.digest())
@@ -73,7 +69,6 @@ class OrderCheck:
         # {(dataset, length, contents): {rank: the orders that it has seen}}
         self._orders: defaultdict[tuple[str, int, int | None], dict[int, set[bytes]]] = defaultdict(dict)
         self._changed: set[tuple[str, int, int | None]] = set()
-        self._warned: set[str] = set()
 
     def add(self, rank: int, name: str, fingerprint: Fingerprint) -> None:
         """Record a rank's fingerprint of a dataset."""
@@ -94,12 +89,10 @@ class OrderCheck:
                 )
             if differs or (is_final and any(first != other for other in others)):
                 suspects.add(name)
-        for name in sorted(suspects - self._warned):
-            _log.warning(
-                "the ranks' copies of the dataset %r yielded different items. If their order differs, the shards "
-                "overlap. %s",
-                name,
-                _ADVICE,
+        for name in sorted(suspects):
+            warn(
+                "train.different_items",
+                f"the ranks' copies of the dataset {name!r} yielded different items. If their order differs, the "
+                f"shards overlap. {_ADVICE}",
             )
-        self._warned |= suspects
         self._changed.clear()

@@ -1,13 +1,14 @@
 """Persistence and callbacks of a training run: its directory, reports and checkpoints."""
 
-import logging
 import os
+import sys
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
 from zmesh._api.internal import has_ray_semantics
+from zmesh._base.log import warn
 from zmesh._base.urls import redact
 from zmesh._runs import results
 from zmesh._runs.checkpoints import LENT_DIR, Checkpoint
@@ -26,8 +27,6 @@ from zmesh.tune.search._variants import outline
 
 TRIAL_SCRATCH = ".training"  # the temporary storage path of a trainer that is a Tune trainable
 KIND = "a training run"  # stored in the database to distinguish a training run from an experiment
-
-_log = logging.getLogger("zmesh.train")
 
 
 class Result(results.Result):
@@ -87,7 +86,6 @@ class RunRecorder:
         self._context = TrainRunContext(replace(config, name=self.name))
         storage = config.storage(self.folder)
         self._can_link = storage is None and os.path.basename(os.path.dirname(self.folder)) != TRIAL_SCRATCH
-        self._has_warned = False
         is_new = not has_ray_semantics() and archive_finished_run(self.folder, storage)
         self._db = StudyDB(self.folder, storage, is_shared=True, is_new=is_new)
         try:
@@ -104,8 +102,8 @@ class RunRecorder:
         trials = [] if trial_checkpoint is not None else self._db.load()
         self.trial = trials[0] if trials else Trial(0, self.name, CHECKPOINTS, {}, repeats=True)
         self.trial.checkpoint = trial_checkpoint or self.trial.checkpoint or initial_checkpoint
-        if self.trial.kept:
-            _log.warning("resuming the training run in %s after report %d", self.folder, self.trial.reached[0])
+        if self.trial.kept and config.verbose:
+            print(f"resuming the training run in {self.folder} after report {self.trial.reached[0]}", file=sys.stderr)
         self._db.increment_version()
         self.trial.status, self.trial.error, self.trial.failures, self.trial.losses = RUNNING, None, 0, 0
 
@@ -115,10 +113,10 @@ class RunRecorder:
         checksums = {key: zlib.crc32(ascii(outline(value)).encode()) for key, value in flat(dict(config)).items()}
         earlier = self._db.metadata().get("values", checksums) if self.trial.kept else checksums
         if changed := ", ".join(sorted(key for key in earlier | checksums if earlier.get(key) != checksums.get(key))):
-            _log.warning(
-                "train_loop_config differs in %s from the run that is being resumed. To start afresh, choose a "
-                "different name",
-                changed,
+            warn(
+                "train.changed_config",
+                f"train_loop_config differs in {changed} from the run that is being resumed. To start afresh, choose "
+                "a different name",
             )
         self._db.set_metadata(values=checksums)
 
@@ -130,9 +128,8 @@ class RunRecorder:
                 return
             except OSError as error:
                 reason = str(error)
-        if names and not self._has_warned:
-            self._has_warned = True
-            _log.warning("checkpoint_dir_name has no effect: %s", reason)
+        if names:
+            warn("train.ignored_option", f"checkpoint_dir_name has no effect: {reason}")
 
     def on_report(self, metrics: list[dict[str, Any]], names: Sequence[str] = ()) -> None:
         """Save the latest report and its checkpoint, and pass every rank's metrics to the callbacks."""

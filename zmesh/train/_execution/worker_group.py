@@ -26,7 +26,7 @@ LIST_CHECKPOINTS = "train.get_all_reported_checkpoints()"
 # node reports a dead process immediately, but other hosts detect a killed node only after 1.3 s.
 ROOT_CAUSE_WAIT_S = 0.5
 ROOT_CAUSE_WAIT_MULTI_HOST_S = 3.0
-STALL_WARNING_S = 10.0  # warn about a rank that keeps the others waiting for this long
+STALL_WARNING_S = 300.0  # warn about a rank that keeps the others waiting for longer than validating or saving takes
 
 
 class WorkerGroupStatus(Enum):

@@ -4,7 +4,6 @@
 their reports to the study, calls callbacks and saves progress to `study.db`.
 """
 
-import logging
 import os
 import socket
 import time
@@ -17,6 +16,7 @@ from typing import Any
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base import stamps
+from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint, remove_folder
 from zmesh._runs.interrupt import DeferredInterrupt
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -65,8 +65,6 @@ BATCH_TARGET_S = 0.02  # target duration of a batch; finished trials are also sa
 MAX_PENDING_SLOTS = 2  # the number of actors that may be pending at once, if resources depend on the config
 
 _UNSCHEDULABLE = TaskUnschedulableError, PlacementGroupUnschedulableError
-
-_log = logging.getLogger("zmesh.tune")
 
 
 @dataclass(eq=False)
@@ -177,7 +175,6 @@ class TuneController:
         self._step = 0
         self._has_ended = False
         self._startup_failures = 0
-        self._has_warned_non_finite = False
 
     def run(self) -> None:
         """Run until the study is finished.
@@ -414,10 +411,14 @@ class TuneController:
                 continue
             self._db.persist_checkpoints(trial, last=trial.is_finished())
             self._unsaved[trial_id] = trial
-        if study.non_finite_report and not self._has_warned_non_finite:
-            self._has_warned_non_finite = True
+        if study.non_finite_report:
             self._progress.hide()
-            _log.warning("%s; non-finite values rank as the worst", study.non_finite_report)
+            warn(
+                "tune.non_finite_metric",
+                f"{study.non_finite_report}; non-finite values rank as the worst",
+                key=self._db.folder,
+            )
+            study.non_finite_report = ""
         if state in (IDLE, RETIRED):
             self._release_slot(slot, is_retired=state == RETIRED)
             return
@@ -470,8 +471,9 @@ class TuneController:
             self._db.set_metadata(searcher=save_state(self._searcher))
         except Exception as error:  # raised by user code
             self._searcher = None
-            _log.warning(
-                "the searcher's save() raised %r; it will lose its state if the experiment is interrupted", error
+            warn(
+                "tune.searcher_not_saved",
+                f"the searcher's save() raised {error!r}; it will lose its state if the experiment is interrupted",
             )
         self._save_searcher_at = started_at + 10 * (time.monotonic() - started_at)
 
@@ -593,7 +595,7 @@ class TuneController:
                         self._finished.append(trial)
                     raise
                 self._callbacks.remove(callback)  # a logging failure must not stop the experiment
-                _log.warning("%s failed and has been disabled: %r", type(callback).__name__, error)
+                warn("tune.logger_failed", f"{type(callback).__name__} failed and has been disabled: {error!r}")
 
 
 def _slot_class_for(trainable: TrainableSpec) -> type[Slot]:

@@ -6,17 +6,14 @@ driver, so the first trial that leaves other files on a host causes a warning.
 """
 
 import contextlib
-import logging
 import os
 import socket
 
 from zmesh._api import internal
 from zmesh._base import stamps
+from zmesh._base.log import warn
 from zmesh._runs.settings import RunConfig
-from zmesh.runtime_context import get_runtime_context
 from zmesh.tune._storage.schema import FILE
-
-_log = logging.getLogger("zmesh.tune")
 
 
 class HostFolder:
@@ -34,7 +31,6 @@ class HostFolder:
     def __init__(self, folder: str, marker: stamps.Stamp | None = None) -> None:
         self._driver_path = self.path = folder
         self.is_shared = stamps.is_shared(marker) if marker else os.path.exists(os.path.join(folder, FILE))
-        self._should_warn = not self.is_shared
         if not self.is_shared:
             with contextlib.suppress(OSError):
                 os.makedirs(folder, exist_ok=True)
@@ -48,20 +44,16 @@ class HostFolder:
         return self.path + directory.removeprefix(self._driver_path)
 
     def warn_of_files(self, directory: str) -> None:
-        """Warn if a trial has left files that the driver cannot see. Each host warns once per job."""
-        if not self._should_warn:
+        """Warn if a trial has left files that the driver cannot see."""
+        if self.is_shared:
             return
         names = sorted(name for _, _, names in os.walk(directory) for name in names)
         if not names:
             return
-        self._should_warn = False
-        try:
-            os.mkdir(os.path.join(self.path, f".work-warned-{get_runtime_context().get_job_id()}"))
-        except OSError as error:
-            if isinstance(error, FileExistsError):
-                return
-        _log.warning(
-            "files that trials write to their directories, such as %s, stay in %s on the host %s. To get them, put "
-            "them in a checkpoint, or choose a storage_path that all hosts share",
-            *(names[0], self.path, socket.gethostname()),
+        warn(
+            "tune.files_on_host",
+            f"files that trials write to their directories, such as {names[0]}, stay in {self.path} on the host "
+            f"{socket.gethostname()}. To get them, put them in a checkpoint, or choose a storage_path that all hosts "
+            "share",
+            key=f"{socket.gethostname()} {self.path}",
         )

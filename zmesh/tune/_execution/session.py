@@ -7,7 +7,6 @@ for the controller to receive a checkpoint.
 import os
 import threading
 import time
-import warnings
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from math import inf
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
+from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint, folder_name
 from zmesh._runs.metrics import MISSING, PLAIN, keys, lookup, plain
 from zmesh._runs.settings import CheckpointConfig
@@ -28,6 +28,7 @@ UNSTOPPABLE = "deaf"  # the trial keeps catching TrialStopped
 
 # A stopped trial may still call `report`, for example in a `finally` block. After this many calls, it is assumed to
 # ignore TrialStopped, and its process is retired.
+MAX_REPORTS_WITHOUT_METRIC = 100  # a trial that awaits a misspelled stop metric may never end, so warn by then
 MAX_REPORTS_AFTER_STOP = 10
 
 # A report: (iteration, timestamp, elapsed seconds, metrics, checkpoint). It is a plain tuple because it is sent between
@@ -142,6 +143,7 @@ class TrialSession:
     is_done: bool = False
     has_asked: bool = False
     reports_after_stop: int = 0
+    absent_metrics: set[str] | None = None  # those of `stop` that no report has had; None before the first
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
@@ -166,17 +168,17 @@ class TrialSession:
         if self.stopped:  # the function has caught TrialStopped and continued
             self.reports_after_stop += 1
             if self.reports_after_stop == MAX_REPORTS_AFTER_STOP:
-                warnings.warn(
+                warn(
+                    "tune.unstoppable_trial",
                     "this trial cannot stop because it catches TrialStopped; use `except Exception` instead",
-                    stacklevel=4,
                 )
                 self.signals.put(UNSTOPPABLE)
                 threading.Event().wait()
             raise TrialStopped
         if self.last is None and self.checkpoint is not None and not self.has_asked:
-            warnings.warn(
+            warn(
+                "tune.unused_checkpoint",
                 "this trial has a checkpoint to resume from, but reported without calling tune.get_checkpoint()",
-                stacklevel=4,
             )
         self.iteration += 1
         now = time.time()
@@ -252,16 +254,27 @@ class TrialSession:
             if self.spare and self.checkpoint is None and not os.listdir(self.request.directory):
                 os.rename(self.request.directory, self.spare)
 
+    def check_stop_metrics(self) -> None:
+        """Warn of stop conditions whose metric has been in none of the reports."""
+        if self.absent_metrics and self.last is not None:
+            metrics = metrics_of(self.last)
+            for key in sorted(self.absent_metrics):
+                warn(
+                    "tune.missing_stop_metric",
+                    f"the stop condition names {key!r}, which is in no report of a trial. The last has {keys(metrics)}",
+                    key=key,
+                )
+
     def _meets_stop_condition(self, metrics: dict[str, Any], now: float) -> bool:
         result = {"done": False, **metrics, "training_iteration": self.iteration, "time_total_s": now - self.started_at}
+        if self.absent_metrics is None:
+            self.absent_metrics = set(self.stop)
         for key, limit in self.stop.items():
             value = lookup(result, key, MISSING)
-            if value is MISSING:  # not an error, because other reports may contain it
-                warnings.warn(
-                    f"the stop condition {{{key!r}: {limit!r}}} names a metric that is missing from the report, which "
-                    f"contains {keys(metrics)}",
-                    stacklevel=5,
-                )
-            elif value >= limit:
-                return True
+            if value is not MISSING:  # other reports may contain it
+                self.absent_metrics.discard(key)
+                if value >= limit:
+                    return True
+        if self.iteration - self.request.iteration == MAX_REPORTS_WITHOUT_METRIC:
+            self.check_stop_metrics()
         return False

@@ -217,6 +217,7 @@ class Slot:
                         trial.enter_directory(self._scratch)
                     with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
                         self._call_function(trial)
+                    trial.check_stop_metrics()
                 except BaseException as error:  # raised by user code; the controller fetches it with `Slot.error`
                     if _is_stop(error):
                         outcome = ENDED if trial.is_done else STOPPED

@@ -1,6 +1,5 @@
 """Keeps the credentials of a run's storage out of `study.db`, which is uploaded and which other users may read."""
 
-import logging
 import os
 from copy import copy
 from dataclasses import replace
@@ -8,13 +7,12 @@ from typing import Any
 
 from zmesh import stored
 from zmesh._base.files.locations import is_url
+from zmesh._base.log import warn
 from zmesh._base.urls import without_credentials
 from zmesh._runs.settings import RunConfig
 
 FILESYSTEM_FILE = ".filesystem"
 FILESYSTEM_PLACEHOLDER: Any = "set aside"  # the stored placeholder for a filesystem
-
-_log = logging.getLogger("zmesh.tune")
 
 
 def storable_config(config: RunConfig, folder: str) -> RunConfig:
@@ -54,8 +52,9 @@ def with_filesystem(config: RunConfig, folder: str) -> RunConfig:
             path, filesystem = stored.loads(file.read())
     except (FileNotFoundError, PermissionError):
         if needs_filesystem:
-            _log.warning(
-                "%s will not be uploaded; to upload it, restore it by its remote path and storage_filesystem", folder
+            warn(
+                "tune.not_uploaded",
+                f"{folder} will not be uploaded; to upload it, restore it by its remote path and storage_filesystem",
             )
         return config
     return replace(config, storage_path=path, storage_filesystem=filesystem)

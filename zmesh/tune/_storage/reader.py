@@ -1,7 +1,6 @@
 """Reads `study.db` without locking it, so the experiment may still be running."""
 
 import contextlib
-import logging
 import os
 import pathlib
 import sqlite3
@@ -11,6 +10,7 @@ from typing import Any
 
 from zmesh import stored
 from zmesh._base.files.local import is_directory
+from zmesh._base.log import warn
 from zmesh._runs import scratch
 from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name, is_lent_path, stored_in
 from zmesh._runs.settings import CheckpointConfig
@@ -19,8 +19,6 @@ from zmesh.exceptions import ConfigError
 from zmesh.tune._storage import exact_metrics
 from zmesh.tune._storage.schema import FILE, connect_to_read
 from zmesh.tune.experiment import Trial
-
-_log = logging.getLogger("zmesh.tune")
 
 
 @contextlib.contextmanager
@@ -116,7 +114,10 @@ def load_trials(
         values = exact_metrics.decode(metrics, exact.pop((number, iteration, timestamp), None), failures)
         trial.add((iteration, timestamp, seconds, values, checkpoint))
     for name, reason in failures.items():
-        _log.warning("the stored metric %r is available only as JSON, with strings for objects: %s", name, reason)
+        warn(
+            "tune.unreadable_metric",
+            f"the stored metric {name!r} is available only as JSON, with strings for objects: {reason}",
+        )
     for trial in trials.values():
         if not trial.is_finished():
             trial.undo_copy()  # a checkpoint that PBT copied from a donor is not stored with this trial

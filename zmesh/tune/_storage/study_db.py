@@ -7,7 +7,6 @@ Checkpoints are directories next to it. Changes are also sent to backups on othe
 import contextlib
 import errno
 import fcntl
-import logging
 import os
 import pathlib
 import shutil
@@ -17,13 +16,13 @@ import time
 import uuid
 from collections.abc import Iterable
 from itertools import chain, count
-from math import inf
 from operator import is_
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from zmesh import stored
 from zmesh._base.files.local import exists
+from zmesh._base.log import warn
 from zmesh._base.urls import join, redact, split_query, without_credentials
 from zmesh._runs.checkpoints import (
     LENT_DIR,
@@ -67,13 +66,9 @@ CHECKPOINT_INTERVAL_S = 10.0  # how often a running trial's latest checkpoint is
 UPLOAD_DELAY_S = 0.5  # delay from writing a checkpoint to the next upload, which covers all trials
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
 LARGE_CONFIG_BYTES = 1 << 20  # warn if the first trial's config is larger
-WARNING_INTERVAL_S = 60.0  # minimum interval between warnings about write errors
 _SHADOWED_PREFIX = "shadowed:"  # a metadata key prefix, followed by a trial ID; see `restore_searcher_space`
 _SET_METADATA = "insert or replace into study values (?, ?)"
 _ADD_LISTING = "insert or ignore into study values (?, ?)"
-
-
-_log = logging.getLogger("zmesh.tune")
 
 
 class _EncodedTrial(NamedTuple):
@@ -120,7 +115,6 @@ class StudyDB:
         self._checkpoint_written_at: dict[int, float] = {}  # {trial: time.monotonic() of its last checkpoint write}
         self._holders: WeakValueDictionary[str, Checkpoint] = WeakValueDictionary()  # {directory: its checkpoint}
         self._shadowed: set[str] = set()  # IDs of the trials whose shadowed parameters have been saved
-        self._warned_at = -inf
         self._goals: tuple[tuple[str, str], ...] = ()
         if StudyDB.exists_in(folder):
             with contextlib.suppress(sqlite3.Error):  # only the format is checked here; `_open` reports other errors
@@ -209,14 +203,17 @@ class StudyDB:
             copies = [] if self._backups is None else self._backups.read()
             if self._backups is not None and copies and not (has_history or is_new):
                 if any(was_written_here(content) for content, _ in copies):
-                    _log.warning("%s was deleted, so the run starts afresh and its backups are discarded", self.folder)
+                    warn(
+                        "tune.discarded_backups",
+                        f"{self.folder} was deleted, so the run starts afresh and its backups are discarded",
+                    )
                     self._backups.discard()
                     copies = []
                 else:
-                    _log.warning(
-                        "%s does not exist on this host, so the run continues from a backup on another. To start "
-                        "afresh, choose a different name",
-                        self.folder,
+                    warn(
+                        "tune.resumed_from_backup",
+                        f"{self.folder} does not exist on this host, so the run continues from a backup on another. "
+                        "To start afresh, choose a different name",
                     )
             if remote_copy:
                 copies.append((remote_copy, {}))
@@ -476,9 +473,10 @@ class StudyDB:
         else:
             encoded = _EncodedTrial(inputs, config_text(trial.config), pickle_trial(trial))
         if trial.number == 0 and cached is None and len(encoded.pickled_state) > LARGE_CONFIG_BYTES:
-            _log.warning(
-                "each trial's config is %d MB; use tune.with_parameters to store large values only once",
-                len(encoded.pickled_state) >> 20,
+            warn(
+                "tune.large_config",
+                f"each trial's config is {len(encoded.pickled_state) >> 20} MB; use tune.with_parameters to store "
+                "large values only once",
             )
         if trial.status == RUNNING:
             self._encoded_trials[trial.number] = encoded
@@ -505,9 +503,11 @@ class StudyDB:
         return True
 
     def _warn(self, error: BaseException) -> None:
-        if time.monotonic() - self._warned_at > WARNING_INTERVAL_S:
-            self._warned_at = time.monotonic()
-            _log.warning("cannot save the run to %s; continuing anyway: %s", redact(self.location), error)
+        warn(
+            "tune.not_saved",
+            f"cannot save the run to {redact(self.location)}; continuing anyway: {error}",
+            key=self.folder,
+        )
 
     def persist_checkpoints(self, trial: Trial, *, last: bool) -> None:
         """Write a trial's checkpoints to disk: all retained ones if `last`, otherwise the latest periodically."""
@@ -634,7 +634,10 @@ class StudyDB:
                 target = os.path.join(self.folder, SUPERSEDED_DIR, uuid.uuid4().hex[:8], relative_path)
                 os.makedirs(os.path.dirname(target))
                 os.rename(path, target)
-                _log.warning("skipping a damaged checkpoint, in which %s. It is now in %s", reason, target)
+                warn(
+                    "tune.damaged_checkpoint",
+                    f"skipping a damaged checkpoint, in which {reason}. It is now in {target}",
+                )
 
     def _replicate_checkpoints(self, trial: Trial) -> None:
         """Replicate an earlier driver's checkpoints to two hosts again, since one of their holders may have failed."""

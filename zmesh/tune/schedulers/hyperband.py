@@ -3,7 +3,6 @@
 Source: Li et al., Hyperband: A Novel Bandit-Based Approach to Hyperparameter Optimization, arXiv 1603.06560.
 """
 
-import logging
 from math import ceil, inf, log
 from typing import TYPE_CHECKING, Any
 
@@ -15,8 +14,6 @@ from zmesh.tune.schedulers.scheduler import TrialScheduler
 if TYPE_CHECKING:
     from zmesh.tune._study import Study
     from zmesh.tune.experiment import Trial
-
-_log = logging.getLogger("zmesh.tune")
 
 
 class HyperBandScheduler(TrialScheduler):
@@ -67,7 +64,6 @@ class HyperBandScheduler(TrialScheduler):
         """Add the trial to the newest bracket, or to a new one if that is full."""
         if trial.number == 0:  # this object may have scheduled an earlier run
             self._brackets, self._of = [], {}
-            self._warn_if_small(study.rules.total)
         if not self._brackets or self._brackets[-1].room == 0:
             self._brackets.append(self._next_bracket())
         bracket = self._of[trial.trial_id] = self._brackets[-1]
@@ -81,17 +77,6 @@ class HyperBandScheduler(TrialScheduler):
         return [
             (time, ceil(bracket_count / (halvings + 1) * self._factor**halvings)) for halvings, time in enumerate(times)
         ]
-
-    def _warn_if_small(self, total: int | None) -> None:
-        """Warn if a search is too small to reach the most aggressive bracket, which zmesh 0.2 filled first."""
-        before_last = sum(size for _, size in self._cycle()[:-1])
-        if total is not None and 1 < total <= before_last:
-            _log.warning(
-                "HyperBandScheduler stops few or none of %d trials, and fewer than in zmesh 0.2, because it fills its "
-                "strictest bracket only after %d. For a small search, use ASHAScheduler",
-                total,
-                before_last,
-            )
 
     def _next_bracket(self) -> "_Bracket":
         """Return the next bracket of the cycle."""

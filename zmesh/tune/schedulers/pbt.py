@@ -4,12 +4,12 @@ Source: Jaderberg et al., Population Based Training of Neural Networks, arXiv 17
 """
 
 import copy
-import logging
 import math
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.log import warn
 from zmesh._runs.metrics import flat, lookup
 from zmesh._runs.types import Mode
 from zmesh.exceptions import ConfigError
@@ -19,8 +19,6 @@ from zmesh.tune.search.sample import Domain
 if TYPE_CHECKING:
     from zmesh.tune._study import Study
     from zmesh.tune.experiment import Trial
-
-_log = logging.getLogger("zmesh.tune")
 
 
 class PopulationBasedTraining(TrialScheduler):
@@ -78,7 +76,10 @@ class PopulationBasedTraining(TrialScheduler):
                 f"{perturbation_interval} and {quantile_fraction}"
             )
         if not require_attrs:
-            _log.warning("require_attrs=False has no effect: a report without the metric or time_attr fails its trial")
+            warn(
+                "tune.ignored_option",
+                "require_attrs=False has no effect: a report without the metric or time_attr fails its trial",
+            )
         self.metric, self.mode = metric, mode
         self.time_attr, self._interval, self._burn_in = time_attr, perturbation_interval, burn_in_period
         self._mutations, self._explore_more = hyperparam_mutations or {}, custom_explore_fn

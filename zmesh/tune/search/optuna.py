@@ -1,6 +1,5 @@
 """A searcher that uses Optuna's samplers. It runs in the process that calls `fit`, in memory by default."""
 
-import logging
 import os
 import warnings
 from collections.abc import Callable, Sequence
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._api.internal import has_ray_semantics
 from zmesh._base.extras import missing_package
+from zmesh._base.log import warn
 from zmesh._runs.metrics import MISSING, flat, lookup, score
 from zmesh._runs.types import Mode
 from zmesh.exceptions import ConfigError
@@ -26,8 +26,6 @@ PLAIN = (type(None), bool, int, float, str)  # the types that Optuna accepts as 
 # TPE's cost grows with the number of trials, so the sampler sees only the BEST_MAX best and the LAST_MAX latest ones.
 BEST_MAX, LAST_MAX = 50, 500
 _TRIAL_ID = "zmesh_trial_id"  # a user attribute of the trials in an Optuna storage
-
-_log = logging.getLogger("zmesh.tune")
 
 
 class OptunaSearch(Searcher):
@@ -272,7 +270,10 @@ class OptunaSearch(Searcher):
                     params=parameters, distributions=distributions, values=values
                 )  # only to validate
             except Exception as error:  # raised by the user's function, or by the validation
-                _log.warning("OptunaSearch cannot use a result, because its config does not fit the space: %s", error)
+                warn(
+                    "tune.unusable_result",
+                    f"OptunaSearch cannot use a result, because its config does not fit the space: {error}",
+                )
                 return
         self.study.add_trial(
             self._optuna.trial.create_trial(params=parameters, distributions=distributions, values=values)

@@ -1,7 +1,6 @@
 """One process's membership in a group. It uses its own torch.distributed backend, not the default process group."""
 
 import contextlib
-import logging
 import os
 import threading
 import time
@@ -12,6 +11,7 @@ from typing import Any
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._options.limits import DEFAULT_NAMESPACE
 from zmesh._runs import scratch
 from zmesh.exceptions import ActorError, LocalProtocolError
@@ -29,9 +29,7 @@ FAILURE_GRACE_S = 3.0
 JOIN_RETRY_S = 0.05  # the pause between attempts to join while the previous rendezvous actor exits
 NCCL_POLL_S = 0.0002
 OPERATION_TIMEOUT = timedelta(seconds=TorchConfig.timeout_s)
-SLOW_WARNING_S = 60.0  # warn about an operation that takes longer
-
-_log = logging.getLogger("zmesh")
+SLOW_WARNING_S = 300.0  # warn about an operation that takes longer
 
 
 class Group:
@@ -50,11 +48,11 @@ class Group:
             supports_scopes = self._join()
             self._connect()
             if supports_scopes and self._spans_programs():
-                _log.warning(
-                    "the collective group %r has members of several programs, because none of them completed it "
-                    "alone. If that is intended, pass the same namespace to zmesh.init in each, and it forms at "
+                warn(
+                    "collective.several_programs",
+                    f"the collective group {name!r} has members of several programs, because none of them completed "
+                    "it alone. If that is intended, pass the same namespace to zmesh.init in each, and it forms at "
                     "once. Otherwise its results are wrong: use different group names",
-                    name,
                 )
         except BaseException as error:
             self.leave(f"rank {rank} could not connect: {error!r}")
@@ -168,8 +166,9 @@ class Group:
             timeout_s is None
             and not futures.wait([result, self._failure], SLOW_WARNING_S, futures.FIRST_COMPLETED).done
         ):
-            _log.warning(
-                "rank %d has waited %g s for the other members of the group %r", self.rank, SLOW_WARNING_S, self.name
+            warn(
+                "collective.stalled",
+                f"rank {self.rank} has waited {SLOW_WARNING_S:g} s for the other members of the group {self.name!r}",
             )
         futures.wait([result, self._failure], timeout_s, futures.FIRST_COMPLETED)
         if not futures.wait([result], FAILURE_GRACE_S).done:
