@@ -122,6 +122,7 @@ def test_stats_report_the_largest_partition_of_a_skewed_key() -> None:
     assert f"largest partition: {partition}, with {max(sizes)} of 100 rows" in again.stats()
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_a_udf_error_names_the_row_of_an_in_memory_source() -> None:
     def fails(row: dict[str, Any]) -> dict[str, Any]:
         return {"id": 1 // (row["id"] - 17)}

@@ -213,6 +213,7 @@ def test_a_write_with_a_misspelled_column_leaves_no_files(tmp_path):
     assert data.read_parquet(tmp_path).count() == 100
 
 
+@pytest.mark.expects_warnings("data.unknown_column")
 def test_the_columns_of_an_empty_side_of_a_join_are_null(caplog):
     empty = data.range(3).filter(expr="id > 5").map(lambda row: {**row, "a": 1})
     joined = data.range(2).join(empty, "left_outer")

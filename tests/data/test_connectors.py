@@ -163,6 +163,7 @@ def workbook(path, rows):
 
 @pytest.mark.parametrize("above", [[], [[]], [["Sales"]], [["Sales"], ["Author", "Ada"], ["Year", 2026], []]])
 @pytest.mark.parametrize("margin", [[], [None]])
+@pytest.mark.expects_warnings("data.title")
 def test_a_workbook_with_a_title_and_gaps_reads_like_a_clean_one(above, margin, tmp_path):
     day = dt.datetime(2026, 1, 31)
     rows = [*above, ["zip", "day ", "amount"], ["01067", day, 3], [], [" "], ["50667", None, 1.5]]
@@ -172,6 +173,7 @@ def test_a_workbook_with_a_title_and_gaps_reads_like_a_clean_one(above, margin, 
     ]
 
 
+@pytest.mark.expects_warnings("data.cell_error", "data.text_column")
 def test_error_cells_mixed_types_and_uncalculated_formulas_are_reported(tmp_path, caplog):
     source = data.read_excel(workbook(tmp_path, [["a", "b"], [1, "#N/A"], ["x", 2]]))
     assert source.take_all() == [{"a": "1", "b": None}, {"a": "x", "b": 2}]
@@ -231,6 +233,7 @@ def test_read_videos_returns_frames_with_indexes_and_timestamps(name, tmp_path):
 
 
 @pytest.mark.parametrize(("reader", "package"), [("excel", "openpyxl"), ("audio", "soundfile"), ("videos", "av")])
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_a_corrupt_file_is_named_or_skipped(reader, package, save):
     library(package)
     read, path = getattr(data, f"read_{reader}"), save("nothing of the kind", "broken")
@@ -253,6 +256,7 @@ def check_truncations(read, path):
 
 
 @pytest.mark.parametrize("extension", ["wav", "rf64", "aiff", "flac", "ogg", "mp3"])
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_truncated_audio_is_an_error(extension, tmp_path):
     path = tmp_path / f"a.{extension}"
     library("soundfile").write(path, np.random.default_rng(0).uniform(-0.5, 0.5, 50_001), 16_000)
@@ -282,6 +286,7 @@ def write_noise(av, path, codec, options):
         ("a.ts", "mpeg2video", {}),
     ],
 )
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_truncated_video_is_an_error(name, codec, options, tmp_path):
     write_noise(library("av"), tmp_path / name, codec, options)
     rows, kept = check_truncations(data.read_videos, tmp_path / name)
@@ -355,6 +360,7 @@ def workbooks(folder, *sheets):
         ([["a", "b"], [1, 2], ["a", "b"], [3, 4]], ["a", "b"], "repeats its header"),
     ],
 )
+@pytest.mark.expects_warnings("data.header", "data.text_column", "data.title", "data.totals")
 def test_the_header_of_a_workbook_is_checked_as_in_csv(rows, names, warning, tmp_path, caplog):
     assert [*data.read_excel(workbook(tmp_path, rows)).take_all()[0]] == names
     assert warning in caplog.text
@@ -366,6 +372,7 @@ def test_a_table_above_a_wider_one_is_not_skipped_as_a_title(tmp_path):
         data.read_excel(workbook(tmp_path, rows)).count()
 
 
+@pytest.mark.expects_warnings("data.column_case", "data.number_column", "data.text_column")
 def test_workbooks_get_one_schema(tmp_path, caplog):
     first = [["article", "sold", "code"], [1001, 1, "12"], [1002, "NA", "NA"]]
     source = data.read_excel(workbooks(tmp_path, first, [["Article", "sold", "note"], ["A-7", 2.5, True]]))
@@ -383,6 +390,7 @@ def test_workbooks_get_one_schema(tmp_path, caplog):
         data.read_excel(tmp_path, column_types={"price": int}).take_all()
 
 
+@pytest.mark.expects_warnings("data.text_column")
 def test_large_integers_among_floats_in_a_workbook_are_text(tmp_path):
     rows = data.read_excel(workbook(tmp_path, [["a"], [2**53 + 2], [0.5]])).take_all()
     assert rows == [{"a": str(2**53 + 2)}, {"a": "0.5"}]
@@ -392,6 +400,7 @@ def test_large_integers_among_floats_in_a_workbook_are_text(tmp_path):
     "cells",
     [[1, "12345678901234567891", "12345678901234567892"], [1.5, "9007199254740993"], [1.5, "-9007199254740993"]],
 )
+@pytest.mark.expects_warnings("data.text_column")
 def test_long_integers_in_text_cells_keep_their_digits(cells, tmp_path):
     rows = data.read_excel(workbook(tmp_path, [["id"], *([cell] for cell in cells)])).take_all()
     assert [row["id"] for row in rows] == [*map(str, cells)]
@@ -412,10 +421,11 @@ def test_whole_numbers_that_are_formatted_with_decimals_are_floats(tmp_path, cap
     book.save(tmp_path / "a.xlsx")
     types = data.read_excel(tmp_path).take_batch(batch_format="pyarrow").schema.types
     assert types == [pa.float64(), pa.int64(), pa.int64()]
-    assert caplog.text.count("its format shows decimals") == 1
+    assert not caplog.text
 
 
 @pytest.mark.parametrize("is_calculated", [False, True])
+@pytest.mark.expects_warnings("data.formula")
 def test_a_formula_with_a_placeholder_result_warns(is_calculated, tmp_path, caplog):
     with zipfile.ZipFile(workbook(tmp_path, [["a"], ["=1+1"]]) / "a.xlsx") as archive:
         parts = {name: archive.read(name).decode() for name in archive.namelist()}
@@ -428,6 +438,7 @@ def test_a_formula_with_a_placeholder_result_warns(is_calculated, tmp_path, capl
 
 
 @pytest.mark.parametrize("number_format", ["00000", "00\\-000", '"D-"00000;@'])
+@pytest.mark.expects_warnings("data.leading_zeros")
 def test_leading_zeros_of_a_number_format_give_a_warning_and_are_kept_in_text(number_format, tmp_path, caplog):
     book = library("openpyxl").load_workbook(workbook(tmp_path, [["zip"], [50667], [], [1067]]) / "a.xlsx")
     book.active["A2"].number_format = book.active["A4"].number_format = number_format
@@ -439,6 +450,7 @@ def test_leading_zeros_of_a_number_format_give_a_warning_and_are_kept_in_text(nu
 
 
 @pytest.mark.parametrize(("last", "expected"), [(3, ["2", "1.500", "3"]), ("0.25", [2, 1.5, 0.25])])
+@pytest.mark.expects_warnings("data.number_column", "data.text_column")
 def test_text_with_a_possible_thousands_separator_is_not_converted(last, expected, tmp_path, caplog):
     rows = data.read_excel(workbook(tmp_path, [["n"], [2], ["1.500"], [last]])).take_all()
     assert [row["n"] for row in rows] == expected
@@ -472,6 +484,7 @@ def delta_ids(path):
     return sorted(pa.table(library("deltalake").DeltaTable(path).scan())["id"].to_pylist())
 
 
+@pytest.mark.expects_warnings("data.replaced_commits")
 def test_a_delta_overwrite_does_not_silently_undo_commits_since_the_read(tmp_path, caplog):
     delta = library("deltalake")
     data.range(2).write_delta(tmp_path)
@@ -617,6 +630,7 @@ def test_delta_keeps_constraints_and_the_rows_of_other_writers(tmp_path, monkeyp
         (pa.field("a", pa.list_(pa.field("element", pa.int64(), False))), [1], [None]),
     ],
 )
+@pytest.mark.expects_warnings("data.dropped_constraint")
 def test_a_delta_overwrite_removes_only_the_constraints_that_its_rows_violate(field, old, new, tmp_path, caplog):
     delta, schema = library("deltalake"), pa.schema([pa.field("id", pa.int64(), False), field])
     delta.write_deltalake(tmp_path, pa.table({"id": [0], "a": [old]}, schema))
@@ -677,6 +691,7 @@ def test_an_option_of_another_reader_is_refused_with_advice(read, option, advice
         read(workbook(tmp_path, [["a"]]), **{option: "x"})
 
 
+@pytest.mark.expects_warnings("data.ignored_option", "data.number_column")
 def test_a_path_column_and_version_numbers_in_late_rows_warn(save, caplog):
     path = save("path,version\n" + "a,1.5\n" * 1000 + "a,3.1\na,3.10\n", "a.csv")
     assert data.read_csv(path, include_paths=True).take_all()[0]["path"] == "a"

@@ -402,6 +402,7 @@ def test_streaming_split_divides_the_rows_even_if_one_reader_is_epochs_ahead() -
     assert zmesh.get([read.remote(part) for part in source.streaming_split(2, equal=True)]) == [[10] * 3] * 2
 
 
+@pytest.mark.expects_warnings("data.waiting_reader")
 def test_a_split_reader_waits_for_a_lagging_one_and_logs_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -638,6 +639,7 @@ def test_a_large_text_file_is_split_at_line_boundaries(tmp_path: pathlib.Path) -
     assert data.read_text(tmp_path / "a.csv", override_num_blocks=3).count() == 2001
 
 
+@pytest.mark.expects_warnings("data.quote")
 def test_csv_files_are_never_split_inside_a_quoted_value(tmp_path: pathlib.Path) -> None:
     data.from_items([{"n": 1, "text": 'a\n,"b"'}] * 99, override_num_blocks=1).write_csv(tmp_path / "lines")
     assert data.read_csv(tmp_path / "lines", override_num_blocks=7).take_all() == [{"n": 1, "text": 'a\n,"b"'}] * 99
@@ -680,6 +682,7 @@ def test_many_small_files_are_read_together(tmp_path: pathlib.Path) -> None:
     assert words.count() == 120
 
 
+@pytest.mark.expects_warnings("data.skipped_files")
 def test_json_numpy_image_binary_and_sql_sources_are_read(tmp_path: pathlib.Path) -> None:
     image = pytest.importorskip("PIL.Image")
     (tmp_path / "list.json").write_text('[{"a": 1}, {"a": 2}]')
@@ -871,6 +874,7 @@ def test_an_error_of_a_function_says_where(tmp_path: pathlib.Path) -> None:
         data.range(3).map_batches(lambda batch: {"a": [1], "b": [1, 2]}).take_all()
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_errors_give_the_row_number_within_its_file(tmp_path: pathlib.Path) -> None:
     """This holds whether files are bundled or split. After a step that drops rows, the error shows the row instead."""
     (tmp_path / "small").mkdir()
@@ -895,6 +899,7 @@ def test_errors_give_the_row_number_within_its_file(tmp_path: pathlib.Path) -> N
     assert [row[1:] for row in after_filter] == [(None, f"{text} at {{'n': 0}}")] * 2
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_on_error_skip_drops_and_lists_bad_input(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data.range(3).write_parquet(tmp_path / "out")
     (tmp_path / "out" / "zero.parquet").write_text("no parquet")

@@ -322,6 +322,7 @@ def test_write_json_omits_optional_keys(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json", "text", "binary_files"])
+@pytest.mark.expects_warnings("data.broken_link")
 def test_a_broken_link_without_an_extension_is_skipped(kind, tmp_path, caplog):
     getattr(data.range(1), f"write_{kind}" if kind in ("parquet", "csv") else "write_json")(tmp_path)
     (tmp_path / "latest").symlink_to("gone")

@@ -56,6 +56,7 @@ def ids(path: Any, **options: Any) -> list[int]:
 
 
 @pytest.mark.parametrize(("after", "expected"), [("remove", [0, 1]), ("commit", [10, 11, 12]), ("_move", [10, 11, 12])])
+@pytest.mark.expects_warnings("data.interrupted_write")
 def test_an_overwrite_whose_driver_is_killed_leaves_the_old_rows_or_the_new(
     tmp_path: pathlib.Path, after: str, expected: list[int]
 ) -> None:
@@ -70,6 +71,7 @@ def test_an_overwrite_whose_driver_is_killed_leaves_the_old_rows_or_the_new(
     assert len([*tmp_path.rglob("*")]) == 1
 
 
+@pytest.mark.expects_warnings("data.interrupted_write")
 def test_a_manifest_removes_nothing_outside_its_directory(tmp_path: pathlib.Path) -> None:
     data.range(1).write_parquet(tmp_path / "in")
     (tmp_path / "outside").touch()
@@ -79,6 +81,7 @@ def test_a_manifest_removes_nothing_outside_its_directory(tmp_path: pathlib.Path
     assert (tmp_path / "outside").exists()
 
 
+@pytest.mark.expects_warnings("data.interrupted_write")
 def test_a_manifest_moves_nothing_out_of_its_directory(tmp_path: pathlib.Path) -> None:
     staging_dir = tmp_path / "in" / f".zmesh-{'0' * 32}"
     (staging_dir / "link").mkdir(parents=True)
@@ -160,6 +163,7 @@ def meanwhile(monkeypatch: pytest.MonkeyPatch, method: str, action: Any) -> None
 
 
 @pytest.mark.parametrize("method", ["remove", "commit", "apply_manifest", "_move"])
+@pytest.mark.expects_warnings("data.interrupted_write")
 def test_an_overwrite_that_another_overtakes_raises_and_leaves_the_others_rows(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -170,6 +174,7 @@ def test_an_overwrite_that_another_overtakes_raises_and_leaves_the_others_rows(
 
 
 @pytest.mark.parametrize("is_overwrite", [False, True])
+@pytest.mark.expects_warnings("data.concurrent_write")
 def test_files_that_appear_during_a_commit_are_an_error_only_if_they_were_staged(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_overwrite: bool
 ) -> None:
@@ -188,6 +193,7 @@ def test_files_that_appear_during_a_commit_are_an_error_only_if_they_were_staged
 
 
 @pytest.mark.parametrize("consumer", ["deletes", "renames", "deletes after a read", "deletes beside an append"])
+@pytest.mark.expects_warnings("data.interrupted_write", "data.missing_output")
 def test_an_overwrite_whose_files_are_consumed_only_warns(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, consumer: str
 ) -> None:
@@ -206,6 +212,7 @@ def test_an_overwrite_whose_files_are_consumed_only_warns(
     assert "2 of the 2 files that were written" in caplog.text
 
 
+@pytest.mark.expects_warnings("data.missing_output")
 def test_an_append_warns_if_an_overwrite_has_removed_its_files(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -169,6 +169,7 @@ def test_no_stream_of_a_compressed_file_is_dropped(save, codec):
             data.read_csv(save(first + rest)).take_all()
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_xz_streams_may_be_padded(save):
     first, second = map(lzma.compress, (b"a,b\n1,2\n", b"3,4\n5,6\n"))
     for padding in (bytes(4), bytes(200_000)):
@@ -180,6 +181,7 @@ def test_xz_streams_may_be_padded(save):
 
 
 @pytest.mark.parametrize("read", [data.read_csv, data.read_text])
+@pytest.mark.expects_warnings("data.encoding")
 def test_lines_appended_in_another_encoding_are_noticed(save, caplog, read):
     for rest in (b"yy\r\nzz\r\n", b"yyy\n"):
         with pytest.raises(ValueError, match="mixes UTF-16"):
@@ -209,6 +211,7 @@ def test_lines_appended_in_another_encoding_are_noticed(save, caplog, read):
         ("Staff, March\n\n", "name,town\nAnn,Ulm\n"),
     ],
 )
+@pytest.mark.expects_warnings("data.delimiter", "data.header", "data.text_column", "data.title")
 def test_a_title_warning_names_the_skip_rows_to_pass(save, caplog, title, table):
     data.read_csv(save(title + table)).take_all()
     lines = title.count("\n")
@@ -238,6 +241,7 @@ def test_a_title_warning_names_the_skip_rows_to_pass(save, caplog, title, table)
         ("v\n12,5\n3\n", False),
     ],
 )
+@pytest.mark.expects_warnings("data.header")
 def test_only_a_doubtful_header_warns(save, caplog, text, is_doubtful):
     data.read_csv(save(text)).take_all()
     assert ["no header" in message for message in caplog.messages] == [True] * is_doubtful
@@ -262,6 +266,7 @@ def test_backslash_escapes_apply_to_all_values_of_a_file(save, caplog, monkeypat
 
 
 @pytest.mark.parametrize(("rows", "quoting"), [(300, csv.QUOTE_NONNUMERIC), (1, csv.QUOTE_MINIMAL)])
+@pytest.mark.expects_warnings("data.backslash")
 def test_undetected_backslash_escapes_warn(save, caplog, rows, quoting):
     values = [*[r"C:\x"] * rows, 'say "q"']
     path = save(escaped(values, quoting))
@@ -301,6 +306,7 @@ def test_nan_and_fractional_times_of_other_writers_are_not_read_like_those_of_wr
         assert column(data.read_csv(save(text)), "v") == ["01:23:45.678"]
 
 
+@pytest.mark.expects_warnings("data.ignored_option")
 def test_no_option_is_ignored_silently(save, caplog):
     path = save("Bob,3\nAl,4\n")
     for options in ({"header": None}, {"header": 0}, {"has_header": False}):
@@ -310,7 +316,7 @@ def test_no_option_is_ignored_silently(save, caplog):
     assert not caplog.messages
     data.read_csv(path, quote_char=None)
     data.read_text(path, compression=None)
-    assert [message.split(" was ignored")[0] for message in caplog.messages] == ["quote_char=None", "compression=None"]
+    assert [message.split()[1] for message in caplog.messages] == ["quote_char=None", "compression=None"]
 
 
 def test_a_malformed_url_does_not_show_its_secret(tmp_path, monkeypatch):
@@ -348,6 +354,7 @@ def tiff():
 @pytest.mark.parametrize(
     "content", [png(2, 3), png(4, 2), png(6, 4), tiff(), b"P6 1 1 65535\n" + b"\x0f\xff" * 3], ids=range(5)
 )
+@pytest.mark.expects_warnings("data.image_depth")
 def test_images_with_16_bit_color_warn(save, caplog, content):
     data.read_images(save(content, "a.png"), mode="RGB").take_all()
     assert column(data.read_images(save(png(0, 1), "b.png")), "image")[0].tolist() == [[4095]]

@@ -417,3 +417,13 @@ def test_errors_that_cannot_be_subclassed_count_as_errored_blocks(monkeypatch):
 
     monkeypatch.setattr(zmesh.data.DataContext.get_current(), "max_errored_blocks", 1)
     assert zmesh.data.range(3, override_num_blocks=3).map(fail_once).take_all() == [{"id": 0}, {"id": 2}]
+
+
+@pytest.mark.usefixtures("mesh")
+def test_the_variables_of_a_function_are_captured_once_for_each_execution():
+    weights = {"scale": 1}
+    rows = zmesh.data.range(100, override_num_blocks=100).map(lambda row: {"scale": weights["scale"]})
+    for expected in (1, 101):
+        for row in rows.iter_rows():
+            assert row == {"scale": expected}
+            weights["scale"] += 1

@@ -16,6 +16,7 @@ from zmesh.data.expressions import col  # noqa: E402
 
 
 @pytest.mark.parametrize(("late", "expected"), [("007", "007"), ("0.5", 0.5), ("70", 70)])
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_a_csv_column_that_starts_empty_keeps_later_leading_zeros(
     tmp_path: pathlib.Path, late: str, expected: Any
 ) -> None:
@@ -26,6 +27,7 @@ def test_a_csv_column_that_starts_empty_keeps_later_leading_zeros(
     assert len(read.errors()) == 1
 
 
+@pytest.mark.expects_warnings("data.text_column")
 def test_all_blocks_of_a_csv_file_have_the_same_types(tmp_path: pathlib.Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("\nzip,note\nAB1,\n" + "007,\n" * 99 + "007,t\n")
@@ -62,12 +64,14 @@ def test_a_column_that_a_file_lacks_is_null(tmp_path: pathlib.Path, kind: str, b
     assert source.groupby("b").count().take_all() == [{"b": "x", "count()": 1}, {"b": None, "count()": 1}]
 
 
+@pytest.mark.expects_warnings("data.header")
 def test_an_empty_file_hides_no_column_of_later_ones(tmp_path: pathlib.Path) -> None:
     for number, text in enumerate(["a\n1\n", "", "b\n2\n"]):
         (tmp_path / f"{number}.csv").write_text(text)
     assert data.read_csv(tmp_path).sum("b") == 2
 
 
+@pytest.mark.expects_warnings("data.text_column")
 def test_a_json_key_with_numbers_and_strings_can_be_converted_in_a_map(tmp_path: pathlib.Path) -> None:
     (tmp_path / "0.json").write_text('{"a": 1}')
     (tmp_path / "1.json").write_text('{"a": "x"}')
@@ -105,6 +109,9 @@ def test_a_csv_file_without_a_header_can_be_split(tmp_path: pathlib.Path) -> Non
         ),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else "",
+)
+@pytest.mark.expects_warnings(
+    "data.decimal", "data.delimiter", "data.number_column", "data.text_column", "data.title", "data.totals"
 )
 def test_an_ambiguous_csv_file_warns(save, caplog, text, options, words):
     data.read_csv(save(text), **options).take_all()

@@ -67,6 +67,7 @@ def write(path, rng, header, anomaly_rate):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
+@pytest.mark.expects_warnings("data.skipped_rows", "data.surrogate", "data.text_column", "data.title")
 def test_random_files_give_the_same_result_bundled_and_separately(kind, seed, tmp_path, monkeypatch, caplog):
     rng = random.Random(seed)
     header, anomaly_rate = rng.choice(HEADERS[:3]), rng.choice((0.02, 0.1))
@@ -103,6 +104,7 @@ def test_csv_files_with_the_same_bundle_key_have_the_same_dialect(save):
 
 
 @pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_an_error_names_the_file_and_row_within_a_bundle(kind, tmp_path, monkeypatch):
     rows = data.from_items([{"id": number, "town": "Ulm"} for number in range(30)]).repartition(10)
     getattr(rows, f"write_{kind}")(tmp_path)
@@ -128,6 +130,7 @@ def test_parquet_files_with_equal_leaves_keep_their_own_columns(tmp_path):
     assert data.read_parquet(tmp_path).take_all() == [{"a": [1], "b": None}, {"a": None, "b": [1]}]
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_a_json_file_that_exceeds_a_limit_is_refused_among_others(tmp_path):
     for number in range(11):
         (tmp_path / f"{number:02}.json").write_text('{"a": {"b": 1}}\n')
@@ -137,6 +140,7 @@ def test_a_json_file_that_exceeds_a_limit_is_refused_among_others(tmp_path):
     assert data.read_json(tmp_path, override_num_blocks=1, on_error="skip").count() == 11
 
 
+@pytest.mark.expects_warnings("data.number_range", "data.text_column")
 def test_projecting_json_columns_agrees_with_a_full_read(save, tmp_path):
     lines = ['{"a": 1, "b": {"c": [1]}}', '{"b": null}', '{"a": 2.5, "d": "x"}', '{"d": 1e999, "a": 3, "a": 4}', "{}"]
     for number, line in enumerate(lines):

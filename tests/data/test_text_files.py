@@ -70,13 +70,14 @@ STORED = {
 
 
 @pytest.mark.parametrize("way", STORED)
+@pytest.mark.expects_warnings("data.encoding")
 def test_encoding_line_endings_and_compression_do_not_change_the_rows(save, caplog, way):
     for blocks in (1, 4):
         assert data.read_csv(save(STORED[way](CSV)), override_num_blocks=blocks).take_all() == ROWS
         for text in (JSON_LINES, json.dumps(ROWS, ensure_ascii=False, indent=1)):
             assert data.read_json(save(STORED[way](text)), override_num_blocks=blocks).take_all() == ROWS
         assert column(data.read_text(save(STORED[way](CSV)), override_num_blocks=blocks), "text") == CSV.split()
-    assert ["encoding=" in message for message in caplog.messages] == [True] * 8 * (way == "cp1252")
+    assert ["encoding=" in message for message in caplog.messages] == [True] * (way == "cp1252")
 
 
 @pytest.mark.parametrize(
@@ -100,6 +101,7 @@ def test_encoding_line_endings_and_compression_do_not_change_the_rows(save, capl
         (CSV + ",,\n,,\n", "skip_empty_rows"),
     ],
 )
+@pytest.mark.expects_warnings("data.empty_rows", "data.title")
 def test_dialects_give_the_rows_of_a_clean_file(save, caplog, text, warning):
     assert data.read_csv(save(text)).take_all() == ROWS
     assert [warning in message for message in caplog.messages] == [True] * bool(warning)
@@ -121,6 +123,7 @@ def test_dialects_give_the_rows_of_a_clean_file(save, caplog, text, warning):
         'a,b\n5" long,"x,""y"""\n"two\nlines", z\n',
     ],
 )
+@pytest.mark.expects_warnings("data.delimiter", "data.text_column", "data.title")
 def test_clean_files_are_read_as_arrow_reads_them(save, text):
     expected = arrow_csv.read_csv(io.BytesIO(text.encode()))
     source = data.read_csv(save(text))
@@ -142,6 +145,7 @@ def test_clean_files_are_read_as_arrow_reads_them(save, text):
         ["true", "2"],
     ],
 )
+@pytest.mark.expects_warnings("data.text_column")
 def test_a_column_stays_text_if_a_value_would_be_lost(save, values):
     assert column(data.read_csv(save("\n".join(["v", *values]))), "v") == values
 
@@ -165,6 +169,7 @@ def test_a_column_stays_text_if_a_value_would_be_lost(save, values):
         ),
     ],
 )
+@pytest.mark.expects_warnings("data.decimal", "data.delimiter", "data.text_column")
 def test_a_warning_names_the_option_that_settles_an_ambiguity(save, caplog, text, warning, options, expected):
     source = data.read_csv(save(text))
     source.take_all()
@@ -173,6 +178,7 @@ def test_a_warning_names_the_option_that_settles_an_ambiguity(save, caplog, text
     assert [warning in message for message in caplog.messages] == [True]
 
 
+@pytest.mark.expects_warnings("data.empty_rows", "data.text_column")
 def test_explicit_options_win(save):
     def first(text, name="a.csv", **options):
         return data.read_csv(save(text, name), **options).take(1)[0]
@@ -198,6 +204,7 @@ def test_explicit_options_win(save):
         first(CSV, sep=";")
 
 
+@pytest.mark.expects_warnings("data.totals")
 def test_totals_header_only_files_decimal_commas_and_null_markers_are_handled(save, caplog):
     assert data.read_csv(save(CSV + "Total,,15.75\n")).count() == 3
     assert "seems to hold totals" in caplog.text
@@ -208,6 +215,7 @@ def test_totals_header_only_files_decimal_commas_and_null_markers_are_handled(sa
     assert column(data.read_csv(save("v\n18446744073709551615\n1\n")), "v") == [2**64 - 1, 1]
 
 
+@pytest.mark.expects_warnings("data.title")
 def test_explain_shows_what_was_detected(save, capsys):
     data.read_csv(save(gzip.compress(("Title\n\n" + GERMAN).encode("utf-16")))).explain()
     shown = capsys.readouterr().out
@@ -216,6 +224,7 @@ def test_explain_shows_what_was_detected(save, capsys):
 
 
 @pytest.mark.parametrize("blocks", [1, 5])
+@pytest.mark.expects_warnings("data.quote", "data.skipped_rows")
 def test_a_stray_quote_swallows_no_rows(save, caplog, blocks):
     def read(text, **options):
         return data.read_csv(save(text), override_num_blocks=blocks, **options)
@@ -247,6 +256,7 @@ def test_a_stray_quote_swallows_no_rows(save, caplog, blocks):
     ],
     ids=range(7),
 )
+@pytest.mark.expects_warnings("data.text_column")
 def test_a_late_value_determines_the_type_of_the_whole_column(save, usual, late, expected):
     path = save("n,v\n" + f"1,{usual}\n" * 300 + f"2,{late}\n")
     wanted = repr([expected[0]] * 300 + [expected[1]])
@@ -288,6 +298,7 @@ def test_an_aggregate_reads_a_regular_file_once(save):
     assert "read_csv: columns" not in source.stats()
 
 
+@pytest.mark.expects_warnings("data.column_case", "data.text_column")
 def test_files_with_different_dialects_and_columns_get_one_schema(save, tmp_path, caplog):
     save("ID,code,price\n1,12,3\n", "1.csv")
     save("Code;id;price;note\nA1;2;3,5;é\n".encode("utf-16"), "2.csv")
@@ -319,6 +330,7 @@ def test_files_with_different_dialects_and_columns_get_one_schema(save, tmp_path
     ],
     ids=range(9),
 )
+@pytest.mark.expects_warnings("data.surrogate", "data.text_column")
 def test_json_that_python_reads_is_read_without_loss(save, as_if_large, form, values, expected):
     rows = [{"v": value} for value in values for _ in range(30)]
     text = json.dumps(rows) if form == "array" else "\n".join(map(json.dumps, rows))
@@ -333,6 +345,7 @@ def test_json_times_without_a_zone_are_timestamps_unless_lines_is_given(save):
     assert data.read_json(path, lines=True).take_all() == [json.loads(path.read_text())]
 
 
+@pytest.mark.expects_warnings("data.skipped_rows", "data.text_column")
 def test_skipping_minority_types_does_not_depend_on_split_points(save):
     path = save("".join(json.dumps({"v": value}) + "\n" for value in (2**70, 0.5, 1, "a rare string in its own block")))
     for blocks in (1, 9):
@@ -340,6 +353,7 @@ def test_skipping_minority_types_does_not_depend_on_split_points(save):
         assert column(source, "v") == [str(2**70), "0.5", "1"]
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_an_explicit_json_schema_wins(save):
     parsing = arrow_json.ParseOptions(explicit_schema=pa.schema({"v": pa.float32()}))
     source = data.read_json(save('{"v": 1}\n{"v": "x"}\n{"v": 2}\n'), parse_options=parsing, on_error="skip")
@@ -352,7 +366,7 @@ def test_json_objects_with_many_distinct_keys_do_not_become_columns(save, caplog
     materialized = data.read_json(path).materialize()
     assert materialized.take_all() == rows
     assert materialized.size_bytes() < 5 * path.stat().st_size
-    assert "distinct keys" in caplog.text
+    assert not caplog.text
     with pytest.raises(ValueError, match=r"a\.csv: the rows have 3,000 distinct keys"):
         data.read_json(save("\n".join(json.dumps(row["likes"]) for row in rows))).count()
 
@@ -426,6 +440,7 @@ def mostly(rng, pools, count):
 @pytest.mark.usefixtures("as_if_large")
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("kind", ["csv", "json"])
+@pytest.mark.expects_warnings("data.quote", "data.skipped_rows", "data.text_column", "data.title")
 def test_the_result_does_not_depend_on_blocks_or_workers(save, tmp_path, monkeypatch, kind, seed):
     rng = random.Random(seed)
     context = data.DataContext.get_current()

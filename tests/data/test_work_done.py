@@ -152,18 +152,10 @@ def test_a_read_task_stops_at_its_row_limit():
     assert ([len(table) for table in task()], task.metadata.num_rows) == ([2, 1], 3)
 
 
+@pytest.mark.expects_warnings("data.ignored_option")
 def test_options_take_effect_or_are_reported(caplog, monkeypatch):
     options = data.DataContext.get_current().execution_options
     monkeypatch.setattr(options, "resource_limits", options.resource_limits.copy(gpu=1))
     assert data.range(9).repartition(None, 3, shuffle=True, sort=True).materialize().num_blocks() == 3
     data.range(9).repartition(None, 3, keys="id", shuffle=True)
     assert all(f"{name} has no effect" in caplog.text for name in ("gpu", "sort", "shuffle", "rows_per_block"))
-
-
-def test_the_variables_of_a_function_are_captured_once_for_each_execution():
-    weights = {"scale": 1}
-    rows = data.range(100, override_num_blocks=100).map(lambda row: {"scale": weights["scale"]})
-    for expected in (1, 101):
-        for row in rows.iter_rows():
-            assert row == {"scale": expected}
-            weights["scale"] += 1

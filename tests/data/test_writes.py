@@ -75,6 +75,7 @@ def test_nulls_in_a_single_column_round_trip_through_csv(tmp_path: pathlib.Path)
 
 @pytest.mark.parametrize("blocks", [1, 2])
 @pytest.mark.parametrize("value", ["x", b"x", 1.5, True])
+@pytest.mark.expects_warnings("data.single_column")
 def test_a_null_that_csv_cannot_tell_from_an_empty_string_is_reported(tmp_path, caplog, value, blocks):
     rows = data.from_arrow(pa.table({"a": [value, None], "b": [1, 2]})).repartition(blocks)
     rows.write_csv(tmp_path / "both")
@@ -93,6 +94,7 @@ def test_equal_partition_values_share_a_directory_and_an_empty_path_is_rejected(
         integers.write_parquet("", mode="overwrite")
 
 
+@pytest.mark.expects_warnings("data.text_column")
 def test_an_unnamed_column_round_trips(tmp_path):
     table = pa.table({"id": ["a", "b", "c"], "": ["x", "1", "2"]})
     data.from_arrow(table).write_csv(tmp_path)

@@ -406,6 +406,7 @@ def test_an_earlier_result_is_ignored_if_an_object_has_changed_since_it_was_list
     assert call(value) != "old"
 
 
+@pytest.mark.expects_warnings("memo.no_file_times")
 def test_files_without_modification_times_cause_a_warning(tmp_path, monkeypatch, caplog):
     files = pytest.importorskip("fsspec").filesystem("dir", path=str(tmp_path), target_protocol="file")
     (tmp_path / "a.txt").write_text("text")

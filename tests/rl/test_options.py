@@ -105,6 +105,7 @@ def baseline(algo, context):
         if name in config_of(algo).known
     ],
 )
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_an_option_changes_the_result(algo, name):
     changed = outcome(algo, **CONTEXTS.get(name, {}) | {name: EFFECTS[name]})
     assert changed != baseline(algo, name if name in CONTEXTS else None)
@@ -134,6 +135,7 @@ def test_each_replay_option_changes_the_result(algo):
         ("SAC", dict.fromkeys(("lr", "actor_lr", "critic_lr", "alpha_lr"), 0.1)),
     ],
 )
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_an_unused_option_causes_a_warning(algo, options, caplog):
     small_config(algo, **options).build_algo()
     (message,) = caplog.messages
@@ -147,6 +149,7 @@ def test_defaults_cause_no_warning(algo, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_no_builder_method_swallows_an_argument(caplog):
     for name, method in vars(AlgorithmConfig).items():
         if inspect.isfunction(method) and inspect.getfullargspec(method).varkw:
@@ -161,6 +164,7 @@ def test_no_builder_method_swallows_an_argument(caplog):
     assert "enable_rl_module_and_learner=False has no effect" in caplog.text
 
 
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_some_defaults_depend_on_other_options(caplog):
     assert rl.DQNConfig().rl_module({"fcnet_activation": "tanh"}).fcnet_activation == "tanh"
     assert rl.PPOConfig().rl_module(rl.DefaultModelConfig()).fcnet_activation == "tanh"
@@ -173,6 +177,7 @@ def test_some_defaults_depend_on_other_options(caplog):
     assert rl.PPOConfig().learners(num_learners=2).learners(num_gpus_per_learner=1).num_learners == 2
 
 
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_env_config_is_merged_deeply_and_never_shared(caplog):
     config = rl.PPOConfig().environment(env_config={"a": {"b": 1}}).environment(env_config={"a": {"c": 2}})
     config.copy().env_config["d"] = rl.PPOConfig().env_config["d"] = 3
@@ -226,6 +231,7 @@ def test_the_seed_covers_global_generators_without_changing_them():
 @pytest.mark.parametrize("algo", ["PPO", "APPO", "IMPALA"])
 @pytest.mark.parametrize("runners", [0, 1])
 @pytest.mark.parametrize(("epochs", "minibatch"), [(1, 50), (1, 10), (3, 50)])
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_clipping_kl_and_vtrace_options_either_have_an_effect_or_warn(algo, runners, epochs, minibatch, caplog):
     def learn(**options):
         caplog.clear()

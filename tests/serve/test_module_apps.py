@@ -109,8 +109,7 @@ def test_variables_are_kept_with_a_warning_if_replacing_them_could_be_wrong(serv
 
 
 SETTINGS = """
-import dataclasses, os
-Settings = dataclasses.make_dataclass("Settings", ["mode"])
+import os
 RATE = 1
 CFG: dict = {"modes": {"a", "b"}}
 MODEL = None
@@ -118,24 +117,26 @@ HOST = os.urandom(8)
 PORT = 0
 if True:
     PORT = os.urandom(8)
-settings = Settings("dev")
-started = Settings(os.urandom(8))
 INFO = {}
 INFO["host"] = os.urandom(8)
+
+@app.get("/settings")
+def settings():
+    return RATE, CFG, MODEL, HOST, PORT, INFO
 """
 CHANGES = {
     "RATE": lambda shop: setattr(shop, "RATE", 5),
     "CFG": lambda shop: shop.CFG["modes"].add("c"),
     "MODEL": lambda shop: setattr(shop, "MODEL", object()),
-    "settings": lambda shop: setattr(shop.settings, "mode", "prod"),
 }
 
 
 @pytest.mark.parametrize("name", CHANGES)
-@pytest.mark.parametrize("target", ["app", "revoke"])
+@pytest.mark.parametrize("target", ["app", "settings"])
+@pytest.mark.expects_warnings("program.module_variable")
 def test_a_variable_that_the_driver_has_changed_gets_a_warning(served, caplog, name, target):
     served(SOURCE + SETTINGS, CHANGES[name], lambda shop: getattr(shop, target))
-    assert f"value of module_shop.{name}. " in caplog.text
+    assert [f"module_shop.{name} " in message for message in caplog.messages] == [True]
 
 
 def test_a_replica_of_an_earlier_release_loads_the_copy(served, monkeypatch):

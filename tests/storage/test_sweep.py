@@ -129,6 +129,9 @@ def sweeps():
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize(("kind", "place", "device", "mode", "name", "limit"), list(sweeps()))
+@pytest.mark.expects_warnings(
+    "actors.state_not_saved", "data.interrupted_write", "jobs.unsaved_records", "memo.not_saved", "tune.not_saved"
+)
 def test_a_fault_at_any_call_loses_nothing(root, kind, place, device, mode, name, limit, record_property):
     sweep = Sweep(root, kind, place, name)
     record_property("calls", sweep.run(device, mode, limit))

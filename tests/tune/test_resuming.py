@@ -180,12 +180,14 @@ def check(tmp_path, scheduler, searcher, seed):
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("scheduler", SCHEDULERS)
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_each_scheduler_resumes(tmp_path, scheduler, seed):
     check(tmp_path, scheduler, "random", seed)
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
 @pytest.mark.parametrize("searcher", list(SEARCHERS)[1:])
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_each_searcher_resumes(tmp_path, searcher, seed):
     check(tmp_path, list(SCHEDULERS)[seed % len(SCHEDULERS)], searcher, seed)
 

@@ -161,10 +161,9 @@ class _Rows:
             is_empty = _blank_rows(table if table.num_columns == len(all_names) else self._parse(all_names, all_names))
             if self._options.skip_empty_rows or not dialect.quotes_text:
                 is_dropped = is_empty
-            if self._options.skip_empty_rows is None and is_empty.any():
-                outcome = "kept" if dialect.quotes_text else "skipped"
-                advice = "pass skip_empty_rows=True to drop them, or skip_empty_rows=False to keep them"
-                record_warning("data.empty_rows", f"{self._file.path}: empty rows were {outcome}; {advice}")
+            if self._options.skip_empty_rows is None and is_dropped.any():
+                advice = "pass skip_empty_rows=True to confirm that, or skip_empty_rows=False to keep them"
+                record_warning("data.empty_rows", f"{self._file.path}: empty rows were skipped; {advice}")
         self._kept_rows = None
         if dialect.has_trailing_delimiter and self._options.ragged_rows != "truncate":
             for row in np.flatnonzero(~_blank_rows(table.select([all_names[-1]]))).tolist():
