@@ -24,6 +24,7 @@ def fill(folder, files):
         (folder / name).write_bytes(content)
 
 
+@pytest.mark.expects_warnings("data.skipped_files")
 def test_documentation_and_other_formats_beside_csv_files_are_skipped(tmp_path, caplog):
     tables = {"a.csv": b"n\n1\n", "b.txt": b"n\n2\n", "c.csv.xz": lzma.compress(b"n\n3\n"), "part-0": b"n\n4\n"}
     others = {"README.txt": b"Ask\nus\n", "LICENSE": b"Free\nto use\n", "todo.txt": b"Buy\nmilk\n"}
@@ -35,6 +36,7 @@ def test_documentation_and_other_formats_beside_csv_files_are_skipped(tmp_path, 
 
 
 @pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
+@pytest.mark.expects_warnings("data.skipped_files")
 def test_only_skipped_files_that_may_be_data_are_reported(kind, tmp_path, caplog):
     getattr(data.range(1), f"write_{kind}")(tmp_path)
     read = getattr(data, f"read_{kind}")
@@ -47,6 +49,7 @@ def test_only_skipped_files_that_may_be_data_are_reported(kind, tmp_path, caplog
     assert "skipped: .1; pass file_extensions=" in caplog.text
 
 
+@pytest.mark.expects_warnings("data.skipped_files")
 def test_a_file_whose_name_begins_with_an_underscore_is_reported(tmp_path, caplog):
     fill(tmp_path, {"2026.csv": b"n\n1\n", "_2025.csv": b"n\n2\n"})
     assert data.read_csv(tmp_path).count() == 1
@@ -100,12 +103,14 @@ def test_16_bit_gray_is_scaled(tmp_path, name):
 
 
 @pytest.mark.parametrize("value", [255, 256])
+@pytest.mark.expects_warnings("data.clipped_pixels")
 def test_32_bit_pixels_are_reported_only_if_they_are_clipped(value, tmp_path, caplog):
     Image.new("I", (2, 2), value).save(tmp_path / "a.tif")
     assert pixels(tmp_path, mode="L")[0, 0] == 255
     assert ("clipped" in caplog.text) == (value > 255)
 
 
+@pytest.mark.expects_warnings("data.palette")
 def test_a_palette_is_reported_unless_a_mode_is_given(tmp_path, caplog):
     Image.new("RGB", (4, 4), (255, 128, 0)).quantize().save(tmp_path / "a.png")
     assert pixels(tmp_path, mode="RGB", size=(2, 2))[0, 0].tolist() == [255, 128, 0]
@@ -114,6 +119,7 @@ def test_a_palette_is_reported_unless_a_mode_is_given(tmp_path, caplog):
     assert "palette" in caplog.text
 
 
+@pytest.mark.expects_warnings("data.orientation")
 def test_exif_orientation_is_applied_on_request_and_warns_by_default(tmp_path, caplog):
     exif = Image.Exif()
     exif[0x0112] = 6
@@ -131,6 +137,7 @@ def test_an_invalid_url_is_reported_without_its_secret():
     assert "hush" not in str(caught.value)
 
 
+@pytest.mark.expects_warnings("data.image_frames")
 def test_a_multipage_image_warns_and_a_tar_archive_is_refused(save, tmp_path, caplog):
     image = pytest.importorskip("PIL.Image").new("L", (2, 2))
     image.save(tmp_path / "a.tif", save_all=True, append_images=[image])

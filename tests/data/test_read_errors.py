@@ -14,11 +14,12 @@ pytest.importorskip("polars", reason="in the extra `data`")
 from zmesh import data  # noqa: E402
 
 
-def test_skipped_files_and_invalid_lines_are_named(tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.expects_warnings("data.skipped_rows")
+def test_invalid_lines_and_files_are_named(tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "a.json").write_text('{"a": 1}\n{"a":\n{"a": 3}\n')
     (tmp_path / "b.parquet").write_text("no parquet")
     source = data.read_json(tmp_path)
-    assert caplog.messages == [f"{tmp_path}: 1 of 2 files have other extensions and were skipped: .parquet"]
+    assert not caplog.messages
     with pytest.raises(pa.ArrowInvalid, match=r"""a\.json, line 2: invalid JSON: .*'{"a":'"""):
         source.take_all()
     source = data.read_parquet(tmp_path, on_error="skip")
@@ -81,6 +82,7 @@ def test_the_rows_before_a_truncation_are_kept(save, compress, decompressor, row
             read(save(cut)).take_all()
 
 
+@pytest.mark.expects_warnings("data.number_range")
 def test_truncated_arrays_empty_objects_and_overflowing_numbers_are_read(save, caplog):
     assert data.read_json(save('[{"a":1},{"a":2},{"a"'), on_error="skip").take_all() == [{"a": 1}, {"a": 2}]
     assert data.read_json(save("{}\n{}\n")).take_all() == [{}, {}]

@@ -104,7 +104,9 @@ SETTERS = {
 
 
 @pytest.mark.parametrize("key", sorted(WARNED))
-@pytest.mark.expects_warnings("runtime_env.ignored_option")
+@pytest.mark.expects_warnings(
+    "data.ignored_option", "runtime_env.ignored_option", "serve.ignored_option", "tune.ignored_option"
+)
 def test_an_ignored_option_warns(key, caplog):
     owner, name = key.rstrip(")").split("(")
     SETTERS[owner](name)

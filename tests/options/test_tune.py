@@ -109,6 +109,7 @@ def test_optuna_receives_evaluated_points(space):
     assert [trial.value for trial in searcher.study.trials] == [5, None, 6]
 
 
+@pytest.mark.expects_warnings("tune.unusable_result")
 def test_optuna_warns_of_a_point_that_its_function_cannot_produce(caplog):
     OptunaSearch(define_by_run, "a", "min", points_to_evaluate=[{"y": 1}], evaluated_rewards=[5]).suggest("")
     assert "does not fit the space" in caplog.text
@@ -140,6 +141,7 @@ def test_analysis_and_reporting():
     assert "accuracy" in reporter.table(trials)
 
 
+@pytest.mark.expects_warnings("tune.ignored_option")
 def test_run(tmp_path, caplog):
     def first(analysis):
         return analysis.trials[0]

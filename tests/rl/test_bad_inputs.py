@@ -86,6 +86,7 @@ def test_an_unsupported_environment_is_rejected_with_advice(env: Any, error: Any
         rl.train(env, **SMALL)
 
 
+@pytest.mark.expects_warnings("rl.non_finite_loss")
 def test_non_finite_losses_are_skipped_and_then_raise_diverged_error(caplog: pytest.LogCaptureFixture) -> None:
     class HugeRewards(Corridor):
         def step(self, action: Any) -> Any:
@@ -115,6 +116,7 @@ class PopsConfig(Corridor):
         assert not self.steps, "the window is gone"
 
 
+@pytest.mark.expects_warnings("rl.close_failed")
 def test_an_environment_may_modify_its_config_and_fail_to_close(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -138,6 +140,7 @@ class Fragile(Corridor):
         return super().step(action)
 
 
+@pytest.mark.expects_warnings("rl.restart")
 def test_failed_environments_are_recreated_if_configured(tmp_path: pathlib.Path) -> None:
     (tmp_path / "once").touch()
     config = rl.PPOConfig().environment(Fragile, env_config={"files": tmp_path}).set(**SMALL)
@@ -158,6 +161,7 @@ class Stuck(Corridor):
         time.sleep(1000)
 
 
+@pytest.mark.expects_warnings("rl.close_failed", "rl.restart")
 def test_runner_actors_get_registered_ids_and_report_crashes_and_timeouts() -> None:
     with zmesh.init("local", num_cpus=1, log_to_driver=False):
         # This ID is registered only in the driver.

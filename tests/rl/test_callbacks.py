@@ -60,6 +60,7 @@ def test_an_invalid_metric_is_an_error(arguments, text):
         small_config("PPO", on_episode_end=log).build_algo().train()
 
 
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_callbacks_that_cannot_be_combined_are_reported(caplog):
     rl.PPOConfig().callbacks(Recount, on_episode_end=lambda episode: None)
     assert "the method on_episode_end has no effect" in caplog.text

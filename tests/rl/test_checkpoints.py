@@ -44,6 +44,7 @@ def test_a_value_that_cannot_be_stored_raises_an_error_once_it_is_needed(value, 
         algo.evaluate()
 
 
+@pytest.mark.expects_warnings("rl.changed_option", "rl.incomplete_checkpoint")
 def test_lost_callbacks_and_a_changed_model_cause_warnings(tmp_path, caplog):
     reloaded(tmp_path, on_train_result=lambda: None).train()
     assert "training without on_train_result" in caplog.text

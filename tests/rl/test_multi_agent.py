@@ -133,12 +133,14 @@ def test_an_invalid_step_is_an_error(result, text):
         rl.train(Repeating(result), steps=20_000, num_envs_per_env_runner=1)
 
 
+@pytest.mark.expects_warnings("rl.unknown_agent")
 def test_a_reward_for_an_unknown_agent_causes_a_warning(caplog):
     algo = rl.train(Repeating(({}, {"a": 1, "team": 5}, {"__all__": True})), steps=64, train_batch_size=32)
     assert {episode.total for episode in algo.episodes} == {1}
     assert "ignoring the reward for 'team'" in caplog.text
 
 
+@pytest.mark.expects_warnings("rl.late_reward")
 def test_a_reward_for_a_finished_agent_causes_a_warning(caplog):
     rl.train(Repeating(({"a": 0}, {"b": 1}, {"b": True})), steps=64, train_batch_size=32)
     assert "'b' received a reward after it had finished" in caplog.text
@@ -159,6 +161,7 @@ def test_a_callback_can_choose_the_policies_of_a_wrapped_pettingzoo_game():
     assert all(5 <= episode.length <= 9 for episode in algo.episodes)
 
 
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_policies_to_train_with_a_single_agent_causes_a_warning(caplog):
     small_config("PPO", policies_to_train=[]).build_algo()
     assert "policies_to_train has no effect" in caplog.text

@@ -62,6 +62,7 @@ def test_many_actions_float64_observations_and_a_zero_learning_rate_are_accepted
         lambda algo: algo.get_module().forward_inference({"obs": [Board().observe(1), Board().observe(0)]}),
     ],
 )
+@pytest.mark.expects_warnings("rl.empty_mask")
 def test_a_mask_that_allows_nothing_gets_a_warning(caplog, use):
     with config_for(Board, allowed=0).build_algo() as algo:
         use(algo)
@@ -79,6 +80,7 @@ def test_training_continues_after_an_environment_has_raised(tmp_path, runners):
         assert algo.train()["env_runners"]["episode_return_mean"] == 1
 
 
+@pytest.mark.expects_warnings("rl.incomplete_checkpoint")
 def test_a_policy_with_a_slash_in_its_name_is_restored_into_another_set_of_policies(tmp_path, caplog):
     def team(*names):
         mapping = dict(zip("ab", names, strict=True))
@@ -92,6 +94,7 @@ def test_a_policy_with_a_slash_in_its_name_is_restored_into_another_set_of_polic
     assert "['new']" in caplog.text
 
 
+@pytest.mark.expects_warnings("rl.eval_mode")
 def test_layers_that_need_training_mode_get_a_warning(caplog):
     torch = pytest.importorskip("torch")
 
@@ -108,6 +111,7 @@ def test_layers_that_need_training_mode_get_a_warning(caplog):
     assert "BatchNorm1d and Dropout and LSTM layers" in caplog.text
 
 
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_an_evaluation_env_config_for_an_env_instance_gets_a_warning(caplog):
     config = config_for(Board()).evaluation(evaluation_config={"env_config": {"allowed": 0}}, evaluation_duration=1)
     with config.build_algo() as algo:

@@ -53,6 +53,7 @@ def generate(algo, rng):
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "5"))))
 @pytest.mark.parametrize("algo", ALGORITHMS)
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_a_resumed_run_equals_the_original(algo, seed, tmp_path):
     rng = random.Random(f"{algo}{seed}")
     config = generate(algo, rng)

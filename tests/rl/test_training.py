@@ -269,6 +269,7 @@ class Endless(Corridor):
         return self.observe(), 1.0, False, False, {}
 
 
+@pytest.mark.expects_warnings("rl.endless_episodes")
 def test_evaluation_can_count_timesteps_and_truncates_endless_episodes(caplog: pytest.LogCaptureFixture) -> None:
     evaluation = {"evaluation_duration": 9, "evaluation_duration_unit": "timesteps"}
     with rl.PPOConfig().environment(Target).evaluation(**evaluation).build_algo() as algo:

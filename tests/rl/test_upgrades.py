@@ -20,6 +20,7 @@ def test_an_implied_option_gets_no_warning(algo, options, caplog):
     assert not caplog.text
 
 
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_dqn_warns_only_of_an_activation_that_was_given(caplog):
     rl.DQNConfig().rl_module(model_config=rl.DefaultModelConfig(fcnet_hiddens=[8]))
     assert not caplog.text
@@ -34,6 +35,7 @@ def test_a_merge_that_keeps_entries_gets_no_warning(caplog):
     assert not caplog.text
 
 
+@pytest.mark.expects_warnings("rl.unbounded_actions")
 def test_sac_trains_with_unbounded_actions(caplog):
     with small_config("SAC", action_space=spaces.Box(-np.inf, np.inf, (2,))).build_algo() as algo:
         algo.train()
@@ -46,6 +48,7 @@ def two_policies(function, **options):
 
 
 @pytest.mark.parametrize("names", ["ba", "baab"])
+@pytest.mark.expects_warnings("rl.fixed_policies")
 def test_a_policy_mapping_that_runs_out_of_results_keeps_its_first_assignment(names):
     remaining = iter(names)
     with two_policies(lambda agent, episode: next(remaining)) as algo:
@@ -80,6 +83,7 @@ def test_a_mapping_and_a_model_need_not_be_picklable():
 
 
 @pytest.mark.parametrize(("gpus", "count"), [(None, 1), (0, 0)])
+@pytest.mark.expects_warnings("rl.unused_gpu")
 def test_a_learner_that_leaves_the_gpu_unused_gets_a_warning(gpus, count, monkeypatch, caplog):
     pytest.importorskip("torch", reason=".ci/run installs it")
     monkeypatch.setattr("zmesh.rl.algorithm._has_gpu", lambda: True)
@@ -106,6 +110,7 @@ class Parallel:
 
 
 @pytest.mark.parametrize(("observed", "count"), [([0], 1), ([0, 1], 0)])
+@pytest.mark.expects_warnings("rl.omitted_observations")
 def test_a_parallel_environment_that_omits_an_observation_gets_a_warning(observed, count, caplog):
     rl.train(lambda: Parallel(observed), steps=50, train_batch_size=50)
     assert caplog.text.count("omits the observations") == count

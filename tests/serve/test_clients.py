@@ -87,6 +87,7 @@ def test_a_tls_client_that_sends_before_it_reads_gets_the_413(tmp_path):
     asyncio.run(run())
 
 
+@pytest.mark.expects_warnings("serve.open_files")
 def test_accepting_pauses_and_resumes_when_file_descriptors_run_out(tmp_path, monkeypatch, caplog):
     attempts, accept = [], socket.socket.accept
 

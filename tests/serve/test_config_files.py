@@ -84,6 +84,7 @@ def test_a_duplicate_key_cannot_drop_a_token_or_applications(tmp_path, name, tex
         parse_file(str(tmp_path / name))
 
 
+@pytest.mark.expects_warnings("serve.duplicate_key")
 def test_other_duplicate_keys_warn_unless_they_override_a_merge(tmp_path, caplog):
     path = tmp_path / "serve.yaml"
     path.write_text("[&base {token: a}, {<<: *base, token: b}, {port: 1, port: 2}]")

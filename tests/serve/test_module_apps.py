@@ -12,6 +12,7 @@ import pytest
 from tests.serve.in_process_server import fetch, serving
 from zmesh import serve
 from zmesh._api import internal
+from zmesh._runtime.values.state import PROCESS
 from zmesh.exceptions import ConfigError
 from zmesh.serve._module_apps import pack
 from zmesh.serve._server.route_annotations import check_annotations
@@ -101,6 +102,7 @@ def test_the_copy_of_a_changed_app_replaces_the_variables_of_its_module(served, 
         ("def check(keys=keys):\n    pass", {}),
     ],
 )
+@pytest.mark.expects_warnings("serve.copied_app")
 def test_variables_are_kept_with_a_warning_if_replacing_them_could_be_wrong(served, caplog, more, options):
     app, shop = served(SOURCE + more, GUARDS["middleware"], **options)
     assert app is not shop.app
@@ -134,7 +136,9 @@ CHANGES = {
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("target", ["app", "settings"])
 @pytest.mark.expects_warnings("program.module_variable")
-def test_a_variable_that_the_driver_has_changed_gets_a_warning(served, caplog, name, target):
+def test_a_variable_that_the_driver_has_changed_gets_a_warning(served, caplog, monkeypatch, name, target):
+    for table, empty in {"module_specs": {}, "reimport_counts": {}, "spec_module_count": 0}.items():
+        monkeypatch.setattr(PROCESS, table, empty)  # other tests have imported the module, which counts as a reload
     served(SOURCE + SETTINGS, CHANGES[name], lambda shop: getattr(shop, target))
     assert [f"module_shop.{name} " in message for message in caplog.messages] == [True]
 
@@ -153,6 +157,7 @@ def test_a_middleware_or_override_that_replicas_would_lack_is_an_error(served, m
 
 
 @pytest.mark.parametrize("change", [*VALUES, "middleware"])
+@pytest.mark.expects_warnings("serve.changed_app")
 def test_other_changes_that_replicas_would_lack_get_a_warning(served, caplog, change):
     options = {"ray_actor_options": {"runtime_env": {"env_vars": {"A": "1"}}}} if change in GUARDS else {}
     app, shop = served(SOURCE + CLASS, (GUARDS | VALUES)[change], **options)
@@ -219,11 +224,13 @@ def test_a_router_can_be_the_ingress(tmp_path):
 
 
 @pytest.mark.parametrize(("proxies", "warnings"), [(None, 1), ([], 0), ("127.0.0.1", 0)])
+@pytest.mark.expects_warnings("serve.untrusted_proxy")
 def test_headers_from_an_untrusted_local_proxy_get_one_warning(tmp_path, caplog, proxies, warnings):
     status_of(tmp_path, lambda: "ok", "GET / HTTP/1.1\r\nx-forwarded-for: 192.0.2.1", forwarded_allow_ips=proxies)
     assert caplog.text.count("forwarded_allow_ips") == warnings
 
 
+@pytest.mark.expects_warnings("serve.websocket_slots")
 def test_websockets_that_hold_all_slots_get_a_warning(tmp_path, caplog):
     from websockets.asyncio.client import connect as open_websocket
 

@@ -1,6 +1,5 @@
 """How the options of a deployment are converted, checked and read back."""
 
-import logging
 from typing import Any
 
 import pytest
@@ -67,10 +66,9 @@ def test_the_error_for_an_invalid_option_names_it(given: dict[str, Any], message
         serve.deployment(Empty, **given)
 
 
-def test_max_surge_percent_is_ignored_with_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    warnings: list[str] = []
-    monkeypatch.setattr(logging.getLogger("zmesh.serve"), "warning", lambda text, *args: warnings.append(text % args))
+@pytest.mark.expects_warnings("serve.ignored_option")
+def test_max_surge_percent_is_ignored_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     deployment = serve.deployment(max_surge_percent=None)(Empty)
-    assert not warnings
+    assert not caplog.messages
     deployment.options(max_surge_percent=20).options(max_surge_percent=0)
-    assert ["max_surge_percent has no effect" in warning for warning in warnings] == [True]
+    assert ["max_surge_percent has no effect" in warning for warning in caplog.messages] == [True]

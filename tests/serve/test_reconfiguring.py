@@ -150,6 +150,7 @@ def test_the_old_model_serves_while_the_new_one_loads(cls, caplog):
         Synchronous,
     ],
 )
+@pytest.mark.expects_warnings("serve.paused_requests")
 def test_requests_wait_while_a_config_is_half_applied(cls, caplog):
     async def main():
         server = Server(cls)
@@ -166,6 +167,7 @@ def test_requests_wait_while_a_config_is_half_applied(cls, caplog):
     assert caplog.text.count("requests were paused") == 1
 
 
+@pytest.mark.expects_warnings("serve.long_requests", "serve.rejected_requests")
 def test_a_long_pause_rejects_requests_and_an_endless_request_is_not_awaited(caplog):
     async def main():
         server = Server(AssignsInAThread)
@@ -181,6 +183,7 @@ def test_a_long_pause_rejects_requests_and_an_endless_request_is_not_awaited(cap
     assert caplog.text.count("1 long requests") == 1
 
 
+@pytest.mark.expects_warnings("serve.long_requests")
 def test_an_open_stream_does_not_make_other_requests_wait():
     async def main():
         server = Server(AssignsLast)
@@ -196,6 +199,7 @@ def test_an_open_stream_does_not_make_other_requests_wait():
     asyncio.run(main())
 
 
+@pytest.mark.expects_warnings("serve.paused_requests")
 def test_a_reconfigure_with_many_awaits_finishes_despite_slow_requests():
     class Polls(Base):
         async def reconfigure(self, value):

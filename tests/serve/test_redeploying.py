@@ -72,6 +72,7 @@ def responses(name, prefix):
 
 
 @pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.expects_warnings("serve.rejected_config", "serve.removed_setting")
 def test_an_updated_application_responds_like_a_fresh_deployment(tmp_path, seed):
     rng = random.Random(seed)
     settings = {key: rng.choice(values) for key, values in CHOICES.items()}
@@ -159,6 +160,7 @@ def test_no_request_sees_part_of_a_rejected_config(deployment):
         pytest.param({"ray_actor_options": {"num_cpus": 2}}, id="no spare CPU", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.expects_warnings("serve.rejected_config")
 def test_no_request_sees_a_rejected_config_that_cannot_be_undone(accepted, rejected, options):
     serve.run(Process.bind(), name="other", route_prefix="/other")  # it accepts some requests, and transfers them
     handle = serve.run(Accumulates.options(user_config=accepted, **options).bind())
@@ -281,6 +283,7 @@ def test_user_configs_that_differ_only_in_order_or_types_are_applied():
         assert handle.remote().result() == repr(config)
 
 
+@pytest.mark.expects_warnings("serve.rejected_requests")
 def test_requests_are_rejected_if_reconfigure_pauses_them_too_long(tmp_path):
     handle, marker = serve.run(Stalls.bind()), tmp_path / "reconfiguring"
     with ThreadPoolExecutor() as threads:
@@ -313,6 +316,7 @@ def test_a_replica_that_does_not_check_its_files_in_time_is_replaced(monkeypatch
     assert serve.run(Process.options(user_config=1).bind()).pid.remote().result() != pid
 
 
+@pytest.mark.expects_warnings("serve.removed_setting")
 def test_an_unexpected_replacement_of_replicas_is_logged_once(caplog):
     def warnings(**options):
         caplog.clear()

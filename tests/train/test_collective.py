@@ -147,6 +147,7 @@ def test_invalid_calls_raise_descriptive_errors(members):
         collective.destroy_collective_group()
 
 
+@pytest.mark.expects_warnings("collective.stalled")
 def test_waiting_for_a_live_member_warns(members, monkeypatch, caplog):
     monkeypatch.setattr("zmesh.util.collective._group.SLOW_WARNING_S", 0.01)
     members[0].call.remote(collective.init_collective_group, 2, 1, "gloo", "late", 200_000)

@@ -62,6 +62,7 @@ def is_backed_up(folder: pathlib.Path, count: int) -> bool:
     return all(len(backup) == count for backup in backups)
 
 
+@pytest.mark.expects_warnings("tune.resumed_from_backup")
 def test_a_run_resumes_on_another_host_after_losing_the_driver_and_its_disk(
     nodes: Nodes,  # noqa: F811
     tmp_path: pathlib.Path,
@@ -88,6 +89,7 @@ def test_a_run_resumes_on_another_host_after_losing_the_driver_and_its_disk(
     assert output == "10 True\n"
 
 
+@pytest.mark.expects_warnings("tune.resumed_from_backup")
 def test_older_checkpoints_survive_the_loss_of_two_successive_driver_hosts(
     nodes: Nodes,  # noqa: F811
     tmp_path: pathlib.Path,
@@ -116,6 +118,7 @@ def test_older_checkpoints_survive_the_loss_of_two_successive_driver_hosts(
 
 
 @pytest.mark.parametrize("limit", [0, 1])
+@pytest.mark.expects_warnings("train.dropped_checkpoint", "train.restart")
 def test_ranks_save_a_checkpoint_when_a_host_drains(nodes, tmp_path, limit):  # noqa: F811
     first, second = nodes.start(), nodes.start()
     nodes.await_members(first, 2)

@@ -54,6 +54,7 @@ def shuffled():
 
 
 @pytest.mark.parametrize("peeked", [0, 1, 100])
+@pytest.mark.expects_warnings("train.different_items")
 def test_ranks_with_the_same_seed_get_disjoint_shards(peeked, caplog):
     def consume(shard):
         if peeked and rank() == 0:
@@ -91,6 +92,7 @@ def test_a_peek_that_changes_the_order_of_one_rank_is_an_error():
         read(shuffled, consume)
 
 
+@pytest.mark.expects_warnings("train.different_items")
 def test_an_extra_pass_that_shifts_the_epochs_of_one_rank_warns(caplog):
     def consume(shard):
         random.seed(1)
@@ -100,11 +102,13 @@ def test_an_extra_pass_that_shifts_the_epochs_of_one_rank_warns(caplog):
     assert "shards overlap" in caplog.text
 
 
+@pytest.mark.expects_warnings("train.different_items")
 def test_different_orders_of_unfinished_passes_warn(caplog):
     read(shuffled, lambda shard: list(islice(shard, 9)), epochs=2)
     assert caplog.text.count("shards overlap") == 1
 
 
+@pytest.mark.expects_warnings("train.different_items")
 def test_random_augmentation_is_allowed():
     shards = read(lambda: (row + random.random() / 2 for row in range(6)), lambda shard: list(map(int, shard)))
     assert shards == [[[0, 3], [1, 4], [2, 5]]]

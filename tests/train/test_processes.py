@@ -35,6 +35,7 @@ def mesh() -> Iterator[None]:
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("train.restart")
 def test_all_ranks_restart_from_the_last_checkpoint_when_one_is_killed(
     mesh: None, tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -122,6 +123,7 @@ def test_a_checkpoint_may_be_larger_than_shared_memory(tmp_path: pathlib.Path) -
     assert os.path.getsize(f"{result.checkpoint.path}/weights") == 200_000_000
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_more_ranks_than_the_cluster_can_fit_raise_an_error(mesh: None) -> None:
     trainer = DataParallelTrainer(lambda: None, scaling_config=ScalingConfig(num_workers=5))
     with pytest.raises(

@@ -84,6 +84,7 @@ def outcome(trainer, folder, seed, fault_count):
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.expects_warnings("train.interrupted", "train.restart")
 def test_an_interrupted_run_matches_an_uninterrupted_one(tmp_path, seed):
     trainer = train.DataParallelTrainer
     assert outcome(trainer, tmp_path / "resumed", seed, 3) == outcome(trainer, tmp_path / "whole", seed, 0)

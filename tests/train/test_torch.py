@@ -163,6 +163,7 @@ def test_a_loader_with_a_batch_sampler_or_without_batching_is_sharded() -> None:
 
 
 @pytest.mark.parametrize("differs", [False, True])
+@pytest.mark.expects_warnings("train.different_indices")
 def test_splitting_a_subset_sampler_warns_if_the_ranks_have_different_indices(differs, caplog) -> None:
     def loop() -> None:
         first, torch_data = differs * torch.distributed.get_rank(), torch.utils.data

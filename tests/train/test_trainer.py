@@ -102,6 +102,7 @@ def test_the_ray_air_aliases_work_with_a_trainer() -> None:
     assert trainer.fit().metrics["place"] == [0, 2]
 
 
+@pytest.mark.expects_warnings("train.changed_config")
 def test_reusing_a_name_resumes_a_failed_run_and_restarts_a_finished_one() -> None:
     def fit(**config: int) -> train.Result:
         settings: dict[str, Any] = {"scaling_config": TWO, "run_config": RunConfig(name="run")}
@@ -207,6 +208,7 @@ def test_invalid_datasets_are_rejected_with_advice(datasets: Any, names: Any, te
         DataParallelTrainer(epochs, datasets=datasets, dataset_config=train.DataConfig(datasets_to_split=names))
 
 
+@pytest.mark.expects_warnings("train.dropped_checkpoint")
 def test_only_the_first_dict_checkpoint_is_kept_with_a_warning(caplog) -> None:
     def shard() -> None:
         train.report({}, train.Checkpoint.from_dict({"rank": train.get_context().get_world_rank()}))
@@ -376,6 +378,7 @@ def test_a_rank_may_hold_a_checkpoint_while_it_reports_others(workers: int) -> N
     assert result.return_value == [max(1, workers) * [epoch] for epoch in "012"]
 
 
+@pytest.mark.expects_warnings("tune.missing_score")
 def test_a_missing_checkpoint_score_attribute_causes_a_warning(caplog) -> None:
     run = RunConfig(checkpoint_config=CheckpointConfig(checkpoint_score_attribute="los"))
     DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
@@ -431,6 +434,7 @@ def test_invalid_checkpoint_names_are_rejected(name):
 
 
 @pytest.mark.parametrize("scheme", ["", "memory://"])
+@pytest.mark.expects_warnings("train.ignored_option")
 def test_a_checkpoint_name_that_cannot_be_used_warns(tmp_path, scheme, caplog):
     (tmp_path / "named/taken").mkdir(parents=True)
     run = RunConfig("named", f"{scheme}{tmp_path}")
@@ -439,6 +443,7 @@ def test_a_checkpoint_name_that_cannot_be_used_warns(tmp_path, scheme, caplog):
     assert "checkpoint_dir_name has no effect" in caplog.text
 
 
+@pytest.mark.expects_warnings("train.changed_config")
 def test_resuming_with_another_config_warns(tmp_path, caplog):
     for lr in (1, 1, 2):
         config = {"names": [None, "in/valid"], "lr": lr}

@@ -56,6 +56,7 @@ class Interrupt(tune.Callback):
 
 @pytest.mark.parametrize("expression", ["train", "Steps"])
 @pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.expects_warnings("tune.changed_code", "tune.interrupted")
 def test_resuming_warns_of_an_edit(tmp_path, caplog, capsys, expression, is_edited):
     def search(trainable, *callbacks):
         config = tune.RunConfig(name="search", storage_path=tmp_path, callbacks=list(callbacks))

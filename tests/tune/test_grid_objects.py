@@ -56,6 +56,7 @@ def test_pickling_a_strided_array_does_not_count_as_a_change():
     assert not have_changed(describe_objects(space)["x"], describe_objects(pickle.loads(pickle.dumps(space, 5)))["x"])
 
 
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_resuming_with_a_reordered_grid_is_rejected(tmp_path, caplog):
     class Interrupt(tune.Callback):
         def on_trial_complete(self, *args, **kwargs):

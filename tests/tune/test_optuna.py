@@ -164,6 +164,7 @@ def test_unsupported_domains_are_rejected_before_the_first_trial() -> None:
         make({"x": tune.randn()}, metric="a", mode="min")
 
 
+@pytest.mark.expects_warnings("tune.failed_trials", "tune.non_finite_metric")
 def test_optuna_loads_study_db_as_a_study() -> None:
     def train(config: dict[str, Any]) -> None:
         if config["kind"]["cost"] == 5:
@@ -223,6 +224,7 @@ def test_quantized_domains_and_domains_in_lists_are_supported() -> None:
 
 
 @pytest.mark.parametrize("value", [10**400, "text"], ids=["huge", "text"])
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_a_metric_that_is_not_a_valid_float_fails_only_its_trial(value: Any) -> None:
     space = {"x": tune.uniform(0, 1)}
     results = tune.minimize(lambda config: {"y": value}, space, metric="y", num_samples=2, search_alg=OptunaSearch())

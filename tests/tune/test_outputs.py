@@ -72,6 +72,7 @@ def test_multiple_objectives_have_a_pareto_front_but_no_single_best() -> None:
         TuneConfig(metric=["a", "b"], mode=["min"])
 
 
+@pytest.mark.expects_warnings("tune.logger_failed")
 def test_loggers_write_their_files_and_a_failing_logger_is_disabled(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -127,6 +128,7 @@ def test_results_load_from_an_experiment_directory_that_has_moved(tmp_path: path
         tune.Result.from_path(path / "nothing")
 
 
+@pytest.mark.expects_warnings("tune.not_saved")
 def test_a_full_disk_logs_one_warning_and_fit_still_returns_all_results(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -173,6 +175,7 @@ def test_cli_reporter_prints_the_best_trials(capsys: pytest.CaptureFixture[str])
     assert [line.split()[2:] for line in text.splitlines()[1:]] == [["1", "1.33333"], ["2", "2.33333"], ["more"]]
 
 
+@pytest.mark.expects_warnings("tune.non_finite_metric")
 def test_non_finite_metrics_cause_a_single_warning(caplog: pytest.LogCaptureFixture) -> None:
     results = tune.minimize(lambda config: config["x"], {"x": tune.grid_search([float("nan"), 1.0, float("inf")])})
     assert results.best.config == {"x": 1.0}
@@ -180,6 +183,7 @@ def test_non_finite_metrics_cause_a_single_warning(caplog: pytest.LogCaptureFixt
     assert "_metric=nan" in caplog.text
 
 
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_an_interrupted_search_can_resume_with_more_samples(caplog: pytest.LogCaptureFixture) -> None:
     ran = []
 
@@ -196,6 +200,7 @@ def test_an_interrupted_search_can_resume_with_more_samples(caplog: pytest.LogCa
     assert len(ran) == 7
 
 
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_an_interrupted_trial_resumes_from_its_latest_checkpoint() -> None:
     start_steps = []
 
@@ -246,6 +251,7 @@ def test_an_unwritable_storage_path_is_rejected_before_the_first_trial(tmp_path:
         Tuner(curve, run_config=RunConfig(storage_path=tmp_path / "file" / "results"))
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_an_empty_or_missing_checkpoint_directory_fails_its_trial(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"loss": 1}, checkpoint=tune.Checkpoint.from_directory(config["folder"]))
@@ -397,6 +403,7 @@ def test_a_trainable_with_an_incompatible_signature_is_rejected() -> None:
         Tuner(tune.with_parameters(curve, data=3))
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_the_error_for_missing_results_names_the_cause() -> None:
     with pytest.raises(TuneError, match=r"3 trials failed, the first with TaskError\(ZeroDivisionError\)"):
         tune.minimize(lambda config: 1 / 0, GRID).best  # noqa: B018
@@ -449,6 +456,7 @@ def test_class_only_checkpoint_options_are_rejected_for_a_function(setting: str)
         Tuner(curve, run_config=RunConfig(checkpoint_config=tune.CheckpointConfig(**options)))
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_a_metric_too_large_for_a_float_fails_its_trial() -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"loss": config["x"] or -(10**400)}, checkpoint=tune.Checkpoint.from_dict({}))
@@ -577,6 +585,7 @@ def abs_of_x(config: dict[str, Any]) -> float:
     return float(abs(config["x"]))
 
 
+@pytest.mark.expects_warnings("tune.large_config")
 def test_a_large_constant_causes_a_warning_and_is_abbreviated_in_json(caplog: pytest.LogCaptureFixture) -> None:
     results = tune.minimize(lambda config: 1, {"rows": np.random.default_rng(0).random(200_000)}, num_samples=2)
     assert caplog.text.count("use tune.with_parameters") == 1

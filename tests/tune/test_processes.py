@@ -34,6 +34,7 @@ def mesh() -> Iterator[None]:
         yield
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_a_killed_trial_is_retried_up_to_max_failures(tmp_path: pathlib.Path) -> None:
     """In a batch, only the trial that was running is charged with the failure."""
 
@@ -308,6 +309,7 @@ def test_a_trial_does_not_see_changes_made_by_the_previous_trial(reuse: bool | N
     assert [(result.metrics["calls"], result.metrics["sum"]) for result in results] == [(count, 2) for count in counts]
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_an_unschedulable_config_fails_only_its_trial() -> None:
     trainable = tune.with_resources(lambda config: 1, lambda config: {"cpu": config["x"]})
     results = Tuner(trainable, param_space={"x": tune.grid_search([1, 64, 2])}).fit()
@@ -356,6 +358,7 @@ def test_idle_library_threads_do_not_prevent_process_reuse() -> None:
     }
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_trials_stopped_by_fail_fast_resume_after_restore(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         if config["x"] == 1:
@@ -424,6 +427,7 @@ def test_num_to_keep_is_enforced_after_the_driver_is_killed(
     assert steps == [result.metrics["step"] - 1, result.metrics["step"]]
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_a_killed_trial_without_retries_keeps_its_checkpoint() -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"loss": 1}, checkpoint=tune.Checkpoint.from_dict({"step": 1}))
@@ -520,6 +524,7 @@ def test_actors_in_reference_cycles_release_their_cpus_for_the_next_trial() -> N
 
 
 @pytest.mark.parametrize("kind", ["catches", "wraps", "group"])
+@pytest.mark.expects_warnings("tune.unstoppable_trial")
 def test_a_trial_that_catches_or_wraps_trial_stopped_still_terminates(kind: str) -> None:
     def train(config: dict[str, Any]) -> None:
         while True:
@@ -549,6 +554,7 @@ def test_random_seeds_and_the_start_method_are_reset_between_trials() -> None:
     assert Tuner(set_start_method, tune_config=sequential).fit().num_terminated == 3
 
 
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_the_first_ctrl_c_is_deferred_and_the_second_is_immediate() -> None:
     class PressCtrlC(tune.Callback):
         def __init__(self, times: int) -> None:

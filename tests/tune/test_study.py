@@ -567,6 +567,7 @@ def test_a_small_hyperband_search_gets_no_warning(caplog):
 
 
 @pytest.mark.parametrize(("limit", "count"), [(2, 1), (100, 0)])
+@pytest.mark.expects_warnings("tune.stopped_on_resume")
 def test_a_stopper_that_ends_a_resumed_study_immediately_causes_a_warning(limit, count, caplog):
     class Budget(tune.Stopper):
         calls = 0

@@ -26,6 +26,7 @@ def search(folder, space):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["with space", "100%25?#ä"])
+@pytest.mark.expects_warnings("tune.non_finite_metric")
 def test_to_optuna_handles_special_characters_in_paths_and_infinite_values(tmp_path, name):
     pytest.importorskip("optuna")
     space = {"x": tune.grid_search([1.0, math.inf]), "clip": -math.inf, "fill": math.nan}
@@ -73,6 +74,7 @@ def test_stored_metrics_keep_their_types(tmp_path):
     assert repr(stored_reports(report_all(tmp_path, reports)[0])) == repr(reports)
 
 
+@pytest.mark.expects_warnings("tune.unreadable_metric")
 def test_a_metric_that_cannot_be_unpickled_falls_back_to_json_with_a_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(exact_metrics, "REPORT_BYTES_MAX", 500)
     path, _ = report_all(tmp_path, [{"large": (0,) * 500, "gone": fractions.Fraction(1, 2), "pair": (1, 2)}])

@@ -94,6 +94,7 @@ def test_dataframes_have_columns_for_parameters_and_nested_metrics() -> None:
     assert list(results[0].metrics_dataframe["loss"]) == [2, 1.5]
 
 
+@pytest.mark.expects_warnings("tune.non_finite_metric")
 def test_scope_selects_the_reports_that_are_compared() -> None:
     def up_and_down(config: dict[str, Any]) -> None:
         for value in config["values"]:
@@ -143,6 +144,7 @@ def test_a_stop_function_a_stopper_or_done_stops_a_trial() -> None:
     assert lengths(last=5) == [5]
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_a_failed_trial_records_its_error_and_the_others_continue() -> None:
     def fails_for_two(config: dict[str, Any]) -> dict[str, float]:
         if config["x"] == 2:
@@ -336,6 +338,7 @@ def test_invalid_tuner_arguments_are_rejected_before_the_first_trial() -> None:
         tune.minimize(tune.with_parameters(curve, data=unpicklable), {})
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_an_unpicklable_report_fails_only_its_trial() -> None:
     def train(config: dict[str, Any]) -> dict[str, Any]:
         return {"x": config["x"], "frame": sys._getframe() if config["x"] == 1 else None}
@@ -349,6 +352,7 @@ def test_an_unpicklable_report_fails_only_its_trial() -> None:
     ("stop", "warnings"),
     [({"loss": 0.1}, ["stop_direction"]), ({"loss": 100}, []), ({"los": 1}, ["missing_stop_metric"])],
 )
+@pytest.mark.expects_warnings("tune.missing_stop_metric", "tune.stop_direction")
 def test_a_stop_condition_warns_if_it_stops_trials_at_once_or_never_applies(stop, warnings, caplog) -> None:
     def train(config: dict[str, Any]) -> None:
         for loss in (2, 1):
@@ -410,6 +414,7 @@ def test_report_outside_a_trial_does_nothing() -> None:
     assert tune.get_context().get_trial_id() is None
 
 
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_an_interrupted_search_resumes_by_name_without_repeating_finished_trials() -> None:
     ran = []
 
@@ -438,6 +443,7 @@ def test_an_interrupted_search_resumes_by_name_without_repeating_finished_trials
 
 
 @pytest.mark.parametrize("is_sampled", [False, True])
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_a_search_resumes_with_constant_refs_but_not_with_sampled_refs(is_sampled: bool) -> None:
     interrupts = [KeyboardInterrupt()]
 
@@ -474,6 +480,7 @@ def test_a_return_value_is_merged_into_the_last_report() -> None:
     assert metrics == [[0, 7, None], [1, None, 5], [2, None, None]]
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_restore_reads_results_retries_failed_trials_and_adds_samples() -> None:
     broken = [True]
 
@@ -534,7 +541,8 @@ def test_pbt_outperforms_every_initial_config() -> None:
     assert 20 * 0.65 < results.best.metrics["state"] <= 20, "without PBT, the best trial would reach 12.4"
 
 
-def test_sys_exit_and_warnings_raised_as_errors_fail_their_trial() -> None:
+@pytest.mark.expects_warnings("tune.failed_trials", "tune.missing_stop_metric")
+def test_sys_exit_fails_its_trial_but_a_warning_does_not() -> None:
     def train(config: dict[str, Any]) -> None:
         if config["exits"]:
             sys.exit(3)
@@ -543,7 +551,7 @@ def test_sys_exit_and_warnings_raised_as_errors_fail_their_trial() -> None:
     space = {"exits": tune.grid_search([True, False])}
     results = Tuner(train, param_space=space, run_config=RunConfig(stop={"loss": 1})).fit()
     assert str(results.errors[0]) == "the trial called sys.exit(3)"
-    assert "'loss'" in str(results.errors[1])
+    assert results.num_errors == 1
 
 
 class StepCounter(tune.Trainable):
@@ -658,6 +666,7 @@ def test_a_stop_condition_may_use_a_nested_metric() -> None:
     assert results[0].metrics["val/step"] == 3
 
 
+@pytest.mark.expects_warnings("tune.failed_trials", "tune.unused_checkpoint")
 def test_a_trial_that_ignores_its_checkpoint_causes_a_warning(caplog) -> None:
     def train(config: dict[str, Any]) -> None:
         tune.report({"x": 1}, checkpoint=tune.Checkpoint.from_dict({}))
@@ -667,6 +676,7 @@ def test_a_trial_that_ignores_its_checkpoint_causes_a_warning(caplog) -> None:
     assert "without calling tune.get_checkpoint" in caplog.text
 
 
+@pytest.mark.expects_warnings("tune.changed_space")
 def test_resuming_with_a_changed_constant_warns(caplog):
     space = {"x": tune.grid_search([1, 2]), "model": {"scale": 1, "layers": (2, 3)}}
     path = Tuner(squares, param_space=space).fit().experiment_path
@@ -701,6 +711,7 @@ def test_slow_in_process_trials_do_not_mix_up_their_reports(monkeypatch):
     assert [[report["x"] for report in result.reports] for result in results] == [[1, 1, 1], [2, 2, 2]]
 
 
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_a_single_ctrl_c_stops_an_in_process_trial(tmp_path):
     def trial(config):
         signal.raise_signal(signal.SIGINT)

@@ -374,6 +374,9 @@ class Dataset:
 
         The columns that a user function returns are unknown until it runs, so they are only added to later datasets.
         To add them to all rows, call `materialize()` on its result first.
+
+        `in` and the default of `get` treat such nulls as absent, until a step such as `sort` mixes the inputs. `keys()`
+        and the columns of a pandas or Arrow batch always include them. To tell the inputs apart, add a label column.
         """
         return self._derive(plan.union_node(self._node, *plan.nodes_of(other)))
 

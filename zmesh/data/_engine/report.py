@@ -30,6 +30,8 @@ class SourceWarnings:
 
     def log(self, name: str, message: str) -> None:
         """Give a warning, unless WARNINGS_MAX others with its name have been given."""
+        if name == "release change":  # from a worker of release 0.4.0
+            return
         logged = self._logged.setdefault(name, set())
         if message not in logged and len(logged) < WARNINGS_MAX:
             logged.add(message)

@@ -28,8 +28,8 @@ UNSTOPPABLE = "deaf"  # the trial keeps catching TrialStopped
 
 # A stopped trial may still call `report`, for example in a `finally` block. After this many calls, it is assumed to
 # ignore TrialStopped, and its process is retired.
-MAX_REPORTS_WITHOUT_METRIC = 100  # a trial that awaits a misspelled stop metric may never end, so warn by then
 MAX_REPORTS_AFTER_STOP = 10
+MAX_REPORTS_WITHOUT_METRIC = 100  # a trial that awaits a misspelled stop metric may never end, so warn by then
 
 # A report: (iteration, timestamp, elapsed seconds, metrics, checkpoint). It is a plain tuple because it is sent between
 # releases and stored with pickled trials. Use the functions below to read its fields.

@@ -203,10 +203,6 @@ class StudyDB:
             copies = [] if self._backups is None else self._backups.read()
             if self._backups is not None and copies and not (has_history or is_new):
                 if any(was_written_here(content) for content, _ in copies):
-                    warn(
-                        "tune.discarded_backups",
-                        f"{self.folder} was deleted, so the run starts afresh and its backups are discarded",
-                    )
                     self._backups.discard()
                     copies = []
                 else:
