@@ -70,6 +70,7 @@ SHARED = ("tests/test_docs.py", "tests/examples/test_examples.py")
 
 GUIDE = "tests/test_docs.py::test_a_guide_prints_what_it_shows"
 COMPARED_GUIDE = "tests/separate/test_programs.py::test_guide"
+GENERATED_FILES = "tests/hosts/test_generated_files.py::test_the_outcome_is_that_of_one_host_or_the_conflict_is_named"
 # {sample: how the IDs of its tests begin}. Slow tests count only where they are named, after `::`.
 SAMPLES = {
     # The README's test line: something of every area, in about a minute.
@@ -110,21 +111,50 @@ SAMPLES = {
             for feature in ("cluster", "serve")
         ),
         "tests/as_ray/test_core_names.py::",
+        "tests/as_ray/test_checkpoints.py::",
+        "tests/as_ray/test_variants.py::",
         "tests/cli/test_shell_guide.py::",
-        "tests/data/test_datasink.py::",
+        *(
+            f"tests/data/test_{name}.py::"
+            for name in (
+                "bad_inputs",
+                "conversions",
+                "datasink",
+                "other_writers",
+                "schema_inference",
+                "sorting",
+                "writes",
+            )
+        ),
         "tests/jobs/test_jobs.py::test_run_follows_its_command",
-        "tests/memo/test_calls.py::test_a_program_that_runs_again",
+        "tests/memo/test_calls.py::",
+        "tests/memo/test_digests.py::",
+        "tests/mesh/integrations/test_dask.py::",
         "tests/mesh/integrations/test_joblib.py::",
         "tests/options/test_catalog.py::",
-        "tests/releases/test_memo_keys.py::test_the_results_of_a_release_are_found[c5f72b68]",
-        "tests/releases/test_upgrades.py::test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs[c5f72b68-0.3.0-c",
+        "tests/releases/test_memo_keys.py::test_the_results_of_a_release_are_found[0682cdef]",
+        "tests/releases/test_upgrades.py::test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs[0682cdef-0.4.0-c",
         "tests/rl/test_bad_inputs.py::",
+        "tests/serve/test_clients.py::",
         "tests/serve/test_handles.py::",
+        "tests/serve/test_status.py::",
         "tests/serve/test_responses.py::",
         "tests/storage/test_disks.py::",
         "tests/train/test_hosts.py::",
         "tests/tune/test_s3.py::",
         "tests/web/test_server.py::",
+    ),
+    # What plain `.ci/run` runs on hosts in network namespaces.
+    "hosts-sample": (
+        "tests/hosts/test_files.py::",
+        *(f"{GENERATED_FILES}[{seed}]" for seed in (0, 2, 8, 10)),
+        "tests/hosts/test_differences.py::test_each_variable_of_the_shell",
+        "tests/hosts/test_differences.py::test_temporary_cached_and_shared_files",
+        "tests/hosts/test_integrations.py::test_process_pool_map",
+        "tests/hosts/test_mesh.py::test_hosts_of_a_mesh_share_tasks",
+        "tests/hosts/test_mesh.py::test_map_runs_a_command_on_all_hosts",
+        "tests/hosts/test_mesh.py::test_a_killed_node_is_detected",
+        "tests/hosts/test_mesh.py::test_a_remote_client_needs_to_reach_only_one_member",
     ),
     # What depends on the version of a package in an extra, beyond the smoke tests.
     "package-versions": (

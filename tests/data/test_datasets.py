@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from zmesh.exceptions import ConfigError, OwnerDiedError, SchemaError
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI installs pyarrow and polars for slow tests
+pytestmark = pytest.mark.usefixtures("two_cpus")
 pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
