@@ -199,7 +199,7 @@ def test_the_messages_that_troubleshooting_quotes_are_in_the_source() -> None:
     source = CODE + "\n".join(path.read_text() for path in ROOT.glob("cli/**/*.py"))
     source = re.sub(r'"\n\s*f?"', "", source)  # joins the lines of long strings
     page = (ROOT / "docs/operations/troubleshooting.md").read_text()
-    quotes = re.findall(r'"(.+?)"', re.sub(r"`.+?`", "", page))
+    quotes = re.findall(r'"(.+?)"', re.sub(r"```(?s:.*?)```|`.+?`", "", page))
     assert len(quotes) > 30
     assert [part for quote in quotes for part in quote.split(" ... ") if part not in source] == []
 
