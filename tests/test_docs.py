@@ -55,7 +55,11 @@ GUIDES = {
 }
 
 
-WARNINGS = {"docs/guides/actors.md": ["detached.private_node"]}  # the tests do not run `zmesh up` first
+WARNINGS = {
+    "docs/libraries/data.md": ["data.skipped_rows"],  # it shows a corrupt file
+    "docs/libraries/data-files.md": ["data.title"],  # it shows a title that is detected
+    "docs/guides/actors.md": ["detached.private_node"],  # the tests do not run `zmesh up` first
+}
 
 
 def guide(name, *marks):

@@ -167,6 +167,7 @@ def test_the_older_options_select_a_placement_group():
     zmesh.util.remove_placement_group(group)
 
 
+@pytest.mark.expects_warnings("runtime_env.ignored_option")
 def test_the_setup_hook_runs_once_in_each_worker_before_its_tasks():
     def hook():
         os.environ["CALLS"] = os.environ.get("CALLS", "") + os.environ["MARK"]

@@ -63,6 +63,7 @@ def test_a_folder_of_others_is_not_cleared(tmp_path: pathlib.Path) -> None:
         usage.open_folder(str(tmp_path))
 
 
+@pytest.mark.expects_warnings("checkpoint.damaged")
 def test_a_store_has_the_last_states_and_passes_over_a_damaged_one(
     tmp_path: pathlib.Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -114,6 +114,7 @@ def test_temporary_directories_need_no_locks(tmp_path, monkeypatch, create):
 
 
 @pytest.mark.parametrize("name", ["b.csv", "year=2026", "deep/b.csv"])
+@pytest.mark.expects_warnings("data.broken_link")
 def test_a_broken_link_in_a_dataset_is_reported(root, caplog, name):
     (root / "deep").mkdir()
     (root / "a.csv").write_text("n\n1\n")
@@ -124,11 +125,12 @@ def test_a_broken_link_in_a_dataset_is_reported(root, caplog, name):
     with pytest.raises(FileNotFoundError, match=f"{name} is a broken symbolic link"):
         zmesh.data.read_csv(root).count()
     assert zmesh.data.read_csv(root, ignore_missing_paths=True).count() == 1
-    assert f"{name} is a broken symbolic link" in caplog.text
+    assert f"{name} is a broken symbolic link" not in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="mounting needs root on Linux")
+@pytest.mark.expects_warnings("tune.not_saved")
 def test_a_search_opens_and_another_runs_on_a_full_disk(root):
     path, disk = tune.Tuner(trial).fit().experiment_path, root / "disk"
     disk.mkdir()

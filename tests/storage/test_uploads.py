@@ -125,6 +125,7 @@ def stored_names():
     return {key.rpartition("/")[2] for key in faults.objects}
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_the_files_of_a_trial_survive_its_resumption_on_a_new_host(root):
     tune.Tuner(trial, param_space={"fails": True}, run_config=tune.RunConfig("run", "faulty://bucket")).fit()
     shutil.rmtree(root / "local-copies")
@@ -132,6 +133,7 @@ def test_the_files_of_a_trial_survive_its_resumption_on_a_new_host(root):
     assert stored_names() == {"study.db", "values.pickle", "checkpoint_best", "second.log"}
 
 
+@pytest.mark.expects_warnings("tune.not_saved")
 def test_running_again_uploads_what_is_missing_without_repeating_trials(root, monkeypatch):
     tuner = tune.Tuner(trial, param_space={"fails": False}, run_config=tune.RunConfig("run", "faulty://bucket"))
     with monkeypatch.context() as patch:
