@@ -109,6 +109,7 @@ def warned(stderr):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "10"))))
+@pytest.mark.expects_warnings("connect.package_versions")
 def test_each_imported_distribution_that_differs_is_named_once_for_each_host(lab, seed):
     cluster, address = lab
     rng = random.Random(seed)
@@ -123,12 +124,13 @@ def test_each_imported_distribution_that_differs_is_named_once_for_each_host(lab
     expected = [
         (host, name, versions[host][name])
         for host in (1, 2)
-        for name in {*in_program, *in_tasks}
+        for name in in_tasks
         if versions[host][name][0] != versions[name == absent][name][0]
     ]
     assert warned(on_laptop(cluster, sys.executable, "-c", code, address).stderr) == sorted(expected)
 
 
+@pytest.mark.expects_warnings("connect.package_versions")
 def test_a_module_that_the_program_sends_is_not_compared(lab):
     cluster, address = lab
     for host, version in enumerate(["1.0", "2.0", "2.0"]):
