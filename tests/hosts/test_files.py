@@ -1,6 +1,7 @@
 """The files that tasks read and write, on hosts that share no directory. The program runs on host 0."""
 
 import itertools
+import os
 import pathlib
 import signal
 import sys
@@ -279,6 +280,35 @@ def test_the_files_of_a_directory_that_the_program_has_renamed_are_kept_aside(cl
 def test_a_file_that_tasks_read_before_it_is_updated_causes_no_warning(cluster):
     code = "zmesh.get(on(2, lambda: open('state').read()).remote()); zmesh.get(on(1, save).remote('state'))"
     assert Project(cluster, {"state": "sent"}).run(code) == ""
+
+
+def test_deletions_directly_before_and_after_calls_keep_their_order_in_two_runs(cluster):
+    code = """
+with zmesh.Executor(1) as executor:
+    for number in range(30):
+        pathlib.Path(f"out{number}").unlink(missing_ok=True)
+        executor.submit(lambda n: (save(f"out{n}", str(time.time())), save(f"scratch{n}")), number).result()
+        pathlib.Path(f"scratch{number}").unlink(missing_ok=True)
+"""
+    project = Project(cluster)
+    for _ in range(2):
+        assert project.run(code) == ""
+        assert set(project.files()) == {f"out{number}" for number in range(30)}
+
+
+@pytest.mark.expects_warnings("files.deleted_only_here")
+def test_a_task_that_reads_what_the_program_has_deleted_causes_a_warning(cluster):
+    read = "zmesh.get(on(1, lambda: open('scratch/a.txt').read()).remote())\n"
+    assert "the program deleted scratch/a.txt" in Project(cluster).run(f"{SCRATCH}{read}rmtree('scratch')\n{read}")
+
+
+@pytest.mark.expects_warnings("files.read_too_early")
+@pytest.mark.parametrize("read", ["os.path.getsize('scratch/a.txt')", "import io; io.FileIO('scratch/a.txt').read()"])
+def test_a_use_of_the_previous_runs_output_is_named(cluster, read):
+    project = Project(cluster)
+    project.run(SCRATCH)
+    is_recorded = "getsize" in read or not os.statvfs(project.here).f_flag & os.ST_NOATIME
+    assert ("looked for scratch/a.txt" in project.run(SCRATCH + read)) == is_recorded
 
 
 def test_a_file_that_only_the_program_uses_may_change_between_calls(cluster):

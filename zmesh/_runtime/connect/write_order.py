@@ -48,6 +48,8 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
         if version.root:
             is_listed = os.path.lexists(version.local) != version.change.holds_data
             use = None if version.change.is_directory else accesses.last_use(version.local, is_listed=is_listed)
+            if not use and (read_ns := tasks.originals.read_ns(version.local)):
+                use = Moment(read_ns + TICK_NS, "unknown")
             deletion = accesses.last_deletion(version.local)
             gone_ns = tasks.originals.gone_ns.get(tasks.originals.missing_ancestor(version.local))
             if use or deletion or gone_ns:
@@ -59,6 +61,7 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
     missed, outdated = [], []
     times = _times(tasks, copy, [version.change.name for version, *_ in affected])
     for (version, use, deletion, deleted_ns), (changed, accessed) in zip(affected, times, strict=True):
+        changed = _narrowed(changed, copy.host.wrote_ns.get(version.local))
         if is_after(use, changed):
             missed.append(version)
         if deleted_ns is not None:
@@ -66,7 +69,9 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
             version.precedes_deletion = is_after(deletion, changed) and not version.follows_deletion
             # The atime is that of a file's creation, or of its first read after a write.
             was_extended = version.is_appended and accessed.latest_ns < deleted_ns < changed.latest_ns
-            was_read = changed.latest_ns < deleted_ns < accessed.earliest_ns
+            was_read = (
+                changed.latest_ns < deleted_ns < max(accessed.earliest_ns, copy.host.reread_ns.get(version.local, 0))
+            )
             if version.change.kind is Kind.FILE and (was_read or (was_extended and not version.precedes_deletion)):
                 outdated.append(version.change.name)
     if outdated:
@@ -76,6 +81,13 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
             "Use a new directory for each round, or a file system that all hosts share",
         )
     return missed
+
+
+def _narrowed(changed: _Interval, reported_ns: int | None) -> _Interval:
+    """Place a write at its task's report, if the clocks allow that. This orders it exactly against `get`."""
+    if reported_ns is None or reported_ns < changed.earliest_ns:  # something else has written the file since
+        return changed
+    return _Interval(*(min(reported_ns, changed.latest_ns),) * 2)
 
 
 def _times(tasks: PinnedTasks, copy: Copy, names: Sequence[str]) -> list[tuple[_Interval, _Interval]]:

@@ -17,6 +17,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
 
 NAMED_MAX = 3  # how many files a message names
+TIMES_MAX = 10_000  # how many written files of each host are remembered
 LISTINGS_MAX = 100  # how many patterns of each host are compared with the files of the others
 FIRST_WRITES_MAX = 8  # how many of the files that workers have reported are compared with each miss of the program
 
@@ -56,6 +57,9 @@ class Host:
     appended: set[str] = field(default_factory=set)
     missing: set[str] = field(default_factory=set)
     listed: set[tuple[str, str, bool]] = field(default_factory=set)  # (directory, pattern, has_hidden)
+    # When a task that wrote a file, or read such a file, last ended. Its report precedes its result.
+    wrote_ns: dict[str, int] = field(default_factory=dict)
+    reread_ns: dict[str, int] = field(default_factory=dict)
 
     @property
     def is_unsettled(self) -> bool:
@@ -102,6 +106,11 @@ class WrittenFiles:
                 else:
                     host.read[path] = time_ns() if effect.event == CopyEvent.READ else host.read.get(path, math.inf)
             self._check_edits(host, self._edited.keys() & names)
+        elif effect.event in (CopyEvent.WROTE, CopyEvent.REREAD) and root:
+            times_ns = host.wrote_ns if effect.event == CopyEvent.WROTE else host.reread_ns
+            if len(times_ns) >= TIMES_MAX:  # the times of the files remain as evidence
+                times_ns.clear()
+            times_ns.update({os.path.join(root, name): time_ns() for name in detail.split("\0")})
         elif effect.event == CopyEvent.LISTED:
             import json
 

@@ -17,6 +17,8 @@ from zmesh._runtime.files.observed_calls import observe
 
 WORDS_MAX = 100  # how much of a command line is searched for paths
 _RESOLVE = pathlib.Path.resolve.__code__
+_PATH_STAT = pathlib.Path.stat.__code__
+_GETSIZE = os.path.getsize.__code__
 
 
 class Lookups(abc.ABC):
@@ -27,7 +29,7 @@ class Lookups(abc.ABC):
         builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
         observe(builtins, "open", self.opened, on_missing=self.not_found)
         vars(io)["open"] = builtins.open
-        observe(os, "stat", None, on_missing=self._stat_failed)
+        observe(os, "stat", self._measured, on_missing=self._stat_failed)
         for name in ("listdir", "scandir"):
             observe(os, name, self._listed)
         observe(glob, "iglob", self.globbed)
@@ -61,6 +63,11 @@ class Lookups(abc.ABC):
             pattern = os.sep.join(parts[fixed:])
             pattern = pattern if options.get("recursive") else pattern.replace("**", "*")
             self.matched(frame, directory or os.curdir, pattern, has_hidden=options.get("include_hidden", False))
+
+    def _measured(self, frame: FrameType, path: Any, **_: Any) -> None:
+        """Count a question for the size as a read. Other calls mostly ask whether a file exists."""
+        if frame.f_code is _GETSIZE or (frame.f_code is _PATH_STAT and callers.library_frames(frame) == [frame]):
+            self.opened(frame, path)
 
     def _stat_failed(self, frame: FrameType, *args: Any, **kwargs: Any) -> None:
         if frame.f_back is None or frame.f_back.f_code is not _RESOLVE:  # that only checks for a cycle of links

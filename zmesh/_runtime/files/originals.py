@@ -33,6 +33,8 @@ class Originals:
         self.began_ns = time_ns()
         self.gone_ns: dict[str, int] = {}
         self._first: dict[str, File | None] = {}  # the first version that was sent of each path; None for a directory
+        self._watched: dict[str, int] = {}  # the mtime of each file whose atime was reset
+        self._read_ns: dict[str, int] = {}
         self._digests: dict[File, str] = {}
         self._written_ns: dict[tuple[str, str], int] = {}  # by (real path, digest), as of the first time it was sent
 
@@ -47,6 +49,25 @@ class Originals:
                 path = os.path.realpath(file.path)
                 digest = self._digests[file] = digest_of(path, file.nbytes)
                 self._written_ns.setdefault((path, digest), file.changed_ns)
+
+    @contextlib.contextmanager
+    def reading(self, outputs: Iterable[File]) -> Iterator[None]:
+        """After a block that reads the files, reset the atime of earlier outputs, so that any other read shows."""
+        self._read_ns |= {path: self.read_ns(path) for path in self._watched}
+        self._watched = {}
+        yield
+        for file in outputs:
+            with contextlib.suppress(OSError):
+                if (status := os.stat(file.path)).st_mtime_ns == file.changed_ns != status.st_atime_ns:
+                    os.utime(file.path, ns=(file.changed_ns, file.changed_ns))
+                self._watched[file.path] = file.changed_ns
+
+    def read_ns(self, path: str) -> int:
+        """Return when a process of this host read an earlier output during this run, or 0."""
+        with contextlib.suppress(OSError, KeyError):
+            if self._watched[path] == (status := os.stat(path)).st_mtime_ns != status.st_atime_ns:
+                return status.st_atime_ns
+        return self._read_ns.get(path, 0)
 
     def has_same_contents(self, file: File) -> bool:
         """Return whether a file still has the contents with which it was sent."""

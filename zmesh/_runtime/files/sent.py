@@ -76,14 +76,17 @@ class SentDirectories:
         selection = archives.select_beside(
             root, filter(None, modules), as_ray=ray_mode.has_semantics(), previous=previous
         )
-        _add_outputs(root, selection)
+        _add_outputs(root, earlier := outputs.load(root), selection)
         if cwd != root and is_below(cwd, root):  # tasks start there, even if none of its files are sent
             selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
         names = [file.name for file in selection.files]
-        fingerprint = tuple(outdated_files.fingerprint(root, names)) if names else None
-        # Even an empty package is sent, because the files of tasks come back only from a copy.
-        package = pack(root, selection.files)
-        self.originals.add(selection.files, _folders_of(root, selection))
+        with self.originals.reading(
+            file for file in selection.files if file.name in earlier and earlier[file.name].mtime_ns == file.changed_ns
+        ):
+            fingerprint = tuple(outdated_files.fingerprint(root, names)) if names else None
+            # Even an empty package is sent, because the files of tasks come back only from a copy.
+            package = pack(root, selection.files)
+            self.originals.add(selection.files, _folders_of(root, selection))
         self.edits.add(package.digest, selection.files, _folders_of(root, selection))
         links, previous_links = links_of(root, selection), self._links.get(root)
         self._links[root] = links
@@ -108,10 +111,10 @@ class SentDirectories:
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
 
 
-def _add_outputs(root: str, selection: archives.Selection) -> None:
+def _add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: archives.Selection) -> None:
     """Also select the untouched files that earlier runs have returned, if all fit, so that tasks can add to them."""
     selected, files = {file.name for file in selection.files}, list(selection.files)
-    for name, output in outputs.load(root).items():
+    for name, output in earlier.items():
         path = os.path.join(root, name)
         if output.origin == name and name not in selected and outputs.is_untouched(path, output):
             if len(files) >= archives.BESIDE_FILES_MAX:

@@ -84,7 +84,6 @@ class FileAccesses(Lookups):
         self._unreported: deque[tuple[CopyEvent, str, str]] = deque()  # some of those, as (event, copy, name)
         self._removals = 0  # how many deleted paths have been checked
         self._write_checks = 0  # how often the end of a task has looked for the first write in a copy
-        self._has_written = False  # since the last such check
 
     def install(self) -> None:
         """Also wrap the functions that create, rename and delete."""
@@ -142,7 +141,7 @@ class FileAccesses(Lookups):
     # Files in a copy whose earlier contents matter.
 
     def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
-        """Note a write, or a read of a file that is missing or as it was sent."""
+        """Note a write, or a read in a copy."""
         if isinstance(file, int):
             return
         if mode.strip("rbt"):
@@ -153,10 +152,9 @@ class FileAccesses(Lookups):
             self._use(CopyEvent.APPENDED, copy, path)
         elif "r" in mode and (CopyEvent.READ, path) not in self._used and callers.library_frames(frame) is not None:
             self._check_foreign([path])
-            if not os.path.lexists(path) or (
-                self._sent_paths(path).get(path) == os.lstat(path).st_mtime_ns and not path.endswith(".py")
-            ):
-                self._use(CopyEvent.READ, copy, path)
+            if not path.endswith(".py"):
+                is_written = os.path.lexists(path) and self._sent_paths(path).get(path) != os.lstat(path).st_mtime_ns
+                self._use(CopyEvent.REREAD if is_written else CopyEvent.READ, copy, path)
 
     def _renamed(self, frame: FrameType, src: Any, dst: Any) -> None:
         self._written(frame, dst)
@@ -186,13 +184,13 @@ class FileAccesses(Lookups):
         with contextlib.suppress(IndexError):
             while True:
                 event, copy, name = self._unreported.popleft()
-                if event == CopyEvent.READ:  # the driver needs the time of the last read
+                if event != CopyEvent.APPENDED:  # the driver needs the time of the last one
                     self._used.discard((event, os.path.join(copy, name)))
                 batches.setdefault((event, copy), []).append(name)
         for (event, copy), names in batches.items():
             self._watcher.report_names(event, copy, names)
-        if self._has_written:
-            self._has_written, self._write_checks = False, self._write_checks + 1
+        if self._write_checks < CHECKED_MAX and any(event == CopyEvent.WROTE for event, _ in batches):
+            self._write_checks += 1
             self._watcher.check_writes()
 
     def _check_foreign(self, paths: Iterable[str]) -> None:
@@ -209,8 +207,8 @@ class FileAccesses(Lookups):
 
     def _written(self, frame: FrameType, given: Any) -> None:
         path = os.path.abspath(os.fsdecode(given))
-        if self._write_checks < CHECKED_MAX and self._copy_of(path):
-            self._has_written = self.has_news = True
+        if copy := self._copy_of(path):
+            self._use(CopyEvent.WROTE, copy, path)
         self._create_parent(path)
         is_candidate = self._is_outside(path) and path not in _common_directories()  # tempfile opens its directory
         if is_candidate and is_named(frame, path):

@@ -21,6 +21,8 @@ class CopyEvent(IntEnum):
     APPENDED = 11  # likewise, names that they have opened for appending
     CONTENTS = 12  # precedes 2 and 7 for a `path`: `detail` is its size, time and digest as JSON
     ACCESSED = 13  # like READ, which follows each task, but found later from access times
+    WROTE = 14  # like READ, names that a task has opened for writing
+    REREAD = 15  # like READ, names of files that tasks have written
 
 
 @message(150)
