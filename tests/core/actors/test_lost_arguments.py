@@ -7,7 +7,6 @@ import pytest
 from tests.core.actors.harness import FAR, FAR_WORKER, NODE, W2, D, Driver, Server, W
 from zmesh._core.effects import Send
 from zmesh._core.records import Entry, Inputs, Task
-from zmesh._core.tasks.lineage import EXTRA_RETRIES
 from zmesh._wire import messages as m
 from zmesh._wire.messages import actors as a
 
@@ -146,7 +145,7 @@ def test_call_is_resent_at_once_if_its_argument_has_a_new_location(driver: Drive
 def test_unrecoverable_argument_fails_the_call_and_unblocks_later_ones(driver: Driver, stored: Entry) -> None:
     handle = driver.actor()
     call, behind = driver.call(handle, inputs=Inputs(deps=[stored])), driver.call(handle)
-    driver.core.lineage._recipes[stored.seq].attempt = 3 + EXTRA_RETRIES  # the result is small
+    driver.core.lineage._recipes[stored.seq].attempt = 3
     sent(driver)
     starve(driver, call, stored)
     gone(driver)
