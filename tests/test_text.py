@@ -20,10 +20,13 @@ def test_unicode_encodings_are_detected_however_the_bytes_arrive(encoding, bom, 
     assert not caplog.records
 
 
+@pytest.mark.expects_warnings("text.encoding")
 def test_lines_that_are_not_utf8_are_cp1252_with_one_warning(caplog):
     chunks = ["é\n".encode(), "„groß“\n".encode("cp1252"), b"\xe9\x81"]
     assert list(text.iter_lines(chunks, "a.txt")) == ["é", "„groß“", "é\x81"]
-    assert caplog.messages == ["a.txt is not valid UTF-8 and was read as Windows-1252 (cp1252)"]
+    assert caplog.messages == [
+        "zmesh: a.txt is not valid UTF-8 and was read as Windows-1252 (cp1252) [zmesh.text.encoding]"
+    ]
     assert text.decode(b"".join(chunks), "a.txt") == "é\n„groß“\né\x81"
 
 
@@ -56,6 +59,7 @@ def test_settings_with_utf8_appended_to_utf16_are_refused(rest):
         text.decode_settings("data/\r\n".encode("utf-16") + rest, "a")
 
 
+@pytest.mark.expects_warnings("text.encoding")
 def test_an_unterminated_line_appended_to_utf16_excludes_its_file(tmp_path):
     (tmp_path / ".gitignore").write_bytes("data/\r\n".encode("utf-16") + b"secret.env")
     assert Exclusions(str(tmp_path)).excludes("secret.env")
@@ -88,6 +92,7 @@ def test_lines_appended_to_utf16_are_refused_wherever_the_bytes_are_split(encodi
         b"name\n" + "xy\n".encode("utf-16-le"),
     ],
 )
+@pytest.mark.expects_warnings("text.encoding")
 def test_a_possible_mixture_with_utf16_warns(caplog, content):
     text.decode(content, "a")
     assert "UTF-16" in caplog.text

@@ -32,6 +32,7 @@ def saved(tmp_path):
 
 
 @saved_in_every_way
+@pytest.mark.expects_warnings("text.encoding")
 def test_hosts_files_are_read_in_common_text_encodings(saved, encode):
     assert hosts.parse(saved(encode("ann # Büro, oben\n\n bob, me@cy,\n"))) == ["ann", "bob", "me@cy"]
 
@@ -47,6 +48,7 @@ def test_a_host_may_be_an_ssh_url():
 
 
 @saved_in_every_way
+@pytest.mark.expects_warnings("text.encoding")
 def test_pool_files_are_read_in_common_text_encodings(saved, encode, monkeypatch):
     monkeypatch.setattr(pools, "apply", lambda settings, node: settings)
     result = CliRunner().invoke(pool_commands.pool, ["apply", saved(encode('name = "Büro"\nmin = 1\nmax = 2\n'))])
@@ -57,6 +59,7 @@ def test_pool_files_are_read_in_common_text_encodings(saved, encode, monkeypatch
 @pytest.mark.parametrize(
     ("name", "text"), [("S.YAML", "name: Büro\nn: 1\n"), ("s.Json", '{"name": "Büro",\n"n": 1}\n')]
 )
+@pytest.mark.expects_warnings("text.encoding")
 def test_serve_config_files_are_read_in_common_text_encodings(saved, encode, name, text, monkeypatch):
     pytest.importorskip("yaml")
     pytest.importorskip("uvicorn")
@@ -92,7 +95,7 @@ def arguments(path, **options):
 
 
 @saved_in_every_way
-@pytest.mark.expects_warnings("map.byte_order_mark", "map.line_endings")
+@pytest.mark.expects_warnings("map.byte_order_mark", "map.line_endings", "text.encoding")
 def test_map_input_is_decoded_for_python_code_and_stays_bytes_for_shell_commands(saved, encode):
     content = encode("Köln\n\nUlm\n")
     assert arguments(saved(content), decoded=True) == ["Köln", "", "Ulm"]
@@ -104,6 +107,7 @@ def test_map_input_with_a_custom_delimiter_is_decoded_for_python_code(saved):
 
 
 @pytest.mark.parametrize("delimiter", [b"\n", b"\0"])
+@pytest.mark.expects_warnings("text.encoding")
 def test_map_input_preserves_file_names_that_are_not_utf8_for_python_code(saved, delimiter):
     name = saved(b"", os.fsdecode(b"caf\xe9"))
     assert arguments(saved(os.fsencode(name) + delimiter), decoded=True, delimiter=delimiter) == [name]

@@ -56,6 +56,7 @@ def test_the_same_files_are_excluded_as_by_git(tmp_path, seed):
 
 @saved_in_every_way
 @pytest.mark.parametrize("name", IGNORE_FILES)
+@pytest.mark.expects_warnings("text.encoding")
 def test_an_ignore_file_counts_however_it_was_saved(tmp_path, name, encode):
     make(tmp_path, dict.fromkeys(["main.py", "private.txt", "Schlüssel", "d/Schlu\u0308ssel", "#a#", "typed"], ""))
     make(tmp_path, {name: encode("private.txt\n# für uns\nSchlüssel\n  typed\t\n\\#a#\n")})
@@ -115,6 +116,7 @@ def test_without_rays_semantics_a_rayignore_applies_only_if_the_files_do_not_fit
 
 
 @pytest.mark.parametrize("ray_semantics", [False, True])
+@pytest.mark.expects_warnings("files.rayignore")
 def test_tasks_read_files_that_a_rayignore_lists_unless_the_program_has_rays_semantics(tmp_path, ray_semantics):
     make(tmp_path, {"data": "", ".rayignore": "data"})
     with zmesh.init("local", num_cpus=1, runtime_env={"working_dir": tmp_path}, ray_semantics=ray_semantics):

@@ -5,6 +5,8 @@ import socket
 import subprocess
 import sys
 
+import pytest
+
 import zmesh
 from tests.until import until
 
@@ -15,6 +17,7 @@ class Probe:
         return socket.gethostname(), os.environ["HOME"], os.path.exists(path)
 
 
+@pytest.mark.expects_warnings("files.not_sent")
 def test_a_private_node_is_replaced_by_hosts_that_share_nothing(tmp_path, separate_hosts, request):
     with zmesh.init("local", num_cpus=2) as context:
         assert bool(context["relay"]) == (request.config.option.separate_hosts == "client")
@@ -25,6 +28,7 @@ def test_a_private_node_is_replaced_by_hosts_that_share_nothing(tmp_path, separa
     until(lambda: not separate_hosts.pids())
 
 
+@pytest.mark.expects_warnings("files.shell_variable")
 def test_so_is_that_of_a_subprocess_whose_variables_stay_on_its_host(tmp_path):
     code = """
 import os, socket, zmesh
