@@ -159,7 +159,7 @@ def dumps(value: Any, refs: list[Any], is_assigned: bool = False, bytes_max: flo
     try:
         with THREAD.using(ref_lists=[refs]):
             pickler.dump(value)
-    except Exception as error:
+    except BaseException as error:  # a value that no call needs must not end the program
         if is_from_handler(error):
             raise
         return None
