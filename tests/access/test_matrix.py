@@ -209,6 +209,7 @@ def test_every_documented_port_belongs_to_a_tested_feature():
 
 
 @pytest.mark.parametrize("feature", FEATURES)
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_a_feature_opens_only_what_is_documented_and_leaks_no_secret(feature, tmp_path):
     rows = [row for row in documented("Feature") if row[0] in FEATURES[feature]]
     output = tmp_path / "output"

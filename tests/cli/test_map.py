@@ -579,6 +579,7 @@ def test_jobs_with_inherited_descriptors_run_locally_and_local_modules_are_uploa
     assert not module_path.startswith(str(tmp_path))
 
 
+@pytest.mark.expects_warnings("map.rerun")
 def test_jobs_move_to_the_remaining_selected_hosts_if_one_dies(other: int) -> None:
     command = f"[ {{}} = 3 ] && kill -9 {other} 2> /dev/null; echo {{}}"
     result = zmesh("map", "-k", "--on", "other,default", command, text="".join(f"{n}\n" for n in range(20)))
@@ -630,6 +631,7 @@ def test_an_output_tag_can_contain_the_job_slot_number(flags: list[str]) -> None
     assert set(lines) <= {"gpu1\t1", "gpu2\t2"}
 
 
+@pytest.mark.expects_warnings("map.rerun")
 def test_retries_stop_when_all_selected_hosts_are_dead(other: int, tmp_path: Path) -> None:
     words = ["--on", "other", "--wd", str(tmp_path), "-j1", "--retries", "0", f"kill -9 {other}; sleep 60; echo"]
     result = zmesh("map", *words, ":::", "a", "b")

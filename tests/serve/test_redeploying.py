@@ -184,6 +184,7 @@ def test_no_request_sees_a_rejected_config_that_cannot_be_undone(accepted, rejec
     assert isinstance(update.exception(), ZeroDivisionError)
 
 
+@pytest.mark.expects_warnings("serve.rejected_config")
 def test_a_rollback_does_not_wait_for_a_deployment_that_calls_the_retired_replica():
     def run(value):
         model = Accumulates.options(user_config={"a": value}).bind()

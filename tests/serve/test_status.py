@@ -84,6 +84,7 @@ def assert_healthy(hosts):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.expects_warnings("serve.unhealthy_replica")
 def test_the_status_reports_a_failure_and_the_recovery(hosts, tmp_path, seed):
     rng = random.Random(seed)
     fault, victim, replicas = FAULTS[seed % len(FAULTS)], ("Front", "Back")[seed % 2], rng.choice([1, 2])
