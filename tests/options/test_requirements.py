@@ -16,6 +16,7 @@ def lines_of(path):
 
 
 @saved_in_every_way
+@pytest.mark.expects_warnings("text.encoding")
 def test_requirements_are_read_however_they_were_saved(tmp_path, encode):
     (tmp_path / "more").mkdir()
     (tmp_path / "a.txt").write_bytes(encode("one==1 \\\n--hash=sha256:12  # für uns\n\n-r more/b.txt\n"))

@@ -141,7 +141,7 @@ def test_analysis_and_reporting():
     assert "accuracy" in reporter.table(trials)
 
 
-@pytest.mark.expects_warnings("tune.ignored_option")
+@pytest.mark.expects_warnings("tune.failed_trials", "tune.ignored_option")
 def test_run(tmp_path, caplog):
     def first(analysis):
         return analysis.trials[0]
@@ -184,6 +184,7 @@ def test_run(tmp_path, caplog):
         (lambda f: tune.Tuner.restore("n", f, restart_errored=True).fit(), {3: False, 1: False}),
     ],
 )
+@pytest.mark.expects_warnings("tune.interrupted")
 def test_which_trials_resume_and_from_where(resume, expected, tmp_path):
     class Interrupt(tune.Callback):
         def on_trial_start(self, trial, **info):

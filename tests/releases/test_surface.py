@@ -89,6 +89,7 @@ def test_names_and_signatures(snapshots):
         assert pool.submit(changes, entries_of(snapshots, "names"), names.name_change).result() == {}
 
 
+@pytest.mark.expects_warnings("serve.ignored_option")
 def test_options(snapshots):
     assert changes(entries_of(snapshots, "options"), names.option_change) == {}
 

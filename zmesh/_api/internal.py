@@ -33,8 +33,6 @@ from zmesh._wire.messages import STORED
 if TYPE_CHECKING:
     import asyncio
 
-    from zmesh.remote_function import RemoteFunction
-
 T = TypeVar("T")
 
 
@@ -186,7 +184,7 @@ def install_packages(runtime_env: dict[str, Any], python_path: str) -> str:
 # User code. These functions need no session.
 
 
-def submit_unchanged(function: "RemoteFunction[..., Any]", *args: Any) -> Any:
+def submit_unchanged(function: Any, *args: Any) -> Any:
     """Like `function.remote`, but with the variables that its first call has captured, whatever has changed since."""
     session = function._session
     if session is None or session.closed:

@@ -84,6 +84,7 @@ for number in range(200):
     assert lines == [f"(say pid=N) {number}" for number in range(200)]
 
 
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_all_worker_output_is_flushed_when_the_driver_exits(tmp_path: pathlib.Path) -> None:
     """The program exits normally, with unread results and running tasks."""
     lines = output(

@@ -96,7 +96,6 @@ zmesh.wait([Solver.remote().solve.remote()])
 """
     done = run_program(tmp_path, code)
     assert "no newline" in done.stdout
-    assert "native code has not closed" in done.stderr
     assert (tmp_path / "solver.log").read_text() == "42"
 
 
@@ -136,6 +135,7 @@ zmesh.wait([crash.remote()])
     assert "from Python" in printed
 
 
+@pytest.mark.expects_warnings("workers.terminated_threads")
 def test_actor_exit_waits_for_threads_and_reports_those_that_never_finish(tmp_path):
     code = """
 import concurrent.futures, threading

@@ -153,6 +153,7 @@ def test_comparing_the_classes_of_instances_causes_no_search(run):
     )
 
 
+@pytest.mark.expects_warnings("program.identity")
 def test_every_argument_is_searched_to_its_end_for_compared_variables(run):
     stderr = run(
         """

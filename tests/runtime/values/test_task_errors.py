@@ -245,25 +245,27 @@ def local_class_error() -> BaseException:
     return LocalError(needed=1)
 
 
-PLAIN = {
-    "exits": (SystemExit(3), "SystemExit: 3"),
-    "interrupts": (KeyboardInterrupt(), "KeyboardInterrupt"),
-    "closes a generator": (GeneratorExit("x"), "GeneratorExit: x"),
-    "cannot be pickled": (ValueError(threading.Lock()), "ValueError: <unlocked _thread.lock"),
-    "ends who pickles it": (DeadlyError(), "DeadlyError: <no text: its __str__ raised SystemExit>"),
-    "ends who unpickles it": (DeadlyToLoadError("x"), "DeadlyToLoadError: x"),
-    "holds a group that cannot be one": (BaseExceptionGroup("g", [SystemExit(1)]), "BaseExceptionGroup: g (1 sub-"),
-    "holds a ref": (ValueError(Ref(1)), "ValueError: <tests.runtime.values.support.Ref object"),
-}
+def plain_cases():
+    """Not a global, because the pools of other tests would send its fake ref to their workers."""
+    return {
+        "exits": (SystemExit(3), "SystemExit: 3"),
+        "interrupts": (KeyboardInterrupt(), "KeyboardInterrupt"),
+        "closes a generator": (GeneratorExit("x"), "GeneratorExit: x"),
+        "cannot be pickled": (ValueError(threading.Lock()), "ValueError: <unlocked _thread.lock"),
+        "ends who pickles it": (DeadlyError(), "DeadlyError: <no text: its __str__ raised SystemExit>"),
+        "ends who unpickles it": (DeadlyToLoadError("x"), "DeadlyToLoadError: x"),
+        "holds a group that cannot be one": (BaseExceptionGroup("g", [SystemExit(1)]), "BaseExceptionGroup: g (1 sub-"),
+        "holds a ref": (ValueError(Ref(1)), "ValueError: <tests.runtime.values.support.Ref object"),
+    }
 
 
-@pytest.mark.parametrize("name", PLAIN)
+@pytest.mark.parametrize("name", plain_cases())
 def test_error_whose_class_cannot_be_combined_with_task_error_becomes_a_plain_task_error(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # tblib, which a test before this one may have imported, cannot load such a group.
     monkeypatch.delitem(copyreg.dispatch_table, BaseExceptionGroup, raising=False)
-    error, text = PLAIN[name]
+    error, text = plain_cases()[name]
     result = round_trip(error)
     assert type(result) is TaskError
     assert text in str(result)

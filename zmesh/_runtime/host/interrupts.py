@@ -180,6 +180,11 @@ def defer_if_entering(number: int) -> bool:
     return True
 
 
+def wraps_handlers() -> bool:
+    """Return whether signal handlers are wrapped, without which `is_from_handler` recognizes none."""
+    return bool(_originals)
+
+
 def is_from_handler(error: BaseException) -> bool:
     """Return whether a signal handler raised this exception."""
     trace = error.__traceback__

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from zmesh._base.pickling import Call
-from zmesh._runtime.host.interrupts import is_from_handler
+from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
 from zmesh._runtime.values import by_value, importability
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
 from zmesh._runtime.values.main_module import PLAIN
@@ -160,7 +160,7 @@ def dumps(value: Any, refs: list[Any], is_assigned: bool = False, bytes_max: flo
         with THREAD.using(ref_lists=[refs]):
             pickler.dump(value)
     except BaseException as error:  # a value that no call needs must not end the program
-        if is_from_handler(error):
+        if is_from_handler(error) or not (isinstance(error, Exception) or wraps_handlers()):
             raise
         return None
     return file.getvalue()
