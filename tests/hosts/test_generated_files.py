@@ -101,7 +101,7 @@ def stem(name):
         )
     )
 )
-@pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "20"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("ZMESH_SEEDS", "45"))))
 def test_the_outcome_is_that_of_one_host_or_the_conflict_is_named(mesh, tmp_path, seed):
     cluster, env = mesh
     plan, is_shared = generate(random.Random(seed))

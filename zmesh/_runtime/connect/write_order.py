@@ -9,7 +9,7 @@ from typing import NamedTuple
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
-from zmesh._runtime.connect.written_files import Host, some
+from zmesh._runtime.connect.written_files import Host, some, warn_read_too_early
 from zmesh._runtime.files import host_tasks, listings, program_accesses
 from zmesh._runtime.files.copies import TICK_NS, Kind
 from zmesh._runtime.files.downloads import Version
@@ -58,9 +58,11 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
     def is_after(moment: Moment | None, event: _Interval) -> bool:
         return moment is not None and (moment.calls == last_calls or moment.time_ns > event.latest_ns)
 
-    missed, outdated = [], []
+    missed, outdated, removed_ns = [], [], dict[str, float](copy.host.missing)
     times = _times(tasks, copy, [version.change.name for version, *_ in affected])
     for (version, use, deletion, deleted_ns), (changed, accessed) in zip(affected, times, strict=True):
+        if version.change.kind is Kind.DELETED:
+            removed_ns[version.local] = changed.latest_ns
         changed = _narrowed(changed, copy.host.wrote_ns.get(version.local))
         if is_after(use, changed):
             missed.append(version)
@@ -74,6 +76,10 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
             )
             if version.change.kind is Kind.FILE and (was_read or (was_extended and not version.precedes_deletion)):
                 outdated.append(version.change.name)
+    for path in removed_ns.keys() & copy.host.wrote_ns.keys():  # one task has written it, and another deleted it
+        use = accesses.last_use(path, is_listed=False)
+        if use and copy.host.wrote_ns[path] < use.time_ns < removed_ns[path]:
+            warn_read_too_early("the program", [path], [copy.host.name])
     if outdated:
         warn(
             "files.deleted_only_here",

@@ -55,7 +55,7 @@ class Host:
         default_factory=dict
     )  # with the time of the last report, or inf if that says nothing
     appended: set[str] = field(default_factory=set)
-    missing: set[str] = field(default_factory=set)
+    missing: dict[str, int] = field(default_factory=dict)  # with the time of the last report
     listed: set[tuple[str, str, bool]] = field(default_factory=set)  # (directory, pattern, has_hidden)
     # When a task that wrote a file, or read such a file, last ended. Its report precedes its result.
     wrote_ns: dict[str, int] = field(default_factory=dict)
@@ -111,12 +111,13 @@ class WrittenFiles:
             if len(times_ns) >= TIMES_MAX:  # the times of the files remain as evidence
                 times_ns.clear()
             times_ns.update({os.path.join(root, name): time_ns() for name in detail.split("\0")})
+            self._check_edits(host, self._edited.keys() & detail.split("\0"))
         elif effect.event == CopyEvent.LISTED:
             import json
 
             _, pattern, has_hidden, _, taken_ns = json.loads(detail)[:5]
             if taken_ns:
-                host.missing.add(os.path.join(os.path.expanduser(path), pattern))
+                host.missing[os.path.join(os.path.expanduser(path), pattern)] = time_ns()
             elif len(host.listed) < LISTINGS_MAX:
                 host.listed.add((os.path.expanduser(path), pattern, has_hidden))
 
@@ -133,7 +134,8 @@ class WrittenFiles:
             name
             for name in names
             for root in filter(None, host.copies.values())
-            if is_unknown or host.read.get(os.path.join(root, name), 0) > self._edited[name]
+            if is_unknown
+            or max(times.get(os.path.join(root, name), 0) for times in (host.read, host.reread_ns)) > self._edited[name]
         ]:
             evidence = "runs zmesh 0.4.0, which does not tell whether tasks read" if is_unknown else "has read"
             warn(
