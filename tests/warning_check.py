@@ -20,12 +20,9 @@ from zmesh._base import log
 # Any test may get these on a busy machine. {name: how load causes it}
 CAUSED_BY_LOAD = {
     "data.waiting_reader": "another reader takes seconds to start",
-    "rl.slow_runner": "a runner takes half a minute to start or to sample",
     "rl.slow_start": "a learner takes half a minute to start",
     "serve.blocked_loop": "a replica gets no CPU for a while",
-    "train.waiting_for_resources": "the ranks of an earlier run take seconds to exit",
-    "connect.still_waiting": "a worker or actor takes seconds to start",
-    "program.large_variable": "comparing a variable has a budget in seconds",
+    "connect.still_waiting": "an actor or another program takes seconds to release its CPUs",
 }
 
 PTH_LINE = (

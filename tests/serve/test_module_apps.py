@@ -231,9 +231,10 @@ def test_headers_from_an_untrusted_local_proxy_get_one_warning(tmp_path, caplog,
 
 
 @pytest.mark.expects_warnings("serve.websocket_slots")
-def test_websockets_that_hold_all_slots_get_a_warning(tmp_path, caplog):
+def test_a_request_that_waits_behind_websockets_gets_a_warning(tmp_path, caplog, monkeypatch):
     from websockets.asyncio.client import connect as open_websocket
 
+    monkeypatch.setattr("zmesh.serve._server.http_server.WEBSOCKET_WAIT_S", 0)
     app = fastapi.FastAPI()
 
     @app.websocket("/")
@@ -244,9 +245,11 @@ def test_websockets_that_hold_all_slots_get_a_warning(tmp_path, caplog):
     async def run():
         async with serving(tmp_path, app) as connect:
             url = "ws://{}:{}/".format(*connect.address)
-            async with open_websocket(url, proxy=None):
+            async with open_websocket(url, proxy=None), open_websocket(url, proxy=None), asyncio.timeout(60):
                 assert "WebSockets hold" not in caplog.text
-                async with open_websocket(url, proxy=None):
-                    assert "WebSockets hold all 2 slots" in caplog.text
+                third = asyncio.ensure_future(open_websocket(url, proxy=None))
+                while "WebSockets hold all 2 slots" not in caplog.text:
+                    await asyncio.sleep(0.01)
+            await (await third).close()
 
     asyncio.run(run())

@@ -60,8 +60,9 @@ def test_warning_names_the_actors_that_hold_all_cpus_and_a_remedy(sim: Simulatio
 def test_a_later_wait_for_the_same_resources_is_reported_if_other_work_holds_them(sim):
     driver = sim.driver("d")
     spec = named(driver, "short", {"CPU": m.UNIT})
+    other = sim.driver("other")
     for _ in range(2):
-        sim.submit(driver, sim.spec(driver), program("work", seconds=200.0))
+        sim.submit(other, sim.spec(other), program("work", seconds=200.0))
     sim.run_until(lambda: len(sim.starts) == 2, 5.0)
     wait(sim, driver, task := sim.submit(driver, spec, program("work")))
     sim.run_until(lambda: task.status, 300.0)
@@ -75,10 +76,10 @@ def test_a_later_wait_for_the_same_resources_is_reported_if_other_work_holds_the
 
 
 def test_a_cause_is_reported_again_only_for_a_far_longer_wait(sim):
-    driver, counts = sim.driver("d"), []
+    driver, other, counts = sim.driver("d"), sim.driver("other"), []
     spec = named(driver, "short", {"CPU": m.UNIT})
     for seconds in (100.0, 100.0, 150.0, 500.0):
-        blockers = [sim.submit(driver, sim.spec(driver), program("work", seconds=seconds)) for _ in range(2)]
+        blockers = [sim.submit(other, sim.spec(other), program("work", seconds=seconds)) for _ in range(2)]
         sim.run(sim.now + 5.0)
         wait(sim, driver, task := sim.submit(driver, spec, program("work")))
         sim.run_until(lambda tasks=(task, *blockers): all(one.status for one in tasks), sim.now + 2 * seconds)
@@ -98,7 +99,7 @@ def test_wait_explanation_in_a_large_mesh_says_that_it_covers_only_some_nodes():
     assert "short waits for CPU 1: on 8 of 10 nodes, 8 of 8 CPUs are held by actors" in reported
 
 
-def test_waiting_behind_long_tasks_causes_a_warning_only_if_they_run_a_different_function(sim: Simulation) -> None:
+def test_waiting_behind_long_tasks_of_the_same_program_causes_no_warning(sim: Simulation) -> None:
     driver = sim.driver("d")
     long = [sim.submit(driver, sim.spec(driver), program("work", seconds=200.0)) for _ in range(4)]
     sim.run_until(lambda: len(sim.starts) == 2, 5.0)
@@ -112,8 +113,8 @@ def test_waiting_behind_long_tasks_causes_a_warning_only_if_they_run_a_different
     assert sim.warnings == [], "some of it runs"
     wait(sim, driver, short)
     sim.run(sim.now + 2 * LONG_S)
-    (reported,) = sim.warnings or []
-    assert "short waits for CPU 0.5: 2 of 2 CPUs are held by tasks f (2, for " in reported
+    assert sim.warnings == []
+    assert "short waits for CPU 0.5: 2 of 2 CPUs are held by tasks f (2, for " in explained(sim, driver, short)
 
 
 def test_waiting_for_a_running_task_or_its_dependents_causes_no_warning(sim: Simulation) -> None:
@@ -145,7 +146,9 @@ def test_actor_reports_its_running_call(sim: Simulation) -> None:
     call = sim.call(driver, handle, program("work"))
     sim.run_until(lambda: call.status != m.PENDING, 1.0)
     busy, behind = (sim.call(driver, handle, program("work", seconds=50.0)) for _ in range(2))
+    wait(sim, driver, behind)
     sim.run(sim.now + 10.0)
+    assert sim.warnings == []
     assert explained(sim, driver, busy).startswith("A.m runs, for 10 s")
     assert explained(sim, driver, behind).startswith("A.m waits for A.m, which its actor runs first")
     sim.stop(sim.processes[handle.actor.peer], 20.0)

@@ -114,7 +114,6 @@ def test_temporary_directories_need_no_locks(tmp_path, monkeypatch, create):
 
 
 @pytest.mark.parametrize("name", ["b.csv", "year=2026", "deep/b.csv"])
-@pytest.mark.expects_warnings("data.broken_link")
 def test_a_broken_link_in_a_dataset_is_reported(root, caplog, name):
     (root / "deep").mkdir()
     (root / "a.csv").write_text("n\n1\n")

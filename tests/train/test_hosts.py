@@ -118,7 +118,7 @@ def test_older_checkpoints_survive_the_loss_of_two_successive_driver_hosts(
 
 
 @pytest.mark.parametrize("limit", [0, 1])
-@pytest.mark.expects_warnings("train.dropped_checkpoint", "train.restart")
+@pytest.mark.expects_warnings("train.restart")
 def test_ranks_save_a_checkpoint_when_a_host_drains(nodes, tmp_path, limit):  # noqa: F811
     first, second = nodes.start(), nodes.start()
     nodes.await_members(first, 2)

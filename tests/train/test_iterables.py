@@ -54,8 +54,7 @@ def shuffled():
 
 
 @pytest.mark.parametrize("peeked", [0, 1, 100])
-@pytest.mark.expects_warnings("train.different_items")
-def test_ranks_with_the_same_seed_get_disjoint_shards(peeked, caplog):
+def test_ranks_with_the_same_seed_get_disjoint_shards(peeked):
     def consume(shard):
         if peeked and rank() == 0:
             list(islice(shard, peeked))
@@ -64,7 +63,6 @@ def test_ranks_with_the_same_seed_get_disjoint_shards(peeked, caplog):
 
     order = random.Random(1).sample(range(100), 100)
     assert read(shuffled, consume, epochs=2) == 2 * [[order[first:99:3] for first in range(3)]]
-    assert peeked or "overlap" not in caplog.text
 
 
 def test_an_iterable_can_make_collective_calls():
@@ -92,23 +90,6 @@ def test_a_peek_that_changes_the_order_of_one_rank_is_an_error():
         read(shuffled, consume)
 
 
-@pytest.mark.expects_warnings("train.different_items")
-def test_an_extra_pass_that_shifts_the_epochs_of_one_rank_warns(caplog):
-    def consume(shard):
-        random.seed(1)
-        return [list(shard) for _ in range(1 if rank() else 2)][-1]
-
-    read(shuffled, consume)
-    assert "shards overlap" in caplog.text
-
-
-@pytest.mark.expects_warnings("train.different_items")
-def test_different_orders_of_unfinished_passes_warn(caplog):
-    read(shuffled, lambda shard: list(islice(shard, 9)), epochs=2)
-    assert caplog.text.count("shards overlap") == 1
-
-
-@pytest.mark.expects_warnings("train.different_items")
 def test_random_augmentation_is_allowed():
     shards = read(lambda: (row + random.random() / 2 for row in range(6)), lambda shard: list(map(int, shard)))
     assert shards == [[[0, 3], [1, 4], [2, 5]]]

@@ -208,13 +208,11 @@ def test_invalid_datasets_are_rejected_with_advice(datasets: Any, names: Any, te
         DataParallelTrainer(epochs, datasets=datasets, dataset_config=train.DataConfig(datasets_to_split=names))
 
 
-@pytest.mark.expects_warnings("train.dropped_checkpoint")
-def test_only_the_first_dict_checkpoint_is_kept_with_a_warning(caplog) -> None:
+def test_only_the_first_dict_checkpoint_is_kept() -> None:
     def shard() -> None:
         train.report({}, train.Checkpoint.from_dict({"rank": train.get_context().get_world_rank()}))
 
     result = DataParallelTrainer(shard, scaling_config=train.ScalingConfig(num_workers=2)).fit()
-    assert "only the first dict is kept" in caplog.text
     assert result.checkpoint is not None
     assert result.checkpoint.to_dict() == {"rank": 0}
 

@@ -113,7 +113,8 @@ def node_status() -> dict[str, Any]:
 
 def before_exit(hook: Callable[[], None]) -> None:
     """Call a function before this process waits for its pending calls at exit, to end those that never finish."""
-    auto_init().ending.append(hook)
+    if hook not in (hooks := auto_init().ending):
+        hooks.append(hook)
 
 
 # Async actors.

@@ -18,7 +18,6 @@ from zmesh.rl._runner import EnvRunner, RunnerConfig, TorchEnvRunner
 from zmesh.rl.envs import EnvFactory
 
 ATTEMPTS_MAX = 5  # attempts per call; after that, another restart is unlikely to help
-SLOW_RUNNER_S = 30.0  # warn about a runner that takes longer than this
 CLOSE_TIMEOUT_S = 30.0  # time for a runner to finish its fragment and close its environments
 
 
@@ -123,8 +122,6 @@ class EnvRunnerGroup:
         number = self._order[0]  # its call is the oldest, so it is the first to time out
         if (timeout := self._time_left(number)) != 0:
             refs = [self._refs[number] for number in self._order]
-            if timeout is None and not api.wait(refs, timeout=SLOW_RUNNER_S)[0]:
-                self._warn_if_slow(number, wait_s=0)
             if ready := api.wait(refs, timeout=timeout)[0]:
                 number = self._refs.index(ready[0])
         result = self._result(number)
@@ -145,7 +142,6 @@ class EnvRunnerGroup:
         while True:
             try:
                 if self._count:
-                    self._warn_if_slow(number)
                     return api.get(self._refs[number], timeout=self._timeout_s)
                 method, arguments = self._calls[number]
                 return getattr(self._runners[number], method)(*arguments)
@@ -157,17 +153,6 @@ class EnvRunnerGroup:
                         self._calls, self._refs = [], []
                     raise
                 self._replace(number, error)
-
-    def _warn_if_slow(self, number: int, wait_s: float = SLOW_RUNNER_S) -> None:
-        """Warn about a runner that is slow to respond."""
-        if self._timeout_s is None and not api.wait([self._refs[number]], timeout=wait_s)[0]:
-            reason = api.explain(self._refs[number])  # slow environments, or no CPU for the actor
-            warn(
-                "rl.slow_runner",
-                f"runner {number} has not responded for {SLOW_RUNNER_S:.0f} s: {reason}. If that is expected, set a "
-                "longer sample_timeout_s",
-                key="",
-            )
 
     def _replace(self, number: int, error: Exception) -> None:
         """Restart a runner and resubmit its call."""

@@ -169,12 +169,6 @@ def report(
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
         checkpoint = None  # commonly, every rank passes a directory but only rank 0 writes to it
     if checkpoint is not None:
-        if checkpoint.has_values and session.rank_info.rank == 1:
-            warn(
-                "train.dropped_checkpoint",
-                "several ranks reported Checkpoint.from_dict(), but only the first dict is kept. Report it on rank 0 "
-                "only, or save per-rank state as files",
-            )
         if session.lend_dir and not checkpoint.is_shared:
             checkpoint = checkpoint.lent(session.lend_dir)
         else:

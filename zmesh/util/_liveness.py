@@ -5,11 +5,13 @@ resolves when the caller disconnects, and raises when the caller's process, whic
 """
 
 import asyncio
+import contextlib
 import itertools
 import os
 from typing import Any
 
 from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh.actor import ActorHandle
 from zmesh.exceptions import MeshError
@@ -17,6 +19,8 @@ from zmesh.remote_function import remote
 
 # Every connected caller has an unfinished call, so the concurrency is effectively unlimited.
 ACTOR_OPTIONS = {"num_cpus": 0, "max_concurrency": 1_000_000}
+
+_connected: "set[TrackedCaller]" = set()
 
 
 class CallerTracker:
@@ -84,6 +88,8 @@ class TrackedCaller:
         self._actor = actor
         self._token = os.urandom(8)
         self._connection = actor.stay_connected.remote(self._token)
+        _connected.add(self)
+        internal.before_exit(_disconnect_all)
 
     def call(self, method: str, *args: Any) -> Any:
         """Call a method of the actor and return its result. Disconnect if that fails or is interrupted."""
@@ -103,4 +109,11 @@ class TrackedCaller:
 
     def disconnect(self) -> None:
         """Notify the actor that this caller is done."""
+        _connected.discard(self)
         self._actor.disconnect.remote(self._token)
+
+
+def _disconnect_all() -> None:
+    for caller in _connected.copy():
+        with contextlib.suppress(MeshError):  # it belongs to an earlier session
+            caller.disconnect()

@@ -48,9 +48,10 @@ def test_scarcest_resource_is_reported_with_matching_advice() -> None:
     assert explanation({"CPU": UNIT}) == ""
 
 
-def test_only_recently_started_tasks_count_as_progress() -> None:
+def test_only_own_or_recently_started_tasks_count_as_progress() -> None:
     old, new = ([TASK, "f", ME, 7, 1, {"CPU": UNIT}, seconds] for seconds in (LONG_S + 1, 1.0))
     held = [ACTOR, "A", ME, 7, 1, {"CPU": UNIT}, 0.0]
-    assert is_progressing({"CPU": UNIT}, [HOST], [old, new])
-    assert not is_progressing({"CPU": UNIT}, [HOST], [old, held])
-    assert not is_progressing({"CPU": UNIT}, [HOST], [])
+    assert is_progressing({"CPU": UNIT}, [HOST], [old, new], OTHER)
+    assert not is_progressing({"CPU": UNIT}, [HOST], [old, held], OTHER)
+    assert is_progressing({"CPU": UNIT}, [HOST], [old, held], ME)
+    assert not is_progressing({"CPU": UNIT}, [HOST], [], ME)

@@ -91,7 +91,6 @@ def test_an_actor_calls_itself() -> None:
     assert until(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
-@pytest.mark.expects_warnings("detached.private_node")
 def test_named_and_detached_actors_call_themselves() -> None:
     named = Member.options(name="named").remote()
     detached = Member.options(name="detached", lifetime="detached").remote()

@@ -1,7 +1,6 @@
 """Detached actors and placement groups, with drivers that exit or are killed, on one node and on several."""
 
 import contextlib
-import logging
 import os
 import pathlib
 import signal
@@ -270,7 +269,6 @@ def test_zmesh_down_stops_detached_actors_and_leaves_no_process(
     until(lambda: not [pid for pid in processes if os.path.exists(f"/proc/{pid}")])
 
 
-@pytest.mark.expects_warnings("detached.private_node")
 def test_a_detached_actor_requires_a_name_and_a_valid_lifetime(private: None) -> None:
     @zmesh.remote(lifetime="detached")
     class Plain:
@@ -293,23 +291,6 @@ def private() -> Iterator[None]:
     zmesh.init("local", num_cpus=2)
     yield
     zmesh.shutdown()
-
-
-@pytest.mark.expects_warnings("detached.private_node")
-def test_detached_lifetime_warns_once_if_the_node_will_exit_with_the_driver(
-    private: None, caplog: pytest.LogCaptureFixture
-) -> None:
-    @zmesh.remote(num_cpus=0)
-    class Plain:
-        def call(self) -> int:
-            return 7
-
-    with caplog.at_level(logging.WARNING, "zmesh"):
-        for name in "ab":
-            actor = Plain.options(name=name, lifetime="detached").remote()
-            assert zmesh.get(actor.call.remote()) == 7
-        assert placement_group([{"CPU": 1}], lifetime="detached").wait(60)
-    assert [record.message.count("zmesh up") for record in caplog.records] == [1]
 
 
 def test_local_mode_supports_detached_actors() -> None:

@@ -94,7 +94,7 @@ def test_a_forked_child_logs_for_itself(quiet_mesh):
     assert zmesh.get(zmesh.remote(fork).remote()) == 1
 
 
-@pytest.mark.expects_warnings("test.example", "detached.private_node")
+@pytest.mark.expects_warnings("test.example")
 def test_a_detached_actor_logs_a_recurring_event_again_and_tells_its_creator_once(quiet_mesh, caplog):
     def recur():
         for now in (0, 1, log.REPEAT_S + 1):

@@ -63,7 +63,6 @@ class Holder:
         return zmesh.get((refs or self.value)[0])
 
 
-@pytest.mark.expects_warnings("detached.private_node")
 def test_large_constructor_argument_stays_alive_until_the_detached_actor_receives_it():
     large = os.urandom(40_000)
     actor = Holder.options(name="large", lifetime="detached").remote(large)

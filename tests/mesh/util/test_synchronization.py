@@ -193,7 +193,6 @@ def test_counts_must_be_positive_integers(count: int) -> None:
         Barrier(count)
 
 
-@pytest.mark.expects_warnings("session.dropped_work")
 def test_semaphores_and_barriers_work_in_local_mode() -> None:
     async def meet(barrier: Barrier) -> list[int]:
         return list(await asyncio.gather(barrier.wait_async(), barrier.wait_async()))

@@ -104,14 +104,19 @@ def slow_clock(monkeypatch):
 
 
 @pytest.mark.expects_warnings("program.large_variable")
-def test_value_too_large_for_change_detection_causes_a_warning(slow_clock, caplog):
+@pytest.mark.parametrize("is_called_again", [False, True])
+def test_a_change_after_a_skipped_comparison_causes_a_warning(slow_clock, caplog, is_called_again):
     table = np.zeros(3)
     snapshot = Snapshot("table", table)
     assert not any(snapshot.changed() for _ in range(100))
+    assert not caplog.messages
     table[0] = 1
-    assert any(snapshot.changed() for _ in range(20))  # the budget refills
+    if is_called_again:
+        assert any(snapshot.changed() for _ in range(20))  # the budget refills
+    else:
+        del snapshot
     [message] = caplog.messages
-    assert "`table` is too large to check" in message
+    assert "`table` was changed in place" in message
     assert "zmesh.put" in message
 
 

@@ -85,7 +85,6 @@ def test_pandas_is_preloaded_even_though_arrow_starts_a_thread() -> None:
 
 
 @pytest.mark.parametrize("lifetime", [None, "detached"])
-@pytest.mark.expects_warnings("detached.private_node")
 def test_actors_share_the_modules_that_their_class_needs(package, lifetime):
     imported = package("zheavy")
 

@@ -125,12 +125,12 @@ def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID)
     return f"{taken / scale:.4g} of {total / scale:.4g} {what} held by {names}. {_advice(holding[0], job, base)}"
 
 
-def is_progressing(needs: Shape, totals: list[Shape], replies: list[Row]) -> bool:
-    """Whether the scarcest resource is likely to be released soon, because recently started tasks hold it."""
+def is_progressing(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID) -> bool:
+    """Whether the scarcest resource is held by running tasks that belong to this job or have started recently."""
     users = [ResourceUser(*row) for row in replies]
     name = _scarcest(needs, totals, users)
     return name is not None and any(
-        user.kind == TASK and user.seconds < LONG_S and user.amounts.get(name) for user in users
+        user.kind == TASK and (user.job == job or user.seconds < LONG_S) and user.amounts.get(name) for user in users
     )
 
 

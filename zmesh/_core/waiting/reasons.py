@@ -454,7 +454,7 @@ class _Survey:
         users = describe(self._needs, self._totals, self._rows, self._job)
         text = self._why or (users and self._sample + users) or self._busy
         if text:
-            soon = not self._why and is_progressing(self._needs, self._totals, self._rows)
+            soon = not self._why and is_progressing(self._needs, self._totals, self._rows, self._job)
             kinds = sorted(dict.fromkeys(ResourceUser(*row).kind for row in self._rows))  # each has another remedy
             self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, (*self._cause, *kinds)), now)
         else:

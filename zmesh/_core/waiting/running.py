@@ -4,13 +4,12 @@ from typing import ClassVar
 
 from zmesh._core.actors.server import ActorServer
 from zmesh._core.records import WAITED, Handles
-from zmesh._core.scheduling.resource_users import LONG_S
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.thief import Attachment
 from zmesh._core.waiting.reasons import Reason, Reasons
 from zmesh._core.waiting.transfers import transfer_text
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages.waiting import DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE, RUNS, STUCK, AskWhy
+from zmesh._wire.messages.waiting import RUNS, STUCK, AskWhy
 
 
 class RunningReasons:
@@ -49,24 +48,15 @@ class RunningReasons:
             del at
             # If the queried call is the one running, report it as making progress (RUNS) unless it is deadlocked. This
             # process warns the user itself about whatever blocks that call, so the requester should not warn too.
-            how = (
-                reason.how
-                if reason.how in (DEADLOCK, DEADLOCK_REPORTED_ELSEWHERE)
-                else RUNS
-                if own is not None
-                else STUCK
-            )
+            how = RUNS if own is not None and reason.how == STUCK else reason.how
             self._reasons.reply(peer, m, Reason(f"{what}, and waits: {reason.text}", how))
 
         if not call.may_yield():
             text = f"{what}, and waits until the reader of its stream takes an item: that program may be suspended"
             self._reasons.reply(peer, m, Reason(text, STUCK if own is None else RUNS))
         elif awaited is None:
-            how = STUCK if own is None and seconds >= LONG_S else RUNS
             transfers = self._reasons.awaited_transfers()
-            self._reasons.reply(
-                peer, m, Reason(what + (transfers and f", and waits for the network: {transfers}"), how)
-            )
+            self._reasons.reply(peer, m, Reason(what + (transfers and f", and waits for the network: {transfers}")))
         else:
             self._reasons.explain(awaited, reply, now, tuple(m.path))
 

@@ -272,7 +272,6 @@ class Detached:
         """Like `Actors.create_named`, but take and return a packed description."""
         session = self._session
         namespace, actor_name = called
-        session.groups.warn_if_private()
         attempts = 0
         while (holder := session.actors.ask_name(NAME_FIND, *called)) or self.await_move(*called):
             if holder and (existing := session.actors.claim(holder.id)) is not None:

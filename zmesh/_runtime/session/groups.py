@@ -46,8 +46,6 @@ class Groups:
         ]
         description = serialization.to_inline(serialization.pack(specs))
         job = b"" if detached else core.me if own else session.job
-        if detached:
-            self.warn_if_private()
         home = self.persistent_node() if detached else core.node[:NODE_ID_BYTES]
         durable = detached and session.actors.detached.is_in_mesh
         if durable and name:
@@ -142,16 +140,6 @@ class Groups:
         members = self._session.status(brief=True)["members"]
         alive = [member["node"] for member in members if member["total"] and member["state"] == "alive"]
         return bytes.fromhex(relay if relay in alive or not alive else alive[0])
-
-    def warn_if_private(self) -> None:
-        """Warn once if the node exits with this driver, because detached actors and groups then end too."""
-        information = self._session.information
-        if information.get("private") and not information.get("relay"):
-            warn(
-                "detached.private_node",
-                "detached actors and placement groups end with their node, and the node of this program is private and "
-                "ends with the program. To keep them longer, run `zmesh up` before the program starts",
-            )
 
     def remove(self, group: bytes) -> None:
         """Remove a placement group. Blocks until the managing node confirms the removal or dies."""

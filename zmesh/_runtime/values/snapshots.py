@@ -11,6 +11,7 @@ import math
 import pickle
 import sys
 import types
+import weakref
 import zlib
 from enum import Enum
 from time import perf_counter
@@ -85,13 +86,16 @@ class Snapshot:
     """A pickled copy of a value, used to detect later mutation. Thread-safe; runs user code.
 
     Args:
-        name: the variable's name in the script, used in the warning about slow comparisons.
+        name: the variable's name in the script, used in the warning about a missed change.
     """
 
     def __init__(self, name: str, value: Any) -> None:
         self.name = name
         self.value = value
         self._budget_s = BUDGET_S
+        self._skipped: weakref.finalize[Any, Snapshot] | None = (
+            None  # makes a skipped comparison, at exit at the latest
+        )
         started_at = perf_counter()
         self._record = _record_of(value, sys.maxsize)
         self._compared_at = perf_counter()
@@ -104,7 +108,7 @@ class Snapshot:
         self._budget_s = math.inf
 
     def changed(self, exactly: bool = False) -> bool:
-        """Return whether the value has changed. If comparing has become too expensive, warn and return False."""
+        """Return whether the value has changed. If comparing has become too expensive, return False."""
         if self._plain is not None:
             try:
                 return pickle.dumps(self.value, 5) != self._plain
@@ -115,13 +119,7 @@ class Snapshot:
         started_at = perf_counter()
         refilled = self._budget_s + BUDGET_SHARE * (started_at - self._compared_at)
         if refilled <= 0:
-            warn(
-                "program.large_variable",
-                f"`{self.name}` is too large to check for changes before every call ({self._cost_s * 1000:.1f} ms "
-                "each), so tasks may not see changes that are made to it in place. Store it with zmesh.put() and "
-                "pass the ref as an argument",
-                key=self.name,
-            )
+            self._skipped = self._skipped or weakref.finalize(self, _compare_late, self.name, self.value, self._record)
             return False
         differs = self.differs()
         self._compared_at = perf_counter()
@@ -133,9 +131,24 @@ class Snapshot:
 
     def differs(self) -> bool:
         """Return whether the value has changed, ignoring the time limit. An unpicklable value counts as changed."""
-        before = self._record
-        now = None if before is None else _record_of(self.value, before.size)
-        return before is None or now is None or now.parts != before.parts
+        skipped, self._skipped = self._skipped, None
+        differs = skipped() if skipped else None
+        return _differs(self.value, self._record) if differs is None else bool(differs)
+
+
+def _differs(value: Any, before: "_Record | None") -> bool:
+    now = None if before is None else _record_of(value, before.size)
+    return before is None or now is None or now.parts != before.parts
+
+
+def _compare_late(name: str, value: Any, before: "_Record | None") -> bool:
+    if differs := _differs(value, before):
+        warn(
+            "program.large_variable",
+            f"`{name}` was changed in place, but is too large to check before every call, so the latest tasks may "
+            "have got its old value. Store it with zmesh.put() and pass the ref as an argument",
+        )
+    return differs
 
 
 class _Record:

@@ -66,6 +66,7 @@ from zmesh.serve.exceptions import (
 from zmesh.util._private_api import private_api
 
 TRANSFER_DELAY_S = 0.01  # a request queued for this long moves to a replica with a free slot
+WEBSOCKET_WAIT_S = 2.0  # a request that waits this long behind WebSockets causes a warning
 TRANSFERS_MAX = 16  # maximum number of requests that other replicas may transfer to this one at a time
 READ_BYTES_MAX = 256 * 1024  # size of the buffer for reads that do not fit into a journal slot
 _RARE_HEADERS = frozenset(  # checked together, to keep the common case fast
@@ -474,18 +475,20 @@ class HTTPServer:
         return port in ports
 
     async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
-        """Run a WebSocket that has a slot, and warn once if no slot is left for anything else."""
+        """Run a WebSocket that has a slot."""
         self._websockets += 1
-        if self._websockets == self._limiter.slots:
-            warn(
-                "serve.websocket_slots",
-                f"WebSockets hold all {self._websockets} slots of a replica of {self._deployment}, so its other "
-                "requests wait until one closes. Raise max_ongoing_requests",
-            )
         try:
             await self._asgi(scope, receive, send)
         finally:
             self._websockets -= 1
+
+    def _warn_of_websockets(self) -> None:
+        if self._websockets >= self._limiter.slots:
+            warn(
+                "serve.websocket_slots",
+                f"a request is waiting because WebSockets hold all {self._websockets} slots of a replica of "
+                f"{self._deployment}. Raise max_ongoing_requests",
+            )
 
     async def _wait_for_slot(self, connection: Connection | None, scope: Any) -> bool:
         """Return True when the request has a slot here, or False if it should be forwarded to another replica."""
@@ -498,6 +501,7 @@ class HTTPServer:
                     raise BackPressureError("all replicas are busy")
             elif self._transfer_timer is None:
                 self._transfer_timer = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
+        warning = self.loop.call_later(WEBSOCKET_WAIT_S, self._warn_of_websockets) if self._websockets else None
         try:
             await self._limiter.acquire(evictable=connection is not None)
         except ElsewhereError:
@@ -507,6 +511,8 @@ class HTTPServer:
                 raise  # the forwarding host retries it
             return False
         finally:
+            if warning is not None:
+                warning.cancel()
             if connection is not None:
                 self._queue.pop(connection, None)
         return True

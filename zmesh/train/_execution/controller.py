@@ -224,14 +224,7 @@ class TrainController:
             is_elastic = size > group.config.min_ranks
             try:
                 ready = reservation.ready()
-                is_ready = bool(api.wait([ready], timeout=RESOURCE_WAIT_S)[0])
-                if not is_ready and not is_elastic:
-                    warn(
-                        "train.waiting_for_resources",
-                        f"waiting for resources that are in use: {size} ranks need {bundle} each",
-                    )
-                    is_ready = bool(api.wait([ready])[0])
-                if is_ready:
+                if api.wait([ready], timeout=RESOURCE_WAIT_S if is_elastic else None)[0]:
                     api.get(ready)
                     return reservation
                 capacity = count_fitting_ranks(bundle, "available")  # other work holds the rest
@@ -309,7 +302,7 @@ class TrainController:
             elif event == RETURNED:
                 group.on_rank_returned(rank, payload, now)
                 if group.status == WorkerGroupStatus.FINISHED:
-                    self._order_check.check(is_final=True)
+                    self._order_check.check()
             elif event == ORDER:
                 self._order_check.add(rank, *payload)
                 self._calls[self._ranks[rank].advance.remote()] = rank

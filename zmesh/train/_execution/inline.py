@@ -4,7 +4,6 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh.train._execution.worker_group import REPORT
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
@@ -26,11 +25,6 @@ class _InlineSession(TrainSession):
             torch.distributed.barrier()
         if call != REPORT:
             return None
-        if self.rank_info.rank == 1 and argument[1] is not None:
-            warn(
-                "train.dropped_checkpoint",
-                "under torchrun, only the checkpoint of rank 0 is saved. Set num_workers to save those of all ranks",
-            )
         self._on_report(*argument)
         return argument[1]
 

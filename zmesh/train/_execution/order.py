@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from zmesh._base.log import warn
 from zmesh.exceptions import ConfigError
 
 _ADVICE = "Shuffle with the same seed on every rank before each pass, or pass a list or a zmesh.data dataset"
@@ -19,7 +18,7 @@ class Fingerprint(NamedTuple):
 
     length: int
     order: bytes
-    contents: int | None = None  # a hash that ignores the order; set only at the end of a pass
+    contents: int | None = None  # a hash that ignores the order; earlier releases also send fingerprints without it
 
 
 class _ValuePickler(pickle.Pickler):
@@ -35,9 +34,9 @@ class _ValuePickler(pickle.Pickler):
 
 
 def fingerprinted(items: Iterator[Any], record: Callable[[Fingerprint], None]) -> Iterator[Any]:
-    """Yield the items, recording a fingerprint at the end and, since a pass may stop early, at each power of two."""
+    """Yield the items, recording a fingerprint at the end."""
     order, contents, length = hashlib.sha256(), 0, 0
-    for length, item in enumerate(items, start=1):
+    for item in items:
         digest = hashlib.sha256()
         pickler = _ValuePickler(SimpleNamespace(write=digest.update), protocol=4)
         pickler.fast = True  # ignore the identity of objects
@@ -46,9 +45,7 @@ def fingerprinted(items: Iterator[Any], record: Callable[[Fingerprint], None]) -
         except Exception:  # the items cannot be compared
             break
         order.update(digest.digest())
-        contents += int.from_bytes(digest.digest())
-        if length.bit_count() == 1:
-            record(Fingerprint(length, order.digest()))
+        contents, length = contents + int.from_bytes(digest.digest()), length + 1
         yield item
     else:
         record(Fingerprint(length, order.digest(), contents))
@@ -61,38 +58,28 @@ class OrderCheck:
     """Compares the fingerprints of the ranks.
 
     Passes are not matched by number, because a rank may make extra ones. An overlap is proven only if two ranks have
-    read the same items, but never in the same order. Other differences cause a warning, because they may be harmless,
-    as with random augmentation.
+    read the same items, but never in the same order. Other differences may be harmless, as with random augmentation.
     """
 
     def __init__(self) -> None:
         # {(dataset, length, contents): {rank: the orders that it has seen}}
-        self._orders: defaultdict[tuple[str, int, int | None], dict[int, set[bytes]]] = defaultdict(dict)
-        self._changed: set[tuple[str, int, int | None]] = set()
+        self._orders: defaultdict[tuple[str, int, int], dict[int, set[bytes]]] = defaultdict(dict)
+        self._changed: set[tuple[str, int, int]] = set()
 
     def add(self, rank: int, name: str, fingerprint: Fingerprint) -> None:
         """Record a rank's fingerprint of a dataset."""
-        for key in (name, fingerprint.length, None), (name, fingerprint.length, fingerprint.contents):
+        if fingerprint.contents is not None:
+            key = name, fingerprint.length, fingerprint.contents
             self._orders[key].setdefault(rank, set()).add(fingerprint.order)
             self._changed.add(key)
 
-    def check(self, *, is_final: bool = False) -> None:
-        """Warn or raise ConfigError if the orders differ. Call it when all ranks have reached the same point."""
-        suspects = set()
-        for key in self._orders if is_final else self._changed:
-            name, _, contents = key
+    def check(self) -> None:
+        """Raise ConfigError if the orders differ. Call it when all ranks have reached the same point."""
+        for key in self._changed:
+            name, _, _ = key
             first, *others = self._orders[key].values()
-            differs = any(first.isdisjoint(other) for other in others)
-            if differs and contents is not None:
+            if any(first.isdisjoint(other) for other in others):
                 raise ConfigError(
                     f"the ranks read the dataset {name!r} in different orders, so their shards overlap. {_ADVICE}"
                 )
-            if differs or (is_final and any(first != other for other in others)):
-                suspects.add(name)
-        for name in sorted(suspects):
-            warn(
-                "train.different_items",
-                f"the ranks' copies of the dataset {name!r} yielded different items. If their order differs, the "
-                f"shards overlap. {_ADVICE}",
-            )
         self._changed.clear()

@@ -476,7 +476,8 @@ def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, 
             is_data = "=" in entry.name or ("." in entry.name and _has_extension(entry.name, endings, is_text))
             if is_data and not may_skip:
                 raise FileNotFoundError(f"{message}; repair or remove it, or pass ignore_missing_paths=True")
-            warn("data.broken_link", f"{message} and was skipped; remove it, or pass ignore_missing_paths=True")
+            if is_data or "." not in entry.name:  # it would be read as a file or a directory
+                warn("data.broken_link", f"{message} and was skipped; remove it, or pass ignore_missing_paths=True")
 
 
 def is_documentation(path: str) -> bool:
