@@ -70,6 +70,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "importability",
         "module_constants",
         "module_inheritance",
+        "module_source",
         "module_state",
         "pool_globals",
         "serialization",

@@ -90,7 +90,7 @@ class Inheritance:
             for key, value in state.variables.items()
             if value.data is None and value.is_assigned
         }
-        return {name: pickle.dumps(state) for name, state in modules.items() if state.variables or state.deleted}
+        return {name: pickle.dumps(state) for name, state in modules.items()}
 
     def _set_aside(self, data: bytes) -> bytes | int:
         if len(data) <= INLINE_BYTES_MAX:

@@ -128,6 +128,38 @@ with Pool(1) as pool: print(pool.apply(task))
     assert run("zmesh", script, **modules) == run("fork", script, **modules)
 
 
+def test_computed_values_are_inherited_however_the_program_changes_them(run):
+    script = """
+import derived, passed as other, reflected
+derived.OPTIONS["rate"] = 2
+derived.settings().rate = 3
+setattr(derived.Config, "rate", 4)
+derived.fill()
+derived.enable()
+vars(other).update(RATE=5)
+reflected.assign("RATE", 6)
+def task(): return derived.read(), other.RATE, reflected.RATE
+with Pool(1) as pool: print(pool.apply(task))
+"""
+    derived = """
+import os, types
+PID, VERBOSE = os.getpid(), False
+OPTIONS = {"pid": PID, "rate": 1}
+SETTINGS = types.SimpleNamespace(rate=1)
+LARGE = bytearray(20 << 20)
+class Config: rate = abs(1)
+def settings(): return SETTINGS
+def fill(): LARGE[0] = 7
+def enable():
+    global VERBOSE
+    if not VERBOSE: VERBOSE = True; print(end="")
+def read(): return OPTIONS["rate"], SETTINGS, Config.rate, LARGE[0], VERBOSE
+"""
+    reflected = "import sys\nRATE = abs(1)\ndef assign(*pair): setattr(sys.modules[__name__], *pair)"
+    modules = {"derived": derived, "passed": "RATE = abs(1)", "reflected": reflected}
+    assert run("zmesh", script, **modules) == run("fork", script, **modules)
+
+
 OWN_VALUES = """
 import os, pathlib, random, sqlite3, tempfile, numpy
 from os import environ

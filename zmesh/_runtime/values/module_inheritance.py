@@ -1,14 +1,9 @@
 """Gives the modules that a pool's worker imports the values that module_state.py has recorded in the driver.
 
-A difference has one of two causes. Either the program has changed the variable, or the import gives each process or
-host its own value, as in `HERE = Path(__file__).parent`. The worker takes the driver's value, except for:
-
-- a value that the import computes and that nothing can have changed since, and whatever the import derives from it;
-- a path that differs only in where the project or the home directory is;
-- a random generator, and what the driver could not pickle, such as a connection.
+A value that equals the driver's stays in place. Paths count as equal if they differ only in where the project or the
+home directory is, and so do all random generators.
 """
 
-import ast
 import contextlib
 import copy
 import importlib
@@ -26,17 +21,8 @@ from typing import Any
 from zmesh._base.log import warn
 from zmesh._runtime.program.surprises import is_generator
 from zmesh._runtime.program.warning_filters import repeating_imports
-from zmesh._runtime.values import reducers
 from zmesh._runtime.values.main_module import PLAIN
-from zmesh._runtime.values.module_state import (
-    DEPTH_MAX,
-    ModuleState,
-    Variable,
-    dumps,
-    is_immutable,
-    parts_of,
-    source_of,
-)
+from zmesh._runtime.values.module_state import DEPTH_MAX, ModuleState, Variable, dumps, is_immutable, parts_of
 
 _ABSENT = object()
 
@@ -52,7 +38,9 @@ class Heir:
 
     def __init__(self, modules: dict[str, bytes], fetch: Callable[[Any], bytes], home: str) -> None:
         self._pending, self._fetch = modules, fetch
-        self._moves = {(os.path.expanduser("~"), home)}  # (a directory here, the driver's)
+        self._places = dict.fromkeys(
+            {os.path.expanduser("~"), home}, "\0~"
+        )  # directories that correspond have one value
         self._importing: set[int] = set()  # threads
         self._objects: dict[int, Any] = {}  # by the identity of the driver's object
         self._taken: set[Any] = set()  # the names of the variables that differed, and now have the driver's value
@@ -99,25 +87,20 @@ class Heir:
         here, there = pathlib.PurePath(str(module.__file__)), pathlib.PurePath(state.path)
         while here.name == there.name != "":
             here, there = here.parent, there.parent
-        self._moves.add((str(here), str(there)))
-        body = ast.parse(source_of(module)).body
-        missing = {key for key, variable in state.variables.items() if _is_missing(module, key, variable)}
-        containers = {key for key, value in vars(module).items() if type(value).__hash__ is None}
-        for key in _guards(body, missing, containers):
-            state.variables.pop(key, None)
-        self._update_all(module, state.variables, body)
+        if here != there:
+            self._places |= dict.fromkeys((str(here), str(there)), f"\0{hash(there)}")
+        self._update_all(module, state.variables)
         for key in state.deleted:
             vars(module).pop(key, None)
 
-    def _update_all(self, owner: Any, variables: dict[Any, Variable], body: list[ast.stmt]) -> None:
-        inputs = _inputs(body)
+    def _update_all(self, owner: Any, variables: dict[Any, Variable]) -> None:
         for key, variable in variables.items():
             own = parts_of(owner).get(key, _ABSENT)
             if variable.identity in self._objects:
                 _assign(owner, key, self._objects[variable.identity])
             elif variable.parts is None:
                 try:
-                    self._update(owner, key, variable, inputs.get(key, set()))
+                    self._update(owner, key, variable)
                 except Exception as error:  # unpickling runs user code
                     if variable.is_assigned:
                         text = f"a pool's worker cannot load the program's value of `{key}`, and uses its own"
@@ -126,23 +109,23 @@ class Heir:
                 # Without its connection, an object must not be told that it is connected.
                 is_partial = not isinstance(own, dict) and any(_is_missing(own, *p) for p in variable.parts.items())
                 parts = {k: v for k, v in variable.parts.items() if v.is_assigned or not is_partial}
-                inner = next((node.body for node in body if isinstance(node, ast.ClassDef) and node.name == key), [])
                 if parts and self._is_claimed(own):
                     _assign(owner, key, own := copy.copy(own))
-                self._update_all(own, parts, inner)
+                self._update_all(own, parts)
             if variable.identity and key in parts_of(owner) and type(parts_of(owner)[key]) not in PLAIN:
                 self._objects.setdefault(variable.identity, parts_of(owner)[key])
 
-    def _update(self, owner: Any, key: Any, variable: Variable, inputs: set[str]) -> None:
+    def _update(self, owner: Any, key: Any, variable: Variable) -> None:
         own = parts_of(owner).get(key, _ABSENT)
         if self._is_claimed(own):
             own = _ABSENT
         if own is not _ABSENT and zlib.crc32(dumps(own, [], variable.is_assigned) or b"") == variable.checksum:
             return
         new = pickle.loads(self._fetch(variable.data))
-        if self._is_same(own, new, {}) and not (variable.is_assigned and is_generator(new)):
+        if self._is_same(own, new) and not (variable.is_assigned and is_generator(new)):
             return
-        if inputs and not (variable.is_assigned or inputs & self._taken) and (variable.is_fixed or inputs & self._kept):
+        inputs = variable.inputs
+        if inputs and own is not _ABSENT and not inputs & self._taken and (variable.is_fixed or inputs & self._kept):
             self._kept.add(key)
             return
         self._taken.add(key)
@@ -156,20 +139,20 @@ class Heir:
         """Return whether an object stands for another one of the driver, where one of two aliases was reassigned."""
         return id(own) in map(id, self._objects.values()) and not is_immutable(own)
 
-    def _is_same(self, own: Any, new: Any, seen: dict[tuple[int, int], Any]) -> bool:
-        """Compare two values by what pickle sees of them. Their pickles also depend on the order of sets."""
-        cls = type(own)
-        if own is new or cls is not type(new) or (id(own), id(new)) in seen or is_generator(own):
-            return cls is type(new)
-        if isinstance(own, str | pathlib.PurePath):
-            return own == new or any(str(own).replace(*move, 1) == str(new) for move in self._moves)
-        if cls in (*PLAIN, set, frozenset, bytearray, object) or isinstance(own, type | types.ModuleType):
-            return bool(own == new)
-        seen[id(own), id(new)] = own, new
-        try:
-            return all(self._is_same(*pair, seen) for pair in zip(_content(own), _content(new), strict=True))
-        except Exception:  # the lengths differ, or `own` cannot be pickled
-            return False
+    def _is_same(self, own: Any, new: Any) -> bool:
+        theirs = type(own) is type(new) and dumps(new, [], True, normalize=self._normalize)
+        return bool(theirs) and dumps(own, [], True, normalize=self._normalize) == theirs
+
+    def _normalize(self, value: Any) -> bytes | None:
+        """Return a stand-in for an object whose pickle differs between processes."""
+        if type(value) is str or issubclass(type(value), pathlib.PurePath):
+            text = str(value)
+            for directory in sorted(filter(text.__contains__, self._places), key=len, reverse=True):
+                text = text.replace(directory, self._places[directory], 1)
+            return ascii((type(value), text)).encode()
+        if type(value) in (set, frozenset) and all(type(item) in PLAIN for item in value):
+            return ascii((type(value), sorted(map(repr, value)))).encode()
+        return b"generator" if is_generator(value) else None
 
     def _keep_paths(self, own: Any, new: Any, depth: int) -> None:
         """Put this worker's paths and generators into a changed value, where the program has left them alone."""
@@ -178,23 +161,8 @@ class Heir:
             for key in ours.keys() & theirs.keys():
                 if not (isinstance(ours[key], str | pathlib.PurePath) or is_generator(ours[key])):
                     self._keep_paths(ours[key], theirs[key], depth - 1)
-                elif ours[key] != theirs[key] and self._is_same(ours[key], theirs[key], {}):
+                elif ours[key] != theirs[key] and self._is_same(ours[key], theirs[key]):
                     (new if type(new) is list else theirs)[key] = ours[key]
-
-
-def _content(value: Any) -> Any:
-    if type(value) in (list, tuple, dict):
-        return value.items() if type(value) is dict else value
-    if type(value) is pickle.PickleBuffer:
-        return [bytes(value)]
-    if type(value) is types.FunctionType:
-        code, cells = value.__code__, [cell.cell_contents for cell in value.__closure__ or ()]
-        return value.__module__, {code}, value.__defaults__, value.__kwdefaults__, cells
-    reducer = reducers.plain_table().get(type(value))
-    reduced = reducer(value) if reducer else value.__reduce_ex__(4)
-    if isinstance(reduced, str):
-        return [id(value)]
-    return [part and list(part) if index in (3, 4) else part for index, part in enumerate(reduced)]
 
 
 def _assign(owner: Any, key: Any, value: Any) -> None:
@@ -226,41 +194,3 @@ def _copy_into(own: Any, new: Any) -> bool:
 def _is_missing(owner: Any, key: Any, variable: Variable) -> bool:
     """Return whether the driver has created something that it cannot send, and that the import does not create."""
     return variable.data is None and parts_of(owner).get(key) is None
-
-
-def _guards(body: list[ast.stmt], missing: set[str], containers: set[str]) -> Iterator[str]:
-    """Yield flags such as `is_ready`, which make a function do something once that the worker does not inherit.
-
-    The function either sets a `missing` variable, or makes calls that change none of its module's variables.
-    """
-    for function in (node for statement in body for node in ast.walk(statement)):
-        nodes = list(ast.walk(function)) if isinstance(function, ast.FunctionDef) else []
-        declared = {name for node in nodes if isinstance(node, ast.Global) for name in node.names}
-        names = [node for node in nodes if isinstance(node, ast.Name) and node.id in declared]
-        first = {node.id: node for node in sorted(names, key=lambda node: (-node.lineno, -node.col_offset))}
-        tested = {part for node in nodes if isinstance(node, ast.If) for part in ast.walk(node.test)}
-        assigned = {node.id for node in names if isinstance(node.ctx, ast.Store)}
-        is_flag = any(isinstance(node, ast.Assign) and getattr(node.value, "value", None) is True for node in nodes)
-        is_external = len(assigned) == 1 and containers.isdisjoint(getattr(node, "id", "") for node in nodes)
-        if assigned & missing or (is_flag and is_external and ast.Call in map(type, nodes)):
-            yield from (name for name in assigned if first[name] in tested)
-
-
-def _inputs(body: list[ast.stmt]) -> dict[str, set[str]]:
-    """Return the names from which a module or class computes each variable. A literal has none."""
-    inputs: dict[str, set[str]] = {}
-    for statement in body:
-        if not isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            nodes = set(ast.walk(statement))
-            nodes -= set(ast.walk(statement.annotation)) if isinstance(statement, ast.AnnAssign) else set()
-            stored = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-            stored |= {node.asname or node.name for node in nodes if isinstance(node, ast.alias)}
-            used = {getattr(node, "id", "") or getattr(node, "attr", "") for node in nodes if _is_load(node)}
-            used |= {node.name for node in nodes if isinstance(node, ast.alias)}
-            for name in () if isinstance(statement, ast.If) and "__name__" in used else stored:
-                inputs.setdefault(name, set()).update(used)
-    return inputs
-
-
-def _is_load(node: ast.AST) -> bool:
-    return isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Load)

@@ -1,18 +1,18 @@
 """Records the variables of the program's own modules for a pool, as a fork would. Runs user code.
 
-Nothing tells the driver what a variable held right after its import. So it records every variable, and notes which of
-them the program's source assigns. A worker imports the module itself, and compares; see module_inheritance.py.
+The rule: a worker imports a module itself, and then takes the program's value of every variable, except for a
+*constant*, which the import computes and no statement changes, and for what cannot be copied.
+
+Python does not remember what a variable held after its import, so module_source.py tells which ones are constants. It
+cannot see changes through an alias. A mutable value that is passed around is copied anyway, unless it is large.
 """
 
 import abc
 import contextlib
-import functools
 import importlib
 import io
-import linecache
 import math
 import os
-import re
 import sys
 import threading
 import types
@@ -23,26 +23,16 @@ from typing import Any, NamedTuple
 
 from zmesh._base.pickling import Call
 from zmesh._runtime.host.interrupts import is_from_handler, wraps_handlers
-from zmesh._runtime.values import by_value, importability
+from zmesh._runtime.values import by_value, importability, module_source
 from zmesh._runtime.values.change_detection import CapturedGlobals, user_modules
 from zmesh._runtime.values.main_module import PLAIN
 from zmesh._runtime.values.state import THREAD
 
-COMPARED_BYTES_MAX = 16 << 20  # a larger value is recorded only if the source assigns or modifies it by name
+COMPARED_BYTES_MAX = 16 << 20  # a larger value is recorded only if it is no constant
 DEPTH_MAX = 3  # how deeply a value that cannot be pickled is split into its items or attributes
 PARTS_MAX = 1000  # a value with more items is not split
-SOURCES_MAX = 4096
-ANY = "*"
 
 _LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
-_TARGETS = re.compile(r"(?m)^[ \t]*(?:del (.*)|(.*[^=!<>\n])=(?!=))")  # the left side of assignments
-_ATTRIBUTE = re.compile(r"\b(\w+)\.(\w+) *(?=[-+*/|&]*(?:=(?!=)|$)|[,:][\w\s.,]*\)? *$)")
-_MODIFIED = re.compile(r"(?m)(?:^|[:;])[ \t]*(?:\w+\.)?(\w+)(?:\[.*\] *[-+*/|&]?=(?!=)|\.\w+(?:\(| *=(?!=)))")
-_FILLED = re.compile(r"(?m)^[ \t]*(?!print)[\w.]+\((.*)")  # a call whose result is not used
-_DYNAMIC = re.compile(r"setattr\(|patch\.object\(|exec\(|(?:__dict__|vars\(.*\)|globals\(\))(?:\.update|\[.*\] *= )")
-_EMPTY = r"(?m)^(\w+)[^=\n]*= *(?:\[\]|\{\}|set\(\)|None)"
-_EXPOSED = re.compile(r"\b(\w+)\b(?!\[|\.get\(|\.[^\W_]\w*\b(?!\())")
-_PASSED = re.compile(r"[(,] *(?:\w+\.)*(\w+) *(?=[,)])|\b(\w+)\.__dict__")
 
 
 class Variable(NamedTuple):
@@ -53,49 +43,8 @@ class Variable(NamedTuple):
     data: Any = None  # the pickle or its ObjectRef; None if there is none
     checksum: int = 0
     parts: "dict[Any, Variable] | None" = None  # of a class, or of a value that cannot be pickled as a whole
-    is_fixed: bool = False  # only an assignment can have changed it
-
-
-class Source(NamedTuple):
-    """What the text of a module says about changes to variables."""
-
-    assigned: set[tuple[str, str]]  # (the last part of the owner's name, or "" for the module itself; variable or ANY)
-    modified: set[str]  # the variables that a statement may modify in place after the import
-    exposed: set[str]  # the words that it uses for more than reading an item or attribute
-    imported: set[str]  # the words of import statements
-    is_dynamic: bool  # whether it assigns variables without naming them
-
-
-@functools.lru_cache(SOURCES_MAX)
-def _scan(text: str, is_script: bool = False) -> Source:
-    # Parsing would take seconds for a large project, and fail on a notebook's commands.
-    assigned = {pair for match in _TARGETS.finditer(text) for pair in _ATTRIBUTE.findall(match[1] or match[2])}
-    assigned |= {("", name) for name in _words(r"\bglobal ((?:[\w, ]|\\\n)+)", text)}
-    imports = r"(?m)^[ \t]*(?:from|import) [^(\n;]*(?:\([^)]*)?"
-    code, imported = re.sub(imports, "", text), _words(imports, text)
-    is_dynamic = bool(_DYNAMIC.search(code))
-    # Whoever receives a module, such as `setattr`, may assign any variable.
-    assigned |= {(first or second, ANY) for first, second in _PASSED.findall(code) if (first or second) in imported}
-    assigned |= {("", ANY)} if is_dynamic and ("globals()" in code or "modules[__name__]" in code) else set()
-    aliases = {alias: name for name, alias in re.findall(r"\b(\w+) as (\w+)", text)}
-    assigned |= {(aliases[owner], name) for owner, name in assigned if owner in aliases}
-    later = code if is_script else re.sub(r"(?m)^(?!def )\S.*", "", code)
-    modified = {*_MODIFIED.findall(later), *_words(_FILLED.pattern, later), *re.findall(_EMPTY, code)}
-    uses = re.sub(r"(?m)^\w+(?=[:= ])", "", code)
-    targets = " ".join(match[1] or match[2] for match in _TARGETS.finditer(uses))
-    exposed = {*_EXPOSED.findall(uses), *_words(".+", targets), *aliases.values()}
-    return Source(assigned, modified, exposed, imported, is_dynamic)
-
-
-def _words(pattern: str, text: str) -> set[str]:
-    return set(re.findall(r"\w+", " ".join(re.findall(pattern, text))))
-
-
-def source_of(module: types.ModuleType) -> str:
-    """Return a module's source, or "". That of `__main__` may be the command line, or the cells of a notebook."""
-    if path := vars(module).get("__file__"):
-        return "".join(linecache.getlines(path))
-    return "\n".join([*sys.orig_argv, *vars(module).get("_ih", ())])
+    inputs: frozenset[str] = frozenset()  # of a constant: the names from which the import computes it
+    is_fixed: bool = False  # it cannot have been changed through an alias
 
 
 def parts_of(value: Any) -> Any:
@@ -110,6 +59,10 @@ def is_immutable(value: Any) -> bool:
         parts = value if issubclass(cls, tuple) else [getattr(value, name, None) for name in cls.__dataclass_fields__]
         return all(map(is_immutable, parts))
     return cls in PLAIN or cls.__hash__ not in (None, object.__hash__)
+
+
+def _is_renamed(value: Any, key: str) -> bool:
+    return type(value) in (type, types.FunctionType) and value.__name__ != key
 
 
 class _File(io.BytesIO):
@@ -151,11 +104,15 @@ def _new_lock(name: str) -> Any:
     return getattr(threading, name)()
 
 
-def dumps(value: Any, refs: list[Any], is_assigned: bool = False, bytes_max: float = math.inf) -> bytes | None:
+def dumps(
+    value: Any, refs: list[Any], is_assigned: bool = False, bytes_max: float = math.inf, normalize: Any = None
+) -> bytes | None:
     """Pickle a variable, and add the ObjectRefs in it to `refs`. Return None if it cannot be sent."""
     file = _File()
     pickler = by_value._with_cloudpickle(_Pickler)(file, None, None, CapturedGlobals())
     pickler.is_assigned, pickler.bytes_max, file.bytes_max = is_assigned, bytes_max, bytes_max
+    if normalize:
+        pickler.persistent_id = normalize
     try:
         with THREAD.using(ref_lists=[refs]):
             pickler.dump(value)
@@ -181,32 +138,24 @@ class Recorder:
         self._wrap = wrap
         self.refs: list[Any] = []
         self._modules = {module.__name__: module for module in user_modules()}
-        self._sources = {name: _scan(source_of(module)) for name, module in self._modules.items()}
-        sources = [*self._sources.values(), _scan(source_of(sys.modules["__main__"]), is_script=True)]
-        self._modified = set[str]().union(*(source.modified for source in sources))
-        exposed = set[str]().union(*(source.exposed for source in sources))
-        namespaces = [vars(module).copy() for module in (*self._modules.values(), sys.modules["__main__"])]
-        self._exposed = {id(values[key]) for values in namespaces for key in values if key in exposed}
-        self._assigned: dict[str, set[str]] = {}
-        dynamic = {name.rpartition(".")[2] for name, source in self._sources.items() if source.is_dynamic}
+        self._sources = {name: module_source.of_module(module) for name, module in self._modules.items()}
+        sources = [*self._sources.values(), *module_source.of_script()]
+        self._modified = {name for source in sources for name in source.modified}
+        self._exposed = {name for source in sources for name in source.passed | source.called}
+        self._reflects = bool({"setattr", "exec", "patch"} & self._exposed or {"vars", "__dict__"} & self._modified)
+        self._assigned: dict[str, set[str]] = {}  # by owner
         for source in sources:
-            for owner, name in source.assigned:
-                if name != ANY or source.is_dynamic or dynamic & source.imported:
-                    self._assigned.setdefault(owner, set()).add(name)
-        # A module that is passed to a function has another name there.
-        on_any = {name for source in sources for owner, name in source.assigned if owner not in ("", "self")} - {ANY}
-        for owner in {owner for source in sources for owner, name in source.assigned if name == ANY}:
-            if any(name.rpartition(".")[2] == owner for name in self._modules):
-                self._assigned.setdefault(owner, set()).update(on_any)
-        imported = set[str]().union(*(source.imported for source in self._sources.values()))
+            for owner, names in source.assigned.items():
+                self._assigned.setdefault(owner, set()).update(() if owner in ("", "self") else names)
+        self._passed_imports = {name for source in sources for name in source.passed & {*source.imported.values()}}
+        imported = {name for source in self._sources.values() for name in source.imported.values()}
         # Objects such as `sys.path` belong to a library, also if a module has a name for them.
         self._of_libraries = {
-            id(value)
+            id(vars(module)[key])
             for name, module in sys.modules.copy().items()
-            if name.rpartition(".")[2] in imported and type(module) is types.ModuleType
-            if name not in self._modules and name != "__main__"
-            for value in list(vars(module).values())
-            if not is_immutable(value)
+            if type(module) is types.ModuleType and name not in self._modules and name != "__main__"
+            for key in (list(vars(module)) if name in imported else imported & vars(module).keys())
+            if not is_immutable(vars(module)[key])
         }
         self._pickled: dict[int, tuple[Any, Variable]] = {}  # by id(); the value keeps that from being reused
 
@@ -214,52 +163,67 @@ class Recorder:
         """Yield the name and state of each module that workers can import."""
         by_value._register_by_value_modules()
         for name, module in self._modules.items():
-            if importability.is_by_value(module):
-                continue
-            short, values = name.rpartition(".")[2], vars(module).copy()
-            assigned = {key for owner, key in self._sources[name].assigned if not owner}
-            assigned |= self._assigned.get(short, set())
-            variables = self._record_all(values, assigned, name, DEPTH_MAX)
-            yield name, ModuleState(str(module.__file__), variables, list(assigned - values.keys()))
+            if not importability.is_by_value(module):
+                yield name, self._record_module(name, vars(module).copy())
+
+    def _record_module(self, name: str, values: dict[str, Any]) -> ModuleState:
+        short, source = name.rpartition(".")[2], self._sources[name]
+        assigned = source.assigned.get("", set()) | self._assigned.get(short, set())
+        deleted = list(assigned - values.keys())
+        if is_passed := short in self._passed_imports:  # it has another name there
+            assigned = assigned.union(*self._assigned.values())
+        if "globals" in source.passed or (is_passed and self._reflects):
+            assigned |= {key for key, value in values.items() if is_immutable(value) or _is_renamed(value, key)}
+            self._exposed |= values.keys()
+        variables = self._record_all(values, assigned, name, DEPTH_MAX)
+        # A flag such as `is_connected` stands for something that cannot be copied: a variable, or a library's state.
+        uncopied = {key for key, variable in variables.items() if variable.data is None}
+        containers = {key for key in variables if type(values[key]).__hash__ is None}
+        for key, (others, used) in source.guards.items():
+            if others & uncopied or (
+                values.get(key) is True and not (others or used & containers or key in self._exposed)
+            ):
+                variables.pop(key, None)
+        return ModuleState(values["__file__"], variables, deleted)
 
     def _record_all(self, values: Any, assigned: set[str], module: str, depth: int) -> dict[Any, Variable]:
         variables = {}
         for key, value in list(values.items()):
             if type(key) in PLAIN and not str(key).startswith(("__", "_abc_")):
                 with contextlib.suppress(AttributeError, RuntimeError, TypeError):  # a proxy without a target
-                    if variable := self._record(key, value, assigned, module, depth):
+                    if variable := self._record(key, value, key in assigned, module, depth):
                         variables[key] = variable
         return variables
 
-    def _record(self, key: Any, value: Any, assigned: set[str], module: str, depth: int) -> Variable | None:
-        cls, of_value = type(value), self._assigned.get(key, set()) - {ANY}
-        if issubclass(cls, type) and value.__module__ == module and value.__name__ == key and depth:
+    def _record(self, key: Any, value: Any, is_assigned: bool, module: str, depth: int) -> Variable | None:
+        cls, of_value = type(value), self._assigned.get(key, set())
+        is_definition = issubclass(cls, type | types.FunctionType) and value.__name__ == key
+        if is_definition and value.__module__ == module and depth and not (is_assigned and cls is types.FunctionType):
             # Another metaclass, such as that of an enum or a database model, manages the attributes itself.
             parts = {name: part for name, part in vars(value).items() if cls in (type, abc.ABCMeta) or name in of_value}
-            of_value |= self._assigned.get("cls", set()) - {ANY}
-            return Variable(0, False, parts=self._record_all(parts, of_value, module, depth - 1))
-        if cls is types.FunctionType and value.__name__ == key and of_value & vars(value).keys() and depth:
-            return Variable(0, False, parts=self._record_all(vars(value), of_value, module, depth - 1))
-        if key not in assigned and id(value) in self._of_libraries:
+            if self._reflects and {key, "cls"} & self._modified:
+                of_value = of_value | {name for name, part in parts.items() if is_immutable(part)}
+            parts = self._record_all(parts, of_value | self._assigned.get("cls", set()), module, depth - 1)
+            return Variable(0, False, parts=parts) if parts else None
+        is_code = (
+            issubclass(cls, type | types.ModuleType) or hasattr(cls, "__get__") or "__wrapped__" in parts_of(value)
+        )
+        if not is_assigned and (is_code or id(value) in self._of_libraries):
             return None
-        is_code = issubclass(cls, type | types.ModuleType) or hasattr(cls, "__get__")
-        if key not in assigned and (is_code or (callable(value) and "__wrapped__" in parts_of(value))):
-            is_replaceable = ANY in assigned and cls in (type, types.FunctionType) and value.__name__ != key
-            if not is_replaceable:
-                return None
-        is_assigned = key in assigned or (ANY in assigned and is_immutable(value))
+        inputs = self._sources[module].inputs.get(key)
+        is_changed = is_assigned or ((key in self._modified or inputs == set()) and not is_immutable(value))
+        is_record = issubclass(cls, dict | types.SimpleNamespace) or cls.__module__ in self._modules
         if id(value) not in self._pickled:
-            bytes_max = (
-                math.inf if key in assigned or (key in self._modified and cls not in PLAIN) else COMPARED_BYTES_MAX
-            )
-            data = dumps(value, self.refs, key in assigned, bytes_max)
+            data = dumps(value, self.refs, is_assigned, math.inf if is_changed else COMPARED_BYTES_MAX)
             if data is None:
-                is_split = issubclass(cls, dict | types.SimpleNamespace) or cls.__module__ in self._modules
-                parts = parts_of(value) if depth and is_split and len(parts_of(value)) <= PARTS_MAX else {}
-                return Variable(id(value), is_assigned, parts=self._record_all(parts, of_value, module, depth - 1))
+                parts = parts_of(value) if depth and is_record and len(parts_of(value)) <= PARTS_MAX else {}
+                parts = self._record_all(parts, of_value, module, depth - 1)
+                return Variable(id(value), is_assigned, parts={k: v._replace(is_fixed=False) for k, v in parts.items()})
             identity = 0 if cls in PLAIN else id(value)
             self._pickled[id(value)] = value, Variable(identity, False, self._wrap(data), zlib.crc32(data))
-        is_record = cls in (dict, types.SimpleNamespace) or cls.__module__ in self._modules
-        is_only_read = depth == DEPTH_MAX and is_record and ANY not in assigned and id(value) not in self._exposed
-        is_fixed = is_immutable(value) or (is_only_read and all(map(is_immutable, parts_of(value).values())))
-        return self._pickled[id(value)][1]._replace(is_assigned=is_assigned, is_fixed=is_fixed)
+        is_only_read = depth == DEPTH_MAX and is_record and key not in self._exposed
+        return self._pickled[id(value)][1]._replace(
+            is_assigned=is_assigned,
+            inputs=frozenset(() if is_changed else inputs or ()),
+            is_fixed=all(map(is_immutable, parts_of(value).values() if is_only_read else [value])),
+        )
