@@ -103,7 +103,7 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     submitter.warn_if_overloaded()
     submitter.wait()
     code = runner.run()
-    submitter.finish()
+    submitter.finish(has_failed=code != 0)
     return code
 
 

@@ -47,6 +47,7 @@ class Selection:
         self._copies: dict[str, frozenset[str]] | None = None
         self._reported: set[tuple[str, bool]] = set()  # (node, whether it runs jobs)
         self._unshared: list[Node] = []  # nodes that run jobs without the directory
+        self._named_files: list[str] = []  # the files here that their command names
         self.nodes: list[Node] = []
         self.sent: set[str] = set()
 
@@ -75,6 +76,7 @@ class Selection:
     @property
     def _may_leave_out(self) -> bool:
         settings = self._settings  # with these flags, jobs are meant to work without the directory
+        self._inputs: list[str] = []  # the files here that their command names
         return not (settings.transferfile or settings.returned or settings.trc or settings.on or settings.workdir)
 
     def _shares(self, node: Node) -> bool:
@@ -149,7 +151,7 @@ class Selection:
         return True
 
     def report(self, variables: Iterable[bytes], command: str) -> None:
-        """Name the hosts that are left out, and those on which a command misses files or these variables, once each."""
+        """Name the hosts that are left out, and those on which a command misses these variables, once each."""
         used = {node["NodeID"]: node for node in self.nodes}
         if new := {node: host for node, host in self._hosts.items() if (node, node in used) not in self._reported}:
             from . import file_names, hosts
@@ -162,17 +164,26 @@ class Selection:
             self._unshared += unshared
             if unshared and self._copies is None:
                 names = file_names.existing_inputs(command, self._directory)
-                names = [name for name in names if os.path.basename(name) not in self.sent]
-                found = hosts.require_files(unshared, self._directory, names) if names else {}
-                hosts.report_unshared([host for host in found.values() if host.problem], self._directory)
+                self._named_files += [name for name in names if os.path.basename(name) not in self.sent]
+
+    def report_missing_files(self) -> None:
+        """After a job has failed, name the hosts that lack a file which the command names."""
+        if self._named_files:
+            from . import hosts
+
+            found = hosts.require_files(self._living_unshared(), self._directory, self._named_files)
+            hosts.report_unshared([host for host in found.values() if host.problem], self._directory)
+
+    def _living_unshared(self) -> list[Node]:
+        alive = {node["NodeID"] for node in zmesh.nodes() if node["Alive"]}
+        return [node for node in self._unshared if node["NodeID"] in alive]
 
     def report_files_left(self) -> None:
         """After the run, name the hosts on which jobs have left files."""
         if self._unshared and not (self._settings.trc or self._settings.returned):
             from . import hosts
 
-            alive = {node["NodeID"] for node in zmesh.nodes() if node["Alive"]}
-            nodes = [node for node in self._unshared if node["NodeID"] in alive]
+            nodes = self._living_unshared()
             found = hosts.survey(nodes, self._directory, sent=frozenset(self.sent))
             changed = [host for node, host in found.items() if host.changed_ns > max(1, self._hosts[node].changed_ns)]
             hosts.report_files_left(changed, self._directory)

@@ -161,8 +161,10 @@ class Submitter:
         order = sorted(((turn + 0.5) / count, index) for index, count in enumerate(cpus) for turn in range(count))
         return lambda tasks: targets[order[(tasks[0].slot - 1) % len(order)][1]][1].remote(tasks)
 
-    def finish(self) -> None:
-        """Tell the user about files that jobs have left on other hosts."""
+    def finish(self, *, has_failed: bool) -> None:
+        """Tell the user about files that jobs have missed or left on other hosts."""
+        if has_failed:
+            self._selection.report_missing_files()
         self._selection.report_files_left()
 
     def select_again(self) -> None:

@@ -179,7 +179,7 @@ def test_command_lines_that_need_no_directory_use_all_hosts_silently(lab, host, 
 def test_a_file_that_a_command_names_and_a_host_lacks_is_reported_until_it_is_sent(lab):
     project, line = (
         Project(lab, MEMBER),
-        f"zmesh map --on {lab.hosts.address(2)} %s 'cat {{}} | wc -l' ::: settings.ini",
+        f"zmesh map --on {lab.hosts.address(2)} %s 'wc -l {{}}' ::: settings.ini",
     )
     assert f"the directory {project.path} is not shared with host-2" in project.run(line % "").stderr
     assert not project.run(line % "--transferfile {}").stderr
@@ -200,7 +200,6 @@ def test_hosts_that_share_the_directory_are_used(lab):
     assert (done.stdout.split(), done.stderr) == (["host-0", "host-1", "host-2"], "")
 
 
-@pytest.mark.expects_warnings("map.unshared_directory")
 def test_jobs_on_another_host_get_the_callers_variables_and_the_hosts_resources(lab):
     setup = "export OUT=results ABSOLUTE=/new https_proxy=ours; f() { echo $OUT $ABSOLUTE; }; export -f f"
     command = "f; echo ${CUDA_VISIBLE_DEVICES-all} ${OMP_NUM_THREADS-all}; [ x$https_proxy != xours ] && : {}"
@@ -225,7 +224,6 @@ def test_only_a_host_that_shares_the_directory_gets_variables_that_the_command_d
 
 
 @pytest.mark.parametrize("command", ["cd /etc && : {}; hostname", "hostname; : /data/{}", "hostname; : tool.py {#}"])
-@pytest.mark.expects_warnings("map.unshared_directory")
 def test_a_client_keeps_using_the_hosts_for_names_that_are_not_its_own_files(lab, command):
     assert Project(lab, CLIENT).run(f"zmesh map '{command}' ::: 1.gz").stdout in ("host-0\n", "host-1\n", "host-2\n")
 
