@@ -1,9 +1,11 @@
 """What tasks write in copies comes back: the hosts are directories here, and their tasks are plain calls."""
 
+import contextlib
 import os
 import pathlib
 import random
 import shutil
+import sqlite3
 import sys
 import time
 import types
@@ -594,6 +596,31 @@ def test_related_files_are_never_mixed(tmp_path, of_tasks, of_program, resends):
     after = lab.fetch()
     assert visible(after) == sent | {of_program: "program"}
     assert sorted(os.path.basename(name) for name, text in after.items() if text == "task") == of_tasks
+
+
+@pytest.mark.parametrize("resends", [False, True])
+@pytest.mark.parametrize("closes", [False, True])
+@pytest.mark.parametrize("writes", [False, pytest.param(True, marks=CONFLICT)])
+def test_reading_a_database_with_a_log_is_no_conflict(tmp_path, writes, closes, resends):
+    lab = Lab(tmp_path, {})
+    with contextlib.ExitStack() as stack:
+
+        def connect(folder):
+            return stack.enter_context(contextlib.closing(sqlite3.connect(folder / "a.db", isolation_level=None)))
+
+        own = connect(lab.root)
+        own.executescript("PRAGMA journal_mode=wal; CREATE TABLE t(n)")
+        for rows in range(1 + resends):
+            task = connect(lab.send("h"))
+            assert task.execute("SELECT n FROM t").fetchall() == [(1,)] * rows
+            if writes:
+                task.execute("INSERT INTO t VALUES (2)")
+            if closes or rows < resends:
+                task.close()
+            own.execute("INSERT INTO t VALUES (1)")
+        returning_files.fetch(lab, lab.hosts, "")
+        assert own.execute("SELECT n FROM t").fetchall() == [(1,)] * (1 + resends)
+    assert (lab.root / copies.RETURNED).exists() == writes
 
 
 def test_files_that_merely_have_similar_names_come_back(tmp_path):

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
-from zmesh._runtime.files import related
+from zmesh._runtime.files import related, wal
 from zmesh._runtime.files.layout import Layout
 from zmesh._runtime.program import outdated_files
 
@@ -89,6 +89,7 @@ class Record:
     is_linked: bool = False  # whether the entries of this host's own directory at `root` are linked into the copy
     directories: list[str] = field(default_factory=list)
     files: dict[str, tuple[str, Metadata]] = field(default_factory=dict)  # {name: (digest, metadata)}
+    databases: dict[str, str] = field(default_factory=dict)  # of those sent with a log: the digest after reading
 
 
 def read_record(copy: str) -> Record:
@@ -105,7 +106,9 @@ def read_record(copy: str) -> Record:
 def write_record(copy: str, record: Record) -> None:
     """Replace the record of a copy atomically."""
     with _replacing(copy, copy + RECORD) as temporary, open(temporary, "w", encoding="ascii") as file:
-        json.dump({name: getattr(record, name) for name in Record.__annotations__}, file)
+        # Release 0.4 takes a record with an unknown field for damaged, and then never evicts the copy.
+        names = [name for name in Record.__annotations__ if name != "databases" or record.databases]
+        json.dump({name: getattr(record, name) for name in names}, file)
 
 
 @contextlib.contextmanager
@@ -213,13 +216,29 @@ def _is_own_link(copy: str, name: str, record: Record) -> bool:
     return record.is_linked and os.path.islink(path) and os.readlink(path) == os.path.join(record.root, name)
 
 
-def changes(copy: str) -> Iterator[Change]:
-    """Yield what tasks have created, changed or deleted in a cache entry. Only copies in which tasks run have any."""
+def _is_only_read(copy: str, database: str, record: Record) -> bool:
+    """Return whether a database and its write-ahead log together still hold what was sent."""
+    path = os.path.join(copy, database)
+    with contextlib.suppress(OSError):
+        if os.path.lexists(path + wal.LOG) and os.path.getsize(path + wal.LOG):
+            return _is_as_recorded(copy, database, record) and _is_as_recorded(copy, database + wal.LOG, record)
+        return digest_of(path) == record.databases[database]
+    return False
+
+
+def changes(copy: str, *, of_readers: bool = False) -> Iterator[Change]:
+    """Yield what tasks have created, changed or deleted in a cache entry. Only copies in which tasks run have any.
+
+    Args:
+        of_readers: Whether to include what reading a database does to its files.
+    """
     if match := re.fullmatch(_UNRECORDED, os.path.basename(copy)):
         yield from _changes_without_record(copy, os.path.join(os.path.dirname(copy), f"files-{match[1]}"))
     elif copy.endswith(AUTOMATIC) and os.path.isdir(copy):
         record = read_record(copy)
         missing, directories = dict(record.files), set(record.directories)
+        read = [name for name in record.databases if not of_readers and _is_only_read(copy, name, record)]
+        ignored = {name + suffix for name in read for suffix in ("", wal.LOG, wal.INDEX)}
         for entry in _entries(copy):
             digest, before = missing.pop(entry.name, ("", Metadata()))
             if entry.kind is Kind.DIRECTORY:
@@ -232,9 +251,11 @@ def changes(copy: str) -> Iterator[Change]:
                 )
             else:
                 is_known = entry.kind is Kind.LINK and _is_own_link(copy, entry.name, record)
-            if not is_known:
+            if not is_known and entry.name not in ignored:
                 yield entry._replace(sent=digest)
-        yield from (Change(name, Kind.DELETED, sent=digest) for name, (digest, _) in missing.items())
+        yield from (
+            Change(name, Kind.DELETED, sent=digest) for name, (digest, _) in missing.items() if name not in ignored
+        )
         yield from (Change(name, Kind.DELETED) for name in directories)
 
 
@@ -324,6 +345,10 @@ def update(copy: str, package: str, root: str, layout: Layout, *, link: bool = F
     record.revision = layout.revision
     digests = {name: digest_of(os.path.join(package, entry.name)) for name, entry in files.items()}
     renamed = _set_aside_conflicts(copy, digests, record)
+    record.databases = {}
+    for name in (name for name in files if name + wal.LOG in files):
+        with wal.after_reading(os.path.join(package, files[name].name)) as path:
+            record.databases |= {name: digest_of(path)} if path else {}
     for name in record.files.keys() - files.keys() - links.keys():
         if _is_as_recorded(copy, name, record):
             os.unlink(os.path.join(copy, name))
@@ -367,12 +392,24 @@ def _set_aside_conflicts(copy: str, digests: Mapping[str, str], record: Record) 
     edited_mains = edited & before.keys() & digests.keys()
     edited |= {main for name in edited for main in related.main_files(name, "-") if main in before}
     renamed = []
-    for names in related.groups({change.name: "" for change in changes(copy) if not change.is_directory}):
+    for names in related.groups(
+        {change.name: "" for change in changes(copy, of_readers=True) if not change.is_directory}
+    ):
         if any(
             (name in edited or not edited_mains.isdisjoint(related.main_files(name)))
             and digest_of(os.path.join(copy, name)) != digests.get(name, "")
             for name in names
         ):
+            for name in record.databases.keys() & {name.removesuffix(wal.LOG) for name in names}:
+                # While the index exists, a task may still have the database open.
+                path = os.path.join(copy, name)
+                if (
+                    _is_reached_directly(copy, name)
+                    and _is_only_read(copy, name, record)
+                    and not os.path.lexists(path + wal.INDEX)
+                ):
+                    os.unlink(path)
+                    record.files.pop(name, None)
             for name in names:
                 renamed += _make_way(copy, name, record) if _is_reached_directly(copy, name) else []
                 record.files.pop(name, None)
