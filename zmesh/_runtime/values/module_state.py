@@ -147,6 +147,9 @@ class Recorder:
         for source in sources:
             for owner, names in source.assigned.items():
                 self._assigned.setdefault(owner, set()).update(() if owner in ("", "self") else names)
+        self._reassigned: set[str] = set()  # in any module
+        for name, source in self._sources.items():
+            self._reassigned.update(source.assigned.get("", ()), self._assigned.get(name.rpartition(".")[2], ()))
         self._passed_imports = {name for source in sources for name in source.passed & {*source.imported.values()}}
         imported = {name for source in self._sources.values() for name in source.imported.values()}
         # Objects such as `sys.path` belong to a library, also if a module has a name for them.
@@ -170,6 +173,8 @@ class Recorder:
         short, source = name.rpartition(".")[2], self._sources[name]
         assigned = source.assigned.get("", set()) | self._assigned.get(short, set())
         deleted = list(assigned - values.keys())
+        # The worker may run `from other import x` after it has taken a later value of `other.x`.
+        assigned |= {alias for alias, original in source.imported.items() if original in self._reassigned}
         if is_passed := short in self._passed_imports:  # it has another name there
             assigned = assigned.union(*self._assigned.values())
         if "globals" in source.passed or (is_passed and self._reflects):
