@@ -106,6 +106,7 @@ def test_a_search_finds_a_deep_valley(tmp_path: pathlib.Path) -> None:
     assert re.search(r"^lowest: \d\.", done.stdout, re.MULTILINE)
 
 
+@pytest.mark.expects_warnings("train.restart")
 def test_ranks_go_on_after_one_was_killed(tmp_path: pathlib.Path) -> None:
     done = run_example(tmp_path, "train_restart.py")
     assert done.returncode == 0, done.stderr
@@ -236,6 +237,7 @@ def test_the_manifests_for_kubernetes_have_its_schema() -> None:
         (("data_kmers.py", "--letters", "500000"), r"^GATTACAGAT +1\d\d\n", "polars"),
     ],
 )
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_examples_of_datasets(tmp_path: pathlib.Path, command: tuple[str, ...], wanted: str, needs: str) -> None:
     pytest.importorskip(needs, reason="in the extra `libraries`")
     pytest.importorskip("polars", reason="in the extra `data`")

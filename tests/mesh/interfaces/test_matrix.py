@@ -131,6 +131,7 @@ def run_alone(interface, situation, nodes, folder):
 
 
 @cells("Ctrl-C")
+@pytest.mark.expects_warnings("train.interrupted", "tune.interrupted")
 def test_interface_works_after_ctrl_c(interface, nodes, tmp_path):
     run_alone(interface, "Ctrl-C", nodes, tmp_path)
 
