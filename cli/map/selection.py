@@ -76,7 +76,6 @@ class Selection:
     @property
     def _may_leave_out(self) -> bool:
         settings = self._settings  # with these flags, jobs are meant to work without the directory
-        self._inputs: list[str] = []  # the files here that their command names
         return not (settings.transferfile or settings.returned or settings.trc or settings.on or settings.workdir)
 
     def _shares(self, node: Node) -> bool:
