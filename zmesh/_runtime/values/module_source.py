@@ -24,10 +24,13 @@ class Source:
         self.passed: set[str] = set()  # used as a whole, and not just for an item or attribute
         self.called: set[str] = set()  # `x.pop()`
         self.imported: dict[str, str] = {}  # by alias
+        self.origins: set[str] = set()  # `from x import y`
         self.inputs: dict[str, set[str]] = {}  # from what the import computes each variable; empty for a literal
         # For a global that a function first tests and then sets: that function's other globals, and all its names.
         self.guards: dict[str, tuple[set[str], set[str]]] = {}
         self._add_block(tree.body, is_script=is_script)
+        calls = {"setattr", "exec", "patch"} & (self.passed | self.called)
+        self.reflects = bool(calls or {"vars", "__dict__"} & self.modified)  # it assigns variables without naming them
         for alias, name in self.imported.items():
             self.assigned[name] |= self.assigned[alias]
             for names in (self.modified, self.passed, self.called):
@@ -53,6 +56,8 @@ class Source:
         for node in nodes:
             if isinstance(node, ast.Global):
                 declared.update(node.names)
+            elif isinstance(node, ast.ImportFrom):
+                self.origins.update((node.module or "").split("."))
             elif isinstance(node, ast.If):
                 tested.update(ast.walk(node.test))
             elif isinstance(node, ast.Expr) and isinstance(call := node.value, ast.Call):

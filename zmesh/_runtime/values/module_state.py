@@ -142,7 +142,11 @@ class Recorder:
         sources = [*self._sources.values(), *module_source.of_script()]
         self._modified = {name for source in sources for name in source.modified}
         self._exposed = {name for source in sources for name in source.passed | source.called}
-        self._reflects = bool({"setattr", "exec", "patch"} & self._exposed or {"vars", "__dict__"} & self._modified)
+        reflecting = {part for name, source in self._sources.items() if source.reflects for part in name.split(".")}
+        self._reflected: set[str] = set()  # what a file passes to `setattr` or the like, or to a module that uses it
+        for source in sources:
+            if source.reflects or reflecting & {*source.imported.values(), *source.origins}:
+                self._reflected |= source.passed
         self._assigned: dict[str, set[str]] = {}  # by owner
         for source in sources:
             for owner, names in source.assigned.items():
@@ -177,7 +181,7 @@ class Recorder:
         assigned |= {alias for alias, original in source.imported.items() if original in self._reassigned}
         if is_passed := short in self._passed_imports:  # it has another name there
             assigned = assigned.union(*self._assigned.values())
-        if "globals" in source.passed or (is_passed and self._reflects):
+        if "globals" in source.passed or (is_passed and short in self._reflected):
             assigned |= {key for key, value in values.items() if is_immutable(value) or _is_renamed(value, key)}
             self._exposed |= values.keys()
         variables = self._record_all(values, assigned, name, DEPTH_MAX)
@@ -206,7 +210,7 @@ class Recorder:
         if is_definition and value.__module__ == module and depth and not (is_assigned and cls is types.FunctionType):
             # Another metaclass, such as that of an enum or a database model, manages the attributes itself.
             parts = {name: part for name, part in vars(value).items() if cls in (type, abc.ABCMeta) or name in of_value}
-            if self._reflects and {key, "cls"} & self._modified:
+            if {key, "cls"} & self._modified & self._reflected:
                 of_value = of_value | {name for name, part in parts.items() if is_immutable(part)}
             parts = self._record_all(parts, of_value | self._assigned.get("cls", set()), module, depth - 1)
             return Variable(0, False, parts=parts) if parts else None
