@@ -561,6 +561,7 @@ def test_objects_owned_by_tasks_on_a_drained_node_stay_readable(nodes: Nodes) ->
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("connect.lost_objects")
 def test_a_drain_reports_an_object_that_fits_nowhere_as_lost(nodes: Nodes) -> None:
     a, b = nodes.start(store_bytes=8 << 20), nodes.start()
     nodes.await_members(a, 2)
@@ -577,6 +578,7 @@ def test_a_drain_reports_an_object_that_fits_nowhere_as_lost(nodes: Nodes) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("connect.lost_objects")
 def test_a_node_killed_while_draining_loses_only_its_own_objects(nodes: Nodes) -> None:
     a, b = nodes.start(store_bytes=1 << 30), nodes.start(store_bytes=1 << 30)
     nodes.await_members(a, 2)
