@@ -245,7 +245,7 @@ def reseed_generators() -> None:
 
 def heavy_modules(values: Iterable[Any]) -> list[str]:
     """Return the installed packages that the values need and that are slow to import."""
-    return preload.heavy_modules(values)
+    return preload.heavy_modules(preload.referenced_values(values))
 
 
 def preload_in_node(modules: Iterable[str]) -> None:

@@ -101,6 +101,7 @@ class Template:
     cpus: int
     modules: list[str]
     config: dict[str, Any]  # the job's configuration, as in the Attach message
+    environment: str = ""  # the workers' runtime environment, whose variables are in `config`, under "env_vars"
 
 
 @dataclass(slots=True)

@@ -88,7 +88,7 @@ def run_in_replicas(
     # may use FastAPI even though this process has not imported it.
     with internal.sending_annotations("fastapi" in sys.modules or any(has_app_factory(plan.target) for plan in plans)):
         packed = [pack(plan) for plan in plans]
-    preloads = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
+    preloads = [internal.heavy_modules([plan.target]) for plan in plans]
     deployments = [(part.blob, part.refs, modules) for part, modules in zip(packed, preloads, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
     digest = _digest([part.comparable for part in packed], plans)
@@ -318,17 +318,6 @@ def _abort_start(controller: Any) -> None:
     finally:
         if not has_taken_over:
             actor.kill(controller)
-
-
-def _referenced_globals(target: Any) -> list[Any]:
-    """Return the values of the global variables that a class or function refers to."""
-    functions = [member for member in (target, *getattr(target, "__dict__", {}).values()) if inspect.isfunction(member)]
-    return [
-        function.__globals__[name]
-        for function in functions
-        for name in function.__code__.co_names
-        if name in function.__globals__
-    ]
 
 
 def _digest(blobs: list[bytes], plans: list[DeploymentPlan]) -> str:

@@ -183,3 +183,26 @@ def test_module_sees_the_gpus_of_its_worker_at_import_time(package):
     read_gpus = zmesh.remote(lambda: (__import__("zgpus").GPUS, os.environ["CUDA_VISIBLE_DEVICES"]))
     results = [zmesh.get(read_gpus.options(num_gpus=gpus).remote()) for gpus in (0, 1, 0)]
     assert results == [("", ""), ("0", "0"), ("", "")]
+
+
+def test_each_set_of_variables_has_its_own_preloaded_modules(package, monkeypatch):
+    imported = package("zheavy", "SEEN = os.environ.get('FLAVOUR'), os.environ.get('LATE')")
+
+    @zmesh.remote
+    class Model:
+        __preload__ = ("zheavy",)
+
+        def seen(self):
+            return sys.modules["zheavy"].SEEN
+
+    zmesh.init(num_cpus=2)
+    monkeypatch.setenv("LATE", "set")
+    models = [Model.options(runtime_env={"env_vars": {"FLAVOUR": flavour}}).remote() for flavour in "abab"]
+    assert zmesh.get([model.seen.remote() for model in models]) == [(flavour, "set") for flavour in "abab"]
+    assert len(imported()) == 2
+
+
+def test_workers_start_if_their_variables_are_too_large_for_preloading(package):
+    package("zheavy")
+    zmesh.init(num_cpus=1, preload=["zheavy"], runtime_env={"env_vars": {"LARGE": "x" * 100_000}})
+    assert zmesh.get(zmesh.remote(lambda: len(os.environ["LARGE"])).remote()) == 100_000

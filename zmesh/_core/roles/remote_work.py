@@ -133,7 +133,8 @@ class RemoteWork:
         if m.workers and self.draining:
             self._effects.append(Send(node_peer(node), ReduceNodeLease(m.client, dict(m.shape), 0, m.number)))
             return
-        self._matchmaking.demand(m.client, Demand(m.job, m.shape, m.workers, m.depth, m.priority), now, lease=m.number)
+        demand = Demand(m.job, m.shape, m.workers, m.depth, m.priority, m.modules, overrides=m.overrides)
+        self._matchmaking.demand(m.client, demand, now, lease=m.number)
 
     def _reduce_lease(self, node: NodeID, m: ReduceNodeLease, now: float) -> None:
         demand = self._matchmaking.demands.get(lease_key(m.client, m.shape))

@@ -150,6 +150,7 @@ class Matchmaking:
         demand.is_remote, demand.number = bool(lease), lease
         demand.workers, demand.depth, demand.priority = workers, request.depth, request.priority
         demand.tasks, demand.seconds, demand.modules = request.tasks, request.seconds, request.modules
+        demand.overrides = request.overrides
         demand.stalled_s, demand.actors, demand.avoid = request.stalled_s, request.actors, request.avoid
         demand.hosts, demand.has_new_hosts = dict(request.hosts), bool(request.hosts)
         for worker in list(demand.attached.values()) if self._node in demand.avoid else ():
@@ -662,7 +663,7 @@ class Matchmaking:
         peer = local_peer(self._node, self._rng.randbytes(TOKEN_BYTES))
         worker = self.workers[peer] = self._task_workers[peer] = Worker(peer, self._slots.pop())
         config = self._context.job_config(demand.job)
-        template = None if demand.environment else template_of(demand.job, config, self._limits.preload, demand)
+        template = template_of(demand.job, config, self._limits.preload, demand)
         if template is not None or needs_own_start(demand):
             _dedicate(worker, demand)
         self._starting.add(worker)

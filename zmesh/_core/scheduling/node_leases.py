@@ -185,7 +185,7 @@ class NodeLeases:
         lease.number = self._number
         config = self._config_of(demand.job) if lease.workers else {}
         template = template_of(demand.job, config, (), demand) if lease.workers else None
-        if template is not None:
+        if template is not None and not demand.environment:  # for nodes before 0.5
             config = config | {"preload": template.modules}
         message = NodeLease(
             demand.client,
@@ -196,6 +196,8 @@ class NodeLeases:
             demand.priority,
             config,
             lease.number,
+            template.modules if template else [],
+            demand.overrides,
         )
         self._effects.append(Send(node_peer(thief), message))
 

@@ -118,6 +118,7 @@ class ClientDemand:
     overflow: int = 0  # how many of the workers that the client still lacks cannot be provided by this node now
     actor_s: float = -AHEAD_S  # when one of this resource request's workers last became an actor
     modules: Sequence[str] = ()  # the modules that the queued functions refer to
+    overrides: dict[str, Any] = field(default_factory=dict)  # see the message Demand
     tasks: int = 0  # tasks queued at the client, excluding running ones
     seconds: float = 0.0  # estimated total run time of the queued tasks
     stalled_s: float = 0.0  # how long ago the next queued task should have started
@@ -196,8 +197,8 @@ def kinds_for(demand: ClientDemand) -> list[Kind]:
 
 
 def needs_own_start(demand: ClientDemand) -> bool:
-    """Whether a resource request's runtime environment has environment variables to set before a worker starts."""
-    return START_VARIABLES in demand.environment
+    """Whether a resource request's runtime environment has variables to set before a worker starts or preloads."""
+    return START_VARIABLES in demand.environment or bool(demand.overrides and demand.modules)
 
 
 def template_of(
@@ -213,7 +214,13 @@ def template_of(
     # Preload nothing for GPU workers, because an import could read CUDA_VISIBLE_DEVICES before it is set.
     if demand is not None and demand.hardware.has_gpus:
         return None
-    named = config.get("preload")
+    environment = demand.environment if demand else ""
+    if demand is not None and environment:
+        if not demand.overrides or START_VARIABLES in environment:  # it has its own packages or interpreter
+            return None
+        config = config | demand.overrides
+    # The configuration of a remote job is that of its latest lease, which may be for other tasks.
+    named = None if demand and demand.is_remote and demand.modules else config.get("preload")
     wanted = [*preload, *(named if isinstance(named, list | tuple) else ()), *(demand.modules if demand else ())]
     modules = list(dict.fromkeys(name for name in wanted if type(name) is str))
-    return Template(job, demand.hardware.cpus if demand else 1, modules, config) if modules else None
+    return Template(job, demand.hardware.cpus if demand else 1, modules, config, environment) if modules else None

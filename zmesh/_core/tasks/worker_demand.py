@@ -250,6 +250,8 @@ class WorkerDemand:
             spec.job, queue.shape, workers, request.depth, request.priority, spec.modules, request.tasks, seconds
         )
         demand.avoid = request.avoid
+        if sorted(environment := spec.options.get("env") or {}) == ["env_vars", "id"]:
+            demand.overrides = (spec.options.get("place") or {}) | {"env_vars": environment["env_vars"]}
         if request.hosts and workers:
             demand.hosts = [(host, count) for host, count in request.hosts.items() if host in queue.homes]
         if stalled_s:

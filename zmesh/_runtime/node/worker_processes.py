@@ -71,7 +71,7 @@ class WorkerProcesses:
         self._slots: dict[PeerID, int] = {}
         self._oom_kills = _system.oom_kills()
         self._outputs = Outputs(poller, timers, self._function, self._on_output, effects)
-        self._templates = Templates(forks, timers, poller, self._on_reports, libraries)
+        self._templates = Templates(forks, timers, poller, self._on_reports, libraries, core.clients.alive)
         self._templates.prepare_for_all(preload)
         poller.add(forks.fileno(), self._on_reports)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {

@@ -12,8 +12,14 @@ from typing import Any
 from zmesh._runtime.program.files import is_installed
 
 # These modules generate a random ID when they are imported, so all workers forked afterwards share that ID. This is
-# harmless, because the ID only labels logs or telemetry, or in torch is the name of an attribute.
-HARMLESS_IDS = ("opentelemetry.", "transformers.utils.hub", "torch.distributed._composable.contract")
+# harmless, because the ID only labels logs or telemetry, or in torch is the name of an attribute. The key of
+# `multiprocess` is meant to be inherited, like that of `multiprocessing`.
+HARMLESS_IDS = (
+    "multiprocess.process",
+    "opentelemetry.",
+    "transformers.utils.hub",
+    "torch.distributed._composable.contract",
+)
 
 _unseeded: list[Any] = []  # random number generators that imported modules created without a seed
 

@@ -7,12 +7,13 @@ each worker must do for itself.
 """
 
 import contextlib
+import functools
 import gc
 import importlib
 import os
 import sys
 from collections.abc import Iterable
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from zmesh import _system
@@ -29,6 +30,9 @@ MODULES_MAX = 64  # the most heavy packages that a driver reports for one functi
 # polars' spill files. The second belongs to Arrow's allocator (pandas and scikit-learn import Arrow) and releases freed
 # memory; without the thread, the allocator does this during its ordinary calls.
 DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
+# The slow modules that a package imports only when it is used. A model's own module takes a fraction of their time.
+DEFERRED = {"transformers": ("modeling_utils", "models.auto.modeling_auto", "models.auto.tokenization_auto")}
+VALUES_MAX = 10_000  # that `referenced_values` collects
 
 
 # Functions that run in the driver.
@@ -36,6 +40,8 @@ DISPENSABLE_THREADS = ("polars-ooc-clea", "jemalloc_bg_thd")
 
 def heavy_modules(values: Iterable[Any]) -> list[str]:
     """Return the slow-to-import packages that these modules, functions, classes and objects come from.
+
+    Their own modules are listed too, because a package may import those only on demand.
 
     For a value from one of the user's modules, the whole module is searched. A class, object or function can declare
     a `__preload__` attribute, which lists the names of modules that it will import and any values that it will receive.
@@ -48,6 +54,7 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
     declared = [item for value in declaring for item in value.__preload__]
     packages: dict[str, None] = dict.fromkeys(item for item in declared if isinstance(item, str))
     todo += [item for item in declared if not isinstance(item, str)]
+    modules: list[str] = []
     while todo and len(packages) < MODULES_MAX:
         value = todo.pop()
         name = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", None)
@@ -59,11 +66,41 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
         if package == "zmesh":  # the forkserver has already imported zmesh
             continue
         if is_installed(path):
-            if package not in packages and _is_heavy(package):
+            if package in packages or _is_heavy(package):
                 packages[package] = None
+                modules.append(name)
         elif path and package not in sys.stdlib_module_names and package != "__main__":
             todo += vars(sys.modules[name]).values()
-    return list(packages)
+    return list(packages | dict.fromkeys(modules[:MODULES_MAX]))
+
+
+def referenced_values(roots: Iterable[Any]) -> list[Any]:
+    """Return these values, and the globals, closures and members of the user's functions and classes among them."""
+    values: dict[int, Any] = {}
+    todo = list(roots)
+    while todo and len(values) < VALUES_MAX:
+        value = todo.pop()
+        if id(value) in values:
+            continue
+        values[id(value)], cls = value, type(value)
+        if cls in (MethodType, staticmethod, classmethod, property):
+            todo += gc.get_referents(value)
+        elif cls is functools.partial:
+            todo += [value.func, *value.args, *value.keywords.values()]
+        elif cls is FunctionType:
+            todo += gc.get_referents(*value.__closure__ or ())  # a library's decorator may hold the user's function
+            if value.__globals__.get("__name__") == "__main__":
+                todo += map(value.__globals__.get, _names_in(value.__code__))
+        elif issubclass(cls, type):
+            todo += [*value.__bases__, *vars(value).values()] if value.__module__ == "__main__" else ()
+        elif cls.__module__ == "__main__":
+            todo += [cls, *(vars(value).values() if cls.__dictoffset__ else ())]
+    return list(values.values())
+
+
+def _names_in(code: CodeType) -> list[str]:
+    nested = (name for constant in code.co_consts if type(constant) is CodeType for name in _names_in(constant))
+    return [*code.co_names, *nested]
 
 
 def _is_heavy(package: str) -> bool:
@@ -84,17 +121,23 @@ def preload_modules(order: dict[str, Any]) -> bool:
     Args:
         order: {"modules": module names, "cpus": CPUs per worker, "config": the driver's `program_context()` or {}}.
     """
+    variables = order["config"].get("env_vars", {})
+    if variables.keys() & {*gpus.VARIABLES, "TMPDIR", "TZ"}:  # a worker does more for these than to set them
+        return False
     if order["config"]:
         ProgramFiles().take_over(order["config"])
     if "ZMESH_KEEP_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
     if not (ray_mode.has_semantics() and gpus.ray_leaves_visible({}, has_gpus=False)):
         gpus.select([])  # hide all GPUs; workers that use GPUs import the modules themselves
+    os.environ.update(variables)
     before = _system.open_descriptors()
     with generators.watching_imports() as with_ids:
         for name in order["modules"]:
             with contextlib.suppress(Exception, SystemExit):
                 importlib.import_module(name)
+                for deferred in DEFERRED.get(name, ()):
+                    importlib.import_module(f"{name}.{deferred}")
     gc.collect()
     return not with_ids and _system.open_descriptors() == before and not _has_threads()
 

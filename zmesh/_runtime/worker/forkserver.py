@@ -148,7 +148,10 @@ class ForkServer:
         exits.
         """
         ours, theirs = _system.message_socket_pair()
-        self._send(("branch", b"", settings), [theirs.detach()])
+        request = "branch", b"", settings
+        with theirs:  # if the settings are too large, closing it reports the failure
+            if len(msgpack.packb(request)) <= _MESSAGE_BYTES_MAX:
+                self._send(request, [theirs.detach()])
         ours.setblocking(False)
         return ForkServer(ours, 0)
 

@@ -1,6 +1,6 @@
 """Chooses which process forks a worker: the main forkserver, or a child forkserver with preloaded modules.
 
-A child forkserver is also called a *branch*. Each child forks workers for one combination of job and CPU count.
+A child forkserver is also called a *branch*. Each child forks workers for one job, CPU count and environment.
 Requests for workers wait until the child has imported its modules. If the imports fail or take too long, the main
 forkserver forks the workers, which then import the modules themselves. The main forkserver is also used where forking
 after imports is unsafe: see `may_preload`.
@@ -18,6 +18,8 @@ from zmesh._runtime.worker.forkserver import Ended, ForkServer, Prepared, Starte
 from zmesh._wire.ids import PeerID
 
 IDLE_TIMEOUT_S = 10.0  # a child forkserver without workers exits after this time, unless its driver passed `preload`
+# Of a running job's child forkservers, the slowest to start stays longer, if it took at least SLOW_IMPORT_S.
+SLOW_IMPORT_S, SLOW_IDLE_TIMEOUT_S = 2.0, 600.0
 FAILED_MAX = 64  # the number of failed child forkservers that are remembered to avoid restarting them
 _KILLED = 9  # the wait status that is reported for workers whose forkserver died
 
@@ -42,6 +44,9 @@ class Branch:
     parent: "Branch | None" = None
     branches: int = 0  # the number of child forkservers forked from this one
     timer: int = 0
+    environment: str = ""
+    since_s: float = field(default_factory=monotonic)  # when it started, or last became idle
+    import_s: float = 0.0  # how long preloading took, including that of its parents
 
     @property
     def idle(self) -> bool:
@@ -53,12 +58,15 @@ class Branch:
         return all(name in self.modules for name in modules)
 
     def serves(self, template: fx.Template) -> bool:
-        """Return whether this child forkserver can fork workers for the given job and CPU count.
+        """Return whether this child forkserver can fork workers for the given job, CPU count and environment.
 
         The shared child forkserver (see `prepare_for_all`) has imported its modules from the node's site-packages. A
         job can use it only if those directories are also on the job's import path.
         """
-        if self.cpus != template.cpus or self.job not in (template.job, b""):
+        if (self.cpus, self.environment) != (template.cpus, template.environment) or self.job not in (
+            template.job,
+            b"",
+        ):
             return False
         job_paths = template.config.get("sys_path") or ()
         node_paths = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
@@ -72,20 +80,28 @@ class Templates:
         read: A callback that is called when a child forkserver's socket becomes readable. It receives the socket's file
             descriptor.
         libraries: The modules that the main forkserver has already imported.
+        is_running: Returns whether a job is still running.
     """
 
     def __init__(
-        self, root: ForkServer, timers: Timers, poller: Poller, read: Callable[[int], None], libraries: Sequence[str]
+        self,
+        root: ForkServer,
+        timers: Timers,
+        poller: Poller,
+        read: Callable[[int], None],
+        libraries: Sequence[str],
+        is_running: Callable[[PeerID], bool],
     ) -> None:
         self._root = root
         self._libraries = libraries
+        self._is_running = is_running
         self._may_branch = may_preload()
         self._timers = timers
         self._poller = poller
         self._read = read
         self._branches: dict[int, Branch] = {}  # child forkservers, by socket descriptor
-        # (job, CPUs) of failed child forkservers, oldest first.
-        self._failed: dict[tuple[PeerID, int], None] = {}
+        # (job, CPUs, environment) of failed child forkservers, oldest first.
+        self._failed: dict[tuple[PeerID, int, str], None] = {}
 
     def prepare_for_all(self, modules: Sequence[str]) -> None:
         """Preload modules in a shared child forkserver. Any job that uses this node's packages can use that child."""
@@ -167,10 +183,10 @@ class Templates:
             if branch.has(template.modules):
                 branch.kept |= kept
                 return branch
-        if (template.job, template.cpus) in self._failed:
-            return None
         # Fork from the child forkserver that has already imported the most modules.
         parent = max(usable, key=lambda branch: len(branch.modules), default=None)
+        if (template.job, template.cpus, template.environment) in self._failed:
+            return parent
         return self._add(template, parent, kept=kept)
 
     def _add(self, template: fx.Template, parent: Branch | None, *, kept: bool) -> Branch:
@@ -178,6 +194,7 @@ class Templates:
         modules = dict.fromkeys([*(() if parent is None else parent.modules), *template.modules])
         settings = {"modules": list(modules), "cpus": template.cpus, "config": template.config}
         branch = Branch(forks.branch(settings), template.job, template.cpus, modules, kept, parent=parent)
+        branch.environment = template.environment
         if parent is not None:
             parent.branches += 1
         fd = branch.forks.fileno()
@@ -187,6 +204,7 @@ class Templates:
 
     def _prepared(self, branch: Branch) -> None:
         branch.prepared = True
+        branch.import_s = monotonic() - branch.since_s + (branch.parent.import_s if branch.parent else 0.0)
         waiting, branch.waiting = branch.waiting, {}
         for peer, fork in waiting.items():
             branch.workers[peer] = 0
@@ -195,12 +213,21 @@ class Templates:
 
     def _start_idle_timer(self, branch: Branch) -> None:
         """Schedule the removal of a child forkserver if it is idle."""
-        if branch.idle and not branch.timer:
-            branch.timer = self._timers.set(monotonic() + IDLE_TIMEOUT_S, lambda now: self._on_idle_timeout(branch))
-
-    def _on_idle_timeout(self, branch: Branch) -> None:
-        branch.timer = 0
         if branch.idle:
+            branch.since_s = monotonic()
+            self._check_later(branch)
+
+    def _check_later(self, branch: Branch) -> None:
+        if not branch.timer:
+            branch.timer = self._timers.set(monotonic() + IDLE_TIMEOUT_S, lambda now: self._on_timeout(branch, now))
+
+    def _on_timeout(self, branch: Branch, now: float) -> None:
+        branch.timer = 0
+        slowest_s = max(other.import_s for other in self._branches.values() if other.job == branch.job)
+        is_slowest = branch.import_s >= max(slowest_s, SLOW_IMPORT_S)
+        if branch.idle and is_slowest and now - branch.since_s < SLOW_IDLE_TIMEOUT_S and self._is_running(branch.job):
+            self._check_later(branch)
+        elif branch.idle:
             self._remove(branch)
 
     def _remove(self, branch: Branch) -> None:
@@ -213,7 +240,7 @@ class Templates:
         del self._branches[fd]
         branch.forks.drop()
         if not branch.prepared:
-            self._failed[branch.job, branch.cpus] = None
+            self._failed[branch.job, branch.cpus, branch.environment] = None
             if len(self._failed) > FAILED_MAX:
                 del self._failed[next(iter(self._failed))]
         for fork in branch.waiting.values():

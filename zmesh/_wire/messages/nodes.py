@@ -120,6 +120,9 @@ class Demand:
     reassign them at once, without waiting for the exchange of Unsteal and Unstolen.
 
     `hosts` lists `[node, workers]`: that many of the workers should be on that node, where their tasks' inputs are.
+
+    `overrides` is empty unless the tasks' runtime environment only sets variables, so that modules can be preloaded for
+    it. It then has those under "env_vars", and the settings of the job's configuration that have changed.
     """
 
     job: PeerID
@@ -135,6 +138,7 @@ class Demand:
     avoid: list[NodeID] = field(default_factory=list)
     returned: list[tuple[PeerID, Count]] = field(default_factory=list)
     hosts: list[tuple[NodeID, Count]] = field(default_factory=list)
+    overrides: dict[str, Any] = field(default_factory=dict)
 
 
 @message(5)
@@ -331,7 +335,8 @@ class NodeLease:
     """Backlogged node to offering node: assign workers to `client`, up to the total given in `workers`.
 
     This is a Demand on behalf of a client on another node. Each lease replaces the previous one. `config` is the job's
-    configuration, as in Attach. `number` is a sequence number.
+    configuration, as in Attach. `number` is a sequence number. `modules` lists all that the workers should preload, and
+    `overrides` is that of the Demand.
     """
 
     client: PeerID
@@ -342,6 +347,8 @@ class NodeLease:
     priority: int
     config: dict[str, Any]
     number: int
+    modules: list[str] = field(default_factory=list)
+    overrides: dict[str, Any] = field(default_factory=dict)
 
 
 @message(41)

@@ -6,14 +6,26 @@ ignored. See docs/internals/data-imports.md.
 
 import sys
 
+from zmesh._api import internal
 from zmesh.data._engine.blocks import is_numeric
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.plan import Materialized, Node, Read, walk
-from zmesh.data._engine.steps import BatchStep, RowStep, Step
+from zmesh.data._engine.steps import BatchStep, RowStep, Step, UdfStep
 
 BASE_MODULES = ("zmesh.data._engine.execution.preload",)
 KERNEL_MODULES = (*BASE_MODULES, "polars", "pyarrow.compute", "pyarrow.parquet")
 PANDAS_MODULES = (*KERNEL_MODULES, "pandas", "pyarrow.pandas_compat")
+_ENGINE_PACKAGES = ("numpy", "pandas", "polars", "pyarrow")
+
+
+def libraries_of(chain: Chain) -> tuple[str, ...]:
+    """Return the heavy modules that the user's functions and classes in a chain refer to, besides the engine's."""
+    values = []
+    for step in chain.steps:
+        if isinstance(step, UdfStep):
+            values += [step.function, *step.args, *step.kwargs.values()]
+            values += [*step.constructor_args, *step.constructor_kwargs.values()]
+    return tuple(name for name in internal.heavy_modules(values) if name.partition(".")[0] not in _ENGINE_PACKAGES)
 
 
 def modules_to_preload(source: Node, chains: list[Chain]) -> tuple[str, ...]:

@@ -7,8 +7,6 @@ polars are disabled here.
 import os
 
 os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
-# By default, Arrow's allocator retains freed memory for a second, which costs two more blocks in each worker.
-os.environ.setdefault("MIMALLOC_PURGE_DELAY", "0")
 # Use huge pages, because mapping small ones takes half the time of a sort. Use one arena per reserved CPU rather than
 # per polars thread, so that threads reuse each other's freed memory. That saves a join 10% of its memory and time.
 os.environ.setdefault(

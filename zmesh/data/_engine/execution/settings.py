@@ -129,19 +129,24 @@ class RunSettings:
             resources = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
             self.budget_bytes = max(self.budget_bytes, int(STORE_SHARE * resources.get("object_store_memory", 0)))
 
-    def options_for(self, requested: dict[str, Any]) -> dict[str, Any]:
+    def options_for(self, requested: dict[str, Any], *, has_libraries: bool = False) -> dict[str, Any]:
         """Return the full options for a task or actor of this execution, given those that its operator requests.
 
         polars gets as many threads as the task reserves CPUs. Its thread pool lasts as long as the process, so the
         limit is set in a runtime environment, whose workers are not shared with the program's other tasks.
+
+        Args:
+            has_libraries: The operator needs heavy packages. It gets another environment, because each worker that was
+                started for other operators would import them again.
         """
         options = requested | self._options
+        variables = {"_DATASET_LIBRARIES": "1"} if has_libraries and not internal.node_info().is_in_process else {}
         if self._limits_polars:
-            environment = options.get("runtime_env") or {}
             threads = max(1, int(requested.get("num_cpus") or 1))
-            user_variables = environment.get("env_vars") or {}
-            variables = {POLARS_THREADS: str(threads), **polars_variables(threads), **user_variables}
-            options["runtime_env"] = {**environment, "env_vars": variables}
+            variables |= {POLARS_THREADS: str(threads), **polars_variables(threads)}
+        if variables:
+            environment = options.get("runtime_env") or {}
+            options["runtime_env"] = {**environment, "env_vars": {**variables, **(environment.get("env_vars") or {})}}
         return options
 
     def placed(self, function: Any, options: Mapping[str, Any] | None = None) -> Any:

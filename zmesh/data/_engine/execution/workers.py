@@ -14,6 +14,7 @@ from zmesh.actor import kill
 from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.chain import count_live_hosts, run_chain
+from zmesh.data._engine.execution.dependencies import libraries_of
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
@@ -73,9 +74,10 @@ class TaskPool:
     """Runs a chain in tasks. What its functions use is captured once, for the first task."""
 
     def __init__(self, chain: Chain, settings: RunSettings, rows_max: int | None) -> None:
-        options = settings.options_for(dict(chain.resources.options))
+        libraries = libraries_of(chain)
+        options = settings.options_for(dict(chain.resources.options), has_libraries=bool(libraries))
         decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
-        function = decorator(ChainFunction(chain.steps, rows_max, settings.modules))
+        function = decorator(ChainFunction(chain.steps, rows_max, settings.modules + libraries))
         self._function = partial(settings.placed, function, options)
         self._resources, self._settings = chain.resources, settings
 
@@ -118,8 +120,11 @@ class ActorPool:
         with _reservation_lock:  # reserve CPUs only if enough remain for the tasks that feed the actors
             if cpus and sum(_reserved_cpus.values()) + self._max_size * cpus + settings.task_cpus <= settings.cpus:
                 options["num_cpus"], _reserved_cpus[self] = cpus, self._max_size * cpus
-        options = {"max_restarts": -1, "max_task_retries": ACTOR_TASK_RETRIES} | settings.options_for(options)
-        actor_class: Any = remote(type(chain.name, (ChainActor,), {"__preload__": settings.modules})).options(**options)
+        libraries = libraries_of(chain)
+        options = {"max_restarts": -1, "max_task_retries": ACTOR_TASK_RETRIES} | options
+        options = settings.options_for(options, has_libraries=bool(libraries))
+        subclass = type(chain.name, (ChainActor,), {"__preload__": settings.modules + libraries})
+        actor_class: Any = remote(subclass).options(**options)
         internal.check_module_variables(chain.steps)
         arguments = chain.steps, rows_max, count_live_hosts() > 1
         self._create_actor: Callable[[], Any] = lambda: settings.placed(actor_class, options).remote(*arguments)

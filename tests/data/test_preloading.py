@@ -1,0 +1,46 @@
+"""A host imports a heavy package once for all workers of a program's datasets."""
+
+import subprocess
+import sys
+
+import pytest
+
+from zmesh._runtime.program.preload import HEAVY_MODULES
+
+pytest.importorskip("polars")
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import os, sys
+sys.path.append(sys.argv[1])
+import zmesh
+from library.on_demand import importer
+
+def describe(batch):
+    return {"importer": [importer() for _ in "1"], "worker": [os.getpid()], "listed": ["tabnanny" in sys.modules]}
+
+class Base:
+    def __call__(self, batch):
+        return describe(batch)
+
+class Model(Base):
+    pass
+
+zmesh.init(num_cpus=2, preload=["tabnanny"])
+source = zmesh.data.range(8, override_num_blocks=8).map_batches(dict).materialize()  # leaves idle workers
+rows = [row for work in (Model, Model, describe) for row in source.map_batches(work, concurrency=2).take_all()]
+importers, workers = ({row[name] for row in rows} for name in ("importer", "worker"))
+print(len(importers), importers.isdisjoint(workers), all(row["listed"] for row in rows))
+"""
+
+
+def test_actors_tasks_and_later_executions_share_one_import(tmp_path, monkeypatch):
+    monkeypatch.delenv("TEST_SEPARATE_HOSTS", raising=False)  # only this host has the package
+    package = tmp_path / "site-packages" / "library"
+    package.mkdir(parents=True)
+    parts = [f"part{number}" for number in range(HEAVY_MODULES)]
+    for part in parts:
+        (package / f"{part}.py").touch()
+    (package / "__init__.py").write_text(f"from . import {', '.join(parts)}")
+    (package / "on_demand.py").write_text("import os\nPID = os.getpid()\ndef importer(): return PID")
+    assert subprocess.check_output([sys.executable, "-c", PROGRAM, package.parent], text=True) == "1 True True\n"
