@@ -13,6 +13,8 @@ import click
 from zmesh import hosts
 from zmesh.exceptions import ConfigError
 
+ADDRESSES_MAX = 3  # in the ZMESH_NODE that is printed
+
 Options = dict[str, list[str]]  # the words of each option, by the name of its parameter
 
 
@@ -47,9 +49,9 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
         up.sort(key=lambda result: (result.host in errors, names.index(result.host)))
         failed = f" The installation failed on {', '.join(sorted(errors, key=names.index))}." if errors else ""
         click.echo(f"{len(up)} of {len(found)} host(s) are up.{failed} Connect programs and commands with:")
-        click.echo(f"export ZMESH_NODE={up[0].address}")
+        click.echo(f"export ZMESH_NODE={_addresses(up)}")
     elif up:
-        click.echo(f"Connect programs and commands on this machine with: export ZMESH_NODE={up[0].address}")
+        click.echo(f"Connect programs and commands on this machine with: export ZMESH_NODE={_addresses(up)}")
         click.echo(f"{len(up)} of {len(found)} host(s) are up. Check them with: zmesh status --node {up[0].address}")
     sys.exit(len(up) < len(found) or bool(errors))
 
@@ -58,6 +60,10 @@ def down_on(text: str, name: str) -> None:
     """Stop the node of each host, and exit with 1 if that failed for any."""
     found = hosts.stop(hosts.parse(text), [*_words(_given_options("hosts", "name")), "--node", name], _print_result)
     sys.exit(any(one.failed for one in found))
+
+
+def _addresses(up: list[hosts.HostResult]) -> str:
+    return ",".join(result.address for result in up[:ADDRESSES_MAX])
 
 
 def _print_progress(host: str, text: str) -> None:

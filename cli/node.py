@@ -30,7 +30,7 @@ def _label(text: str) -> tuple[str, str]:
 
 def _name_on_hosts(name: str) -> str:
     """Return the name of the nodes that --hosts refers to. An address in ZMESH_NODE is meant for programs."""
-    is_address = ":" in name or re.fullmatch(r"\d+(\.\d+){3}", name)
+    is_address = ":" in name or "," in name or re.fullmatch(r"\d+(\.\d+){3}", name)
     source = click.get_current_context().get_parameter_source("name")
     return "default" if source is click.core.ParameterSource.ENVIRONMENT and is_address else name
 

@@ -3,10 +3,12 @@
 import json
 import os
 import sys
+from datetime import timedelta
 from typing import Any
 
 import click
 
+from zmesh._base.escaping import escape_unprintable
 from zmesh._version import __version__
 
 from .formatting import size
@@ -90,6 +92,11 @@ def describe(name: str, report: dict[str, Any]) -> str:
         dead = sum(member["state"] == "dead" for member in members)
         lines.append(f"  {'members':10} {len(members) - dead}{f', and {dead} dead' if dead else ''}")
         lines += _table([_member(member) for member in members])
+    if offline := report.get("offline"):
+        lines.append(f"  {'offline':10} {len(offline)} program(s)")
+        for client in offline:
+            times = f"{timedelta(seconds=client['seconds'])} of at most {timedelta(seconds=int(client['limit']))}"
+            lines.append(escape_unprintable(f"    {client['program']} on {client['host']}, for {times}"))
     troubled = [member for member in members if member.get("problem")]
     if troubled:
         lines.append(f"  {'problems':10} {len(troubled)}")

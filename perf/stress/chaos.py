@@ -3,8 +3,11 @@
     python -m perf.stress.chaos --minutes 10 --seed 1
     python -m perf.stress.chaos --minutes 2 --faults loss,cut      # only these; --help names all
 
-Each host (tests/hosts/namespaces.py) runs a node and perf/workloads/soak_program.py, and one runs `zmesh map`. Hosts,
-the network and disks fail at random, several at a time. The guarantees of docs/operations/fault-tolerance.md must hold:
+Each host (tests/hosts/namespaces.py) runs a node and perf/workloads/soak_program.py, and one runs `zmesh map`. A fifth
+machine runs a remote client, which sleeps and goes offline. Hosts, the network and disks fail at random, several at a
+time.
+
+The guarantees of docs/operations/fault-tolerance.md must hold:
 a node exits only if it is killed, a program fails only if its node dies, results are correct, and nothing is left on
 any host. The seed determines the sequence of faults, but not the work that they interrupt.
 """
@@ -32,7 +35,7 @@ from tests.processes import gone
 FAULTS = (
     *("loss", "cut", "long_cut", "stop", "long_stop", "kill_node", "kill_worker", "kill_program"),
     *("full_disk", "few_files", "suspend_program", "suspend_worker", "failing_host", "slow_host", "low_memory"),
-    *("cut_pair", "cut_direction", "cut_port", "drain"),
+    *("cut_pair", "cut_direction", "cut_port", "drain", "client_sleeps", "client_offline"),
 )
 HARMLESS = (
     "loss",
@@ -42,6 +45,8 @@ HARMLESS = (
     "suspend_program",
     "suspend_worker",
     "slow_host",
+    "client_sleeps",
+    "client_offline",
 )  # they cost nobody a task
 HARM_S = 40.0  # after any other a job may still fail for so long
 HOSTS = 4
@@ -65,6 +70,16 @@ soak_program.kill_all_named()
 soak_program.kill_idle_supervisors()
 """
 
+CLIENT = """
+import sys, time, zmesh
+zmesh.init(sys.argv[1])
+square = zmesh.remote(max_retries=-1)(lambda x: time.sleep(0.2) or x * x)
+for _ in range(10):
+    assert zmesh.get([square.remote(x) for x in range(8)]) == [x * x for x in range(8)]
+    print(file=sys.stderr, flush=True)
+print("{}")
+"""
+
 _serial = itertools.count()
 
 
@@ -79,6 +94,10 @@ class Run:
         self._files = [pathlib.Path(cluster.hosts.directory, f"{next(_serial)}.{what}") for what in ("out", "err")]
         with self._files[0].open("w") as out, self._files[1].open("w") as err:
             self.process = cluster.hosts.popen(host.number, argv, stdout=out, stderr=err)
+
+    def has_begun(self) -> bool:
+        """Whether it has written to its standard error."""
+        return self._files[1].stat().st_size > 0
 
     def ended(self) -> bool:
         """Whether it has ended; one that is late is killed."""
@@ -127,6 +146,7 @@ class Chaos:
         self.rng = random.Random(seed)
         self.begun = time.monotonic()
         self.hosts = [Host(i) for i in range(cluster.count)]
+        self.laptop = Host(cluster.count)
         self.faults: dict[str, Callable[[], None]] = {name: getattr(self, name) for name in faults}
         self.done: Counter[str] = Counter()
         self.made: Counter[str] = Counter()
@@ -150,7 +170,7 @@ class Chaos:
         while self.later:  # all faults end
             self.later.pop(0)[1]()
             time.sleep(0.05)
-        while self.map is not None or any(host.program is not None for host in self.hosts):
+        while self.map is not None or any(host.program is not None for host in (*self.hosts, self.laptop)):
             self._look(start=False)
             time.sleep(0.05)
         if not self.failed:
@@ -307,6 +327,39 @@ class Chaos:
             pid, host.node = host.node, 0
             self._restart_after(pid, host)
 
+    def client_sleeps(self) -> None:
+        """Close the lid of the remote client."""
+        self._leave("client_sleeps", self.net.pids(self.laptop.number))
+
+    def client_offline(self) -> None:
+        """Unplug the remote client."""
+        self._leave("client_offline", [])
+
+    def _leave(self, name: str, sleepers: list[int]) -> None:
+        def come_back() -> None:
+            self.net.link_up(laptop.number)
+            laptop.broken = False
+
+        laptop, seconds = self.laptop, self.rng.uniform(5, 70)
+        if not laptop.broken and laptop.program is not None and laptop.program.has_begun():
+            self._begin(name, laptop.number, seconds)
+            laptop.broken = True
+            laptop.program.must_end += seconds
+            self._suspend(sleepers, seconds)
+            self.net.link_down(laptop.number)
+            self._later(seconds, come_back)
+
+    def _look_at_client(self, *, start: bool) -> None:
+        laptop = self.laptop
+        if laptop.program is not None and laptop.program.ended():
+            run, laptop.program = laptop.program, None
+            self._take(run)
+        elif laptop.program is None and start and not laptop.broken:
+            addresses = ",".join(self.net.address(host.number) for host in self.hosts if not host.broken)
+            # One that ends while it is offline is released at this limit, which is within QUIET_S.
+            argv = ["env", "-C", "/tmp", "ZMESH_OFFLINE_LIMIT=80", sys.executable, "-c", CLIENT, addresses]
+            laptop.program = Run(self.cluster, laptop, argv, 0)
+
     def _restart_after(self, pid: int, host: Host) -> None:
         if gone(pid):
             self._restart(host)
@@ -415,6 +468,7 @@ class Chaos:
                 self._take(run)
             elif host.program is None and start and not host.broken:
                 host.program = self._start(host)
+        self._look_at_client(start=start)
         if self.map is not None and self.map.ended():
             run, self.map = self.map, None
             self._take_map(run)
@@ -513,7 +567,8 @@ def _signal(pids: list[int], number: int) -> None:
 def chaos(seconds: float, seed: int = 0, faults: list[str] | None = None) -> dict[str, Any]:
     """Make the hosts, run it on them and take them away; "failed" is empty if all held."""
     known = FAULTS if not why_no_loss() else [name for name in FAULTS if name != "loss"]
-    with Cluster(HOSTS, cpus=2, store="64M", disk_bytes=DISK_BYTES) as cluster:
+    with Cluster(HOSTS + 1, cpus=2, store="64M", disk_bytes=DISK_BYTES) as cluster:
+        cluster.count = HOSTS  # the last machine has no node
         cluster.start()
         return Chaos(cluster, seed, faults or known).run(seconds)
 

@@ -310,9 +310,9 @@ class Hosts:
         """Delete the file that `fill_disk` wrote."""
         self.run(i, ["rm", "-f", f"{self.directory_of(i)}/ballast"])
 
-    def pids(self) -> list[int]:
-        """Return the processes that live in the namespaces, whoever started them."""
-        return _pids_in(self._nets)
+    def pids(self, i: int | None = None) -> list[int]:
+        """Return the processes on host i, or on any host."""
+        return _pids_in(self._nets if i is None else [self._nets[i]])
 
     def _netns(self, i: int | None) -> str:
         return f"{self.name}-switch" if i is None else f"{self.name}-{range(self.count)[i]}"

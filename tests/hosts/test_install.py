@@ -86,8 +86,8 @@ def test_the_commands_of_the_page_work(make_lab):
     for host in lab.names:
         lab.command(host, "systemctl", Path(__file__).with_name("systemctl.py").read_text())
         lab.command(host, "loginctl", "#!/bin/sh\n")
-    address = f"{lab.hosts.address(1)}:27700"
-    page = (recipes.DOCS / PAGE).read_text().replace("192.168.1.7:27700", address)
+    address = ",".join(f"{lab.hosts.address(host)}:27700" for host in (1, 2, 3))
+    page = re.sub(r"192\.168\.1\.7:27700\S*", address, (recipes.DOCS / PAGE).read_text())
     blocks = re.findall(r"^```console\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     assert len(blocks) == 6
     for block in blocks:

@@ -109,9 +109,9 @@ class Mesh:
         self.carry_out_all(node)
         return node
 
-    def guest(self, relay: Node) -> Node:
+    def guest(self, relay: Node, **meta: Any) -> Node:
         """Start a node that accepts no connections."""
-        node = self.add([relay], address=GUEST_ADDRESS, relay=bytes(8))
+        node = self.add([relay], address=GUEST_ADDRESS, relay=bytes(8), **meta)
         node.core.set_relay(relay.name, self.now)
         self.carry_out_all(node)
         return node
@@ -123,6 +123,7 @@ class Mesh:
 
     def _find_relay(self, guest: Node) -> None:
         others = [node for node in self.living() if not node.core.me.relay]
+        others = [node for node in others if (guest.index, node.index) not in self.blocked]
         if guest.alive and others:
             guest.core.set_relay(self.rng.choice(others).name, self.now)
             self.carry_out_all(guest)

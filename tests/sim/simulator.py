@@ -86,6 +86,8 @@ class Simulation(UserCode, Network):
         guest: whether the first host is a guest, which has no resources.
     """
 
+    gpus = 0  # of each host
+
     def __init__(
         self, seed: int, cpus: int = 2, *, hosts: int = 1, lossy: bool = True, direct_links: bool = True,
         limits: Limits | None = None, guest: bool = False,
@@ -153,7 +155,7 @@ class Simulation(UserCode, Network):
         timers = Timers()
         boxes: dict[int, Executing] = {}
 
-        total = {"CPU": cpus * UNIT, "GPU": 0} if cpus else {}
+        total = {"CPU": cpus * UNIT, "GPU": self.gpus * UNIT} if cpus else {}
         limits = limits if cpus else replace(limits, workers_max=0)
         core = NodeCore(
             node, total, random.Random(self.seed + index), effects, timers, limits,
@@ -170,7 +172,7 @@ class Simulation(UserCode, Network):
 
     def _hear(self, node: bytes, load: dict[str, Any]) -> None:
         for host in self.hosts.values():
-            if host.id != node and host.process.alive:
+            if host.id != node and host.process.alive and node not in host.core.absent:
                 host.core.load_changed(node, load, self.now)
                 if host.effects:
                     self.carry_out_all(host.process)

@@ -1,6 +1,7 @@
 """The public functions that describe the mesh: its nodes, resources and objects. Thread-safe."""
 
 import os
+from math import inf
 from typing import Any
 
 from zmesh._api.connection import auto_init
@@ -42,6 +43,8 @@ def status() -> dict[str, Any]:
     - `detached`: A list of dicts for the detached actors created on this node, with the keys `name`, `namespace`,
       `class_name`, `actor_id`, `state`, `node` and `owner`. `state` is "pending", "alive", "restarting" or "dead", and
       `node` is where the actor runs.
+    - `offline`: The remote programs whose machines are offline, with `node`, `host`, `program`, and the `seconds` that
+      have passed of their `limit`.
     - `copies`: The number of copies held of other hosts' objects.
     - `placement_groups`: `{ID: dict}` for the groups created on this node, as in `placement_group_table`.
     - `tables`: `{name: number of entries}` for each table in the node's process, for finding memory leaks. The names
@@ -191,7 +194,8 @@ def _members() -> list[dict[str, Any]]:
     """Return the node's information about each member. A private node knows only itself."""
     report = auto_init().status(brief=True)
     others = [member["node"] for member in report.get("members", ()) if member["total"] and member["state"] == "alive"]
-    if others and not report["resources"]["total"]:  # a guest knows less about load than a full member
+    # A guest knows less about load than a full member.
+    if others and not report["resources"]["total"] and auto_init().core.online_s < inf:
         report = auto_init().status(node=others[0], brief=True)
     return members_of(report)
 

@@ -31,6 +31,7 @@ class HostCalls:
         tables: Returns the size of each internal table, for the node's status report.
         guests: Returns, by node ID, the load of each guest node whose traffic this node relays. No other member
             receives those load reports.
+        offline: Returns a description of each remote client that is offline, for the node's status report.
         clock: Returns the offset from the core's clock to Unix time.
         stacks: Reads the stacks of one local process, or of all local processes if the PID is 0. Passes the resulting
             rows to a callback.
@@ -56,6 +57,7 @@ class HostCalls:
     packages: Callable[[], dict[str, str]] = dict
     tables: Callable[[], dict[str, int]] = dict
     guests: Callable[[], dict[NodeID, dict[str, Any]]] = dict
+    offline: Callable[[], list[dict[str, Any]]] = list
     clock: Callable[[], float] = float
     stacks: Callable[[int, Callable[[list[Any]], None]], None] = lambda pid, then: then([])
     is_stopped: Callable[[int], bool] = lambda pid: False

@@ -2,6 +2,7 @@
 
 from zmesh._wire.ids import NodeID
 
+WAS_OFFLINE = "this machine was offline"  # the reason in NodeGone if a live member has dropped this remote client
 NAMES_MAX = 10_000  # dead nodes are remembered too, because errors name them
 
 _names: dict[NodeID, str] = {}

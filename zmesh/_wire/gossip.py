@@ -402,6 +402,8 @@ _META: dict[str, Check] = {
     "pid": _count,
     "key": _is_string,
     "relay": _id,
+    "offline_s": _seconds,
+    "program": _is_string,
     "keys": lambda value: _sequence(value) and all(map(_is_string, value)),
 }
 _LOAD: dict[str, Check] = {

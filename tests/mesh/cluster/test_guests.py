@@ -150,6 +150,7 @@ def test_a_remote_client_fails_over_when_its_relay_node_is_killed(mesh: Nodes) -
 @pytest.mark.slow
 def test_a_remote_client_raises_when_no_member_is_reachable(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connect, "GIVE_UP_S", 5.0)
+    monkeypatch.setenv("ZMESH_OFFLINE_LIMIT", "5s")
     node = nodes.start()
     zmesh.init(node.address)
     ref = double.remote(1, 60.0)
@@ -201,6 +202,20 @@ def test_status_accepts_the_address_of_a_member(shared_mesh: Nodes) -> None:
     )
     assert shared_mesh.all[1].id in done.stdout
     assert "members    3" in done.stdout
+
+
+def test_a_client_connects_while_the_first_of_its_addresses_is_down(shared_mesh: Nodes, monkeypatch) -> None:
+    with Relay(*lifecycle.parse_address(shared_mesh.all[0].address)) as down:
+        down.refuse()
+        addresses = f"127.0.0.1:{down.port},{shared_mesh.all[1].address}"
+        monkeypatch.setenv("ZMESH_NODE", addresses)
+        assert zmesh.init()["relay"] == lifecycle.status(addresses)["node"] == shared_mesh.all[1].id
+
+
+def test_an_invalid_offline_limit_is_rejected(shared_mesh: Nodes, monkeypatch) -> None:
+    monkeypatch.setenv("ZMESH_OFFLINE_LIMIT", "a day")
+    with pytest.raises(ConfigError, match="ZMESH_OFFLINE_LIMIT"):
+        zmesh.init(shared_mesh.all[0].address)
 
 
 def test_init_accepts_a_ray_url(shared_mesh: Nodes) -> None:

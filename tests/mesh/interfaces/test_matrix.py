@@ -1,4 +1,7 @@
-"""Every way to submit work, in every everyday situation. Each cell passes, or NOT_APPLICABLE says why it is omitted."""
+"""Every way to submit work, in every everyday situation. Each cell passes, or NOT_APPLICABLE says why it is omitted.
+
+The rows "the client sleeps" and "the client is offline" need a network, and are in tests/hosts/test_absent_clients.py.
+"""
 
 import contextlib
 import os

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.scheduling.resources import Resources
-from zmesh._core.shapes import is_bundle
+from zmesh._core.shapes import add_to, is_bundle
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, is_durable
@@ -138,6 +138,15 @@ class GroupParticipant:
         for other in list(self._waiting.values()):
             if not self._resources.fits_unreserved(_sum(other.shapes)):
                 self._give_up(other, now)
+
+    def held_for(self, coordinator: NodeID) -> Shape:
+        """Return the total resources of the bundles that a node has reserved here."""
+        held: Shape = {}
+        for parts in self._reservations.values():
+            for part in parts.values():
+                for shape in part.shapes.values() if part.coordinator == coordinator else ():
+                    add_to(held, shape)
+        return held
 
     def _give_up(self, part: Reservation, now: float) -> None:
         """Stop waiting for resources, and refuse the reservation."""

@@ -217,6 +217,10 @@ class OfferedLinks:
         self._clients: dict[LinkName, PeerID] = {}
         self.names: dict[PeerID, LinkName] = {}  # link name of each client to which this node sends directly
 
+    def node_of(self, name: bytes) -> NodeID:
+        """Return the node at the other end of a link, which may be a direct one."""
+        return self._clients.get(name, name)[:NODE_ID_BYTES]
+
     def offer(self, client: PeerID) -> None:
         """Offer a direct link to a remote driver that this node's workers are about to serve.
 

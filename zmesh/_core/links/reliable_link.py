@@ -95,6 +95,9 @@ class Links:
         known: Returns whether a node is a known member. A new member may send frames before this node has learned of it
             through gossip. Such frames are dropped, and the member retransmits them.
         detours: Notified of retransmissions.
+
+    Attributes:
+        is_paused: Returns whether one end of a link is known to be offline, so that retransmitting is pointless.
     """
 
     def __init__(
@@ -109,6 +112,7 @@ class Links:
         self._timers = timers
         self._known = known
         self._detours = detours
+        self.is_paused: Callable[[bytes], bool] = lambda name: False
         self.resends = 0  # number of retransmission timeouts
         # The smoothed round-trip time. All links share it, because most links carry too little traffic for a separate
         # estimate.
@@ -174,7 +178,7 @@ class Links:
     def _on_resend_timer(self, link: Link, now: float) -> None:
         """Retransmit the oldest frames after a timeout. Also resend the newest, so the receiver can detect a gap."""
         link.resend_timer = 0
-        due = link.progress_s + self._timeout_s(link)
+        due = (now if self.is_paused(link.node) else link.progress_s) + self._timeout_s(link)
         if link.open and link.unacked and now < due - 1e-6:
             # The deadline has moved since the timer was set. It is cheaper to restart the timer here than to restart it
             # on every acknowledgement.

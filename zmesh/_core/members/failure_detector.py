@@ -91,7 +91,7 @@ class FailureDetector:
         if pulse is None or not seq:
             return False
         gap = now - pulse.heard_s
-        if pulse.seq:
+        if pulse.seq and gap < self._limits.guest_s:  # a night of sleep says nothing about the next heartbeat
             pulse.spread_s += _SMOOTHING * (abs(gap - pulse.gap_s) - pulse.spread_s)
             pulse.gap_s += _SMOOTHING * (gap - pulse.gap_s)
         lost = bool(pulse.seq) and seq > pulse.seq + 1
@@ -140,6 +140,10 @@ class FailureDetector:
                 silent.append(node)
         return silent
 
+    def hears(self, node: NodeID, now: float) -> bool:
+        """Return whether a monitored member has sent anything lately."""
+        return node in self.pulses and now - self.pulses[node].heard_s <= self._limits.silence_s
+
     def fresh(self, node: NodeID, seq: int, now: float) -> bool:
         """Whether a member has recently sent this node a message whose sequence number is greater than `seq`."""
         pulse = self.pulses.get(node)
@@ -184,17 +188,17 @@ class FailureDetector:
         """Remove and return the record of the suspicion against a member, or return None if there is none."""
         return self.suspicions.pop(node, None)
 
-    def deadline(self, suspicion: Suspicion, members: int, *, guest: bool = False) -> float:
+    def deadline(self, suspicion: Suspicion, members: int, *, offline_s: float | None = None) -> float:
         """Return when a suspect will be declared dead, unless there is evidence that it is alive.
 
         Args:
             members: The size of the mesh, including this node.
-            guest: Whether the suspect only connects a remote program to the mesh. Such a node is monitored only by the
-                member that relays its traffic, and needs time to find a new relay.
+            offline_s: If the suspect only connects a remote program to the mesh, how long it may be offline. Such a
+                node is monitored only by the member that relays its traffic, and needs time to find a new relay.
         """
         limits = self._limits
-        if guest:
-            return suspicion.since_s + limits.guest_s
+        if offline_s is not None:
+            return suspicion.since_s + max(limits.guest_s, 0.0 if suspicion.refused else offline_s)
         confirmations = len(suspicion.accusers) - 1
         if suspicion.refused and (confirmations >= 1 or members <= 2):
             return suspicion.since_s + limits.fast_s

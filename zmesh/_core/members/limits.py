@@ -69,7 +69,8 @@ class GossipLimits:
     confirmations: int = 2
     small_mesh_members: int = 3  # in a mesh of up to this size, no other node needs to confirm a suspicion
     # Suspicion timeout of a guest, a node that only connects a remote program to the mesh. It is long because a guest
-    # may be changing networks, or looking for a new member to relay its traffic.
+    # may be changing networks, or looking for a new member to relay its traffic. A guest can ask for more, with
+    # "offline_s" in its row. That applies unless its machine has closed the connection, as for a killed process.
     guest_s: float = 25.0
     fast_s: float = 1.0  # suspicion timeout if a connection was refused and another node confirms the suspicion
     vouch_s: float = 1.0  # minimum interval between reports that the same suspect is alive

@@ -160,6 +160,14 @@ class Membership:
         """Return whether a member is currently suspected of being dead."""
         return node in self.detector.suspicions
 
+    def absent(self, now: float) -> dict[NodeID, float]:
+        """Return since when each guest that is offline has been so. This node may be one of them."""
+        suspicions, relay = self.detector.suspicions, self.me.relay
+        absent = {node: suspicion.since_s for node, suspicion in suspicions.items() if self.members[node].row.relay}
+        if relay and self._joiner.joined and not self.detector.hears(relay, now):
+            absent[self.me.node] = self.detector.receiving_s
+        return absent
+
     def deaf(self, now: float) -> bool:
         """Return whether this node has stopped hearing from most of the members that it monitors."""
         return bool(self.detector.pulses) and self.detector.deaf(now)
@@ -207,7 +215,7 @@ class Membership:
         """
         if relay != self.me.relay:
             self.detector.unwatch(self.me.relay)
-            self.set_meta(self.me.meta | {"relay": relay}, now)
+        self.set_meta(self.me.meta | {"relay": relay}, now)  # the new incarnation also refutes any suspicion
         self.detector.watch(relay, now)
         # Compare member tables with the relay, to recover the gossip that this node missed while it had no relay.
         self._sender.send(relay, GUEST_ADDRESS, self._anti_entropy.digest())
@@ -466,6 +474,7 @@ class Membership:
 
     def _rows(self, sender: NodeID, message: Rows, now: float) -> None:
         address: Address | None = None
+        is_from_guest = sender in self.members and bool(self.members[sender].row.relay)
         for raw in message.rows:
             row = parse_row(raw, self._limits.row_bytes_max, self._row_of)
             if row is None:
@@ -473,8 +482,14 @@ class Membership:
                 continue
             if row.node == sender:
                 address = row.address
-            # A DEAD row in another table may be stale. Downgrade it to a suspicion, which the member can refute.
             known = self.members.get(row.node)
+            if is_from_guest and known is None and row.alive and row.node != self.me.node:
+                # The member may have left and been forgotten while the guest was offline. Its row would displace a live
+                # node at the same address.
+                doubt = [ROW, row.at(row.inc, SUSPECT).packed(), self.me.node, 0, False]
+                self._sender.send_to(sender, News(self._cluster, self.me.node, 0, [doubt]))
+                continue
+            # A DEAD row in another table may be stale. Downgrade it to a suspicion, which the member can refute.
             if row.state == DEAD and (row.node == self.me.node or (known is not None and known.alive)):
                 row = row.at(row.inc, SUSPECT)
             self._on_row_rumour(row, sender, 0, False, now)

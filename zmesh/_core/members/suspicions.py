@@ -65,7 +65,7 @@ class Suspicions:
             current = self._detector.pulses.get(node)
             if current is not None and current.ping == number:
                 current.ping = 0
-                self._detector.change_health(1)
+                self._detector.change_health(0 if current.guest else 1)
                 self.accuse(node, then, refused=False)
 
         self._timers.set(now + self._limits.ping_s * self._detector.timeout_factor(now), unanswered)
@@ -125,12 +125,17 @@ class Suspicions:
 
     def _await_death(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
         self._timers.cancel(suspicion.timer)
-        guest = bool(self._members[node].row.relay)
-        due = max(now, self._detector.deadline(suspicion, self._members.living + 1, guest=guest))
+        row = self._members[node].row
+        offline_s = row.meta.get("offline_s", 0.0) if row.relay else None
+        due = max(now, self._detector.deadline(suspicion, self._members.living + 1, offline_s=offline_s))
         suspicion.timer = self._timers.set(due, lambda then: self._expired(node, suspicion, then))
 
     def _expired(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
         if self._detector.suspicions.get(node) is not suspicion:
+            return
+        if not suspicion.refused and (relay := self._members.me.relay) and not self._detector.hears(relay, now):
+            # This guest is offline, and may have missed the refutation. The timeout begins again when it returns.
+            self._await_contact(node, suspicion, now)
             return
         if not suspicion.refused and not (self._detector.may_accuse(now) and self._is_due(node, suspicion, now)):
             suspicion.timer = self._timers.set(now + 1.0, lambda then: self._expired(node, suspicion, then))
@@ -138,6 +143,13 @@ class Suspicions:
         silent_s = now - suspicion.since_s
         why = "its port is closed" if suspicion.refused else f"silent, for {silent_s:.1f} s after the alarm"
         self._died(self._members[node].row, now, why)
+
+    def _await_contact(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
+        if self._detector.hears(self._members.me.relay, now):
+            suspicion.since_s = now
+            self._await_death(node, suspicion, now)
+        else:
+            suspicion.timer = self._timers.set(now + 1.0, lambda then: self._await_contact(node, suspicion, then))
 
     def _is_due(self, node: NodeID, suspicion: Suspicion, now: float) -> bool:
         """Return whether a member whose suspicion has timed out may now be declared dead.

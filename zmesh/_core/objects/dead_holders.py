@@ -154,13 +154,21 @@ class DeadHolders:
         else:
             self._reply(client, node)
 
-    def node_died(self, node: NodeID, borrowers: dict[PeerID, dict[PeerID, int]], holders: list[PeerID]) -> None:
+    def node_died(
+        self,
+        node: NodeID,
+        borrowers: dict[PeerID, dict[PeerID, int]],
+        holders: list[PeerID],
+        unasked: Collection[NodeID] = (),
+    ) -> None:
         """Handle the death of another node and all of its clients.
 
         Args:
             borrowers: For each dead client, its possible local borrowers and the number of replies due from each.
             holders: The dead clients that hold references to objects owned on this node.
+            unasked: Members whose confirmation is not needed.
         """
+        members = [member for member in self._members if member not in unasked]
         for dead, holder in list(self._dead.items()):
             holder.requesters.pop(node, None)
             for borrower in [peer for peer in holder.borrowers if peer[:NODE_ID_BYTES] == node]:
@@ -169,7 +177,7 @@ class DeadHolders:
         for client in list(self._early):
             self._withdraw(client, node)
         if holders:
-            self._effects += [Send(node_peer(member), PeersDied(holders)) for member in self._members]
+            self._effects += [Send(node_peer(member), PeersDied(holders)) for member in members]
         begun = [client for client in self._dead if client[:NODE_ID_BYTES] == node]
         for client in dict.fromkeys([*borrowers, *holders, *early, *begun]):
             ours = dict(borrowers.get(client, {}))
@@ -177,7 +185,7 @@ class DeadHolders:
             if before is not None:
                 ours |= before.borrowers
             if client in holders:
-                ours |= dict.fromkeys(map(node_peer, self._members), 1)
+                ours |= dict.fromkeys(map(node_peer, members), 1)
             self._begin(client, DeadHolder(ours, final=True, requesters=early.get(client, {})))
 
     def node_came_back(self, node: NodeID) -> None:

@@ -5,7 +5,9 @@ releases the lock. For an operation that involves a single component, the runtim
 module only dispatches messages and events to the components.
 """
 
+from collections import Counter
 from collections.abc import Callable
+from math import inf
 from typing import Any, ClassVar
 
 from zmesh._core import host_names
@@ -40,6 +42,7 @@ from zmesh._core.records import (
 from zmesh._core.roles.submission import Submission
 from zmesh._core.roles.task_leases import TaskLeases
 from zmesh._core.roles.unresolved import Unresolved
+from zmesh._core.shapes import host_of
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.host_failures import HostFailures
 from zmesh._core.tasks.lifecycle import OwnedTasks
@@ -71,6 +74,7 @@ from zmesh._wire.messages.nodes import Expelled, HostLeaves
 from zmesh._wire.messages.objects import Uncounted
 from zmesh._wire.messages.store import Unmap
 from zmesh._wire.messages.tasks import CancelObject
+from zmesh._wire.messages.waiting import Offline
 from zmesh._wire.runs import short_name
 
 Input = Callable[[Any, PeerID, Any, float], None]  # (role or component, sender, message, now)
@@ -113,10 +117,12 @@ class ClientCore:
         self.leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
         self.others_lack_files = False  # whether some member may be unable to read this host's files
         self.sends_repeats_once = False  # whether there are other hosts, and all of them can read repeated arguments
+        self.online_s = -inf  # when a remote client last regained contact with the mesh; infinite while it is offline
         self.specs = Specs()
         self.pulls = Pulls(node, effects)
         self.writers = Writers(me)
         self.direct_links = DirectLinks(me, effects, Links(effects, timers))
+        self.direct_links.links.is_paused = lambda node: self.online_s == inf
         self.tickets = Tickets(effects)
         self.output = OutputReader(effects, self.tickets, self.writers)
         self.references = References(me, node, effects, timers, self.tickets, self.pulls, self)
@@ -339,6 +345,8 @@ class ClientCore:
     def _node_gone(self, peer: PeerID, message: NodeGone, now: float) -> None:
         """Handle another node's death: retry the tasks that were running on it, and treat its objects as lost."""
         del peer
+        if message.why == host_names.WAS_OFFLINE:
+            self._report_losses(message.node)
         self.tasks.streams.node_gone(message.node)
         self.groups.node_gone(message.node, message.why, now)
         self.direct_links.node_gone(message.node)
@@ -350,6 +358,22 @@ class ClientCore:
         self.lineage.home_gone(message.node)
         self.actors.node_gone(message.node, message.why, now)
         self.victim.serve(now)
+
+    def _report_losses(self, node: NodeID) -> None:
+        tasks = [task for thief in self.victim.thieves.values() if thief.host == node for task in thief.leased.values()]
+        names = Counter(f"{'actor' if type(task) is Creation else 'task'} {task.spec.name}" for task in tasks)
+        lost = "".join(f"{name} ({count}), " for name, count in names.items())
+        text = (
+            f"this machine was offline, so {host_names.node_text(node)} has released what this program had there: "
+            f"{lost}{lost and 'and '}any stored results. Work that allows retries starts again. Hosts wait for "
+            "ZMESH_OFFLINE_LIMIT, unless another program needs an idle placement group or a host runs zmesh before 0.5"
+        )
+        if node in map(host_of, self.victim.totals):
+            self.effects.append(Warn("connect.offline", text, f"{text} {self.online_s}"))
+
+    def _offline(self, peer: PeerID, message: Offline, now: float) -> None:
+        del peer
+        self.online_s = inf if message.is_offline else now
 
     def _host_leaves(self, peer: PeerID, message: HostLeaves, now: float) -> None:
         del peer
@@ -477,6 +501,7 @@ class ClientCore:
         MembersChanged: ("", _members_changed),
         NodeGone: ("", _node_gone),
         HostLeaves: ("", _host_leaves),
+        Offline: ("", _offline),
         Fetched: ("", _fetched),
         Uncounted: ("", _uncounted),
         CancelObject: ("", _cancel_object),

@@ -18,9 +18,10 @@ from zmesh._core.autoscaling.member_status import parse_members
 from zmesh._core.effects import DropUnused, Effect, KillProcess, Send, Warn
 from zmesh._core.groups.node_side import NodeGroups
 from zmesh._core.host_calls import HostCalls
-from zmesh._core.host_names import node_text
+from zmesh._core.host_names import WAS_OFFLINE, node_text
 from zmesh._core.links.detours import Detours
 from zmesh._core.links.direct_links import OfferedLinks
+from zmesh._core.links.own_outages import OwnOutages
 from zmesh._core.links.reliable_link import Links
 from zmesh._core.links.unknown_nodes import UnknownNodes
 from zmesh._core.monitoring.network_waits import NetworkWaits
@@ -38,6 +39,7 @@ from zmesh._core.roles.clients import Clients
 from zmesh._core.roles.job_workers import JobWorkers
 from zmesh._core.roles.remote_work import RemoteWork
 from zmesh._core.roles.status import NO_TRAFFIC, NodeStatus
+from zmesh._core.scheduling.absent_programs import AbsentPrograms
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.memory_monitor import MemoryMonitor
 from zmesh._core.scheduling.node_leases import NodeLeases, lease_key
@@ -125,6 +127,8 @@ class NodeCore:
         self.links = Links(effects, timers, known=self.remote_nodes.accepts_from, detours=self.detours)
         self.offered_links = OfferedLinks(node, rng, effects, self.links, address=host.address)
         self.unknown_nodes = UnknownNodes(effects, timers, send=self.forward, dead=self.links.ended)
+        self.outages = OwnOutages(self._tell_programs)
+        self.links.is_paused = lambda name: self.outages.is_offline or self.offered_links.node_of(name) in self.absent
         self._create_scheduling(rng, limits)
         self._create_objects()
         self._create_actors()
@@ -191,7 +195,15 @@ class NodeCore:
             memory_monitor=self.memory_monitor,
             context=self,
         )
-        self.stalled_programs = StalledPrograms(self.host, effects, self._timers, self.matchmaking)
+        self.absent = AbsentPrograms(
+            effects,
+            self.matchmaking,
+            self.resources,
+            wanted=self._wanted,
+            reserved=lambda node: self.groups.participant.held_for(node),
+            evict=lambda node, now: self._reset_member(node, "it is offline", now),
+        )
+        self.stalled_programs = StalledPrograms(self.host, effects, self._timers, self.matchmaking, self.absent)
         self.offers = Offers(rng, effects, self.matchmaking, lambda: self.links.round_trip_s)
         self.job_workers = JobWorkers(
             self.host,
@@ -310,6 +322,7 @@ class NodeCore:
             Switch: self.offered_links.switch,
             Carry: self.offered_links.carried,
             Evacuated: lambda peer, m, now: self.evacuation.evacuated(peer, m),
+            **self.absent.client_handlers,
             **self.actors.client_handlers,
             **self.directory.client_handlers,
             **self.remote_work.client_handlers,
@@ -544,6 +557,24 @@ class NodeCore:
             self.detours.forget(node)
             self._forget_member(node, why, now)
 
+    def set_absent(self, nodes: dict[NodeID, float], now: float) -> None:
+        """Record since when remote clients' nodes have been offline, perhaps this one too. Call this every second."""
+        self.outages.update(nodes.get(self.node), now)
+        others = {node: since_s for node, since_s in nodes.items() if node in self.remote_nodes.totals}
+        for node in others:
+            self.offers.node_gone(node)  # or its link would collect a day's changes to our offer
+        self.outputs.set_offline(others)
+        self.absent.update(others, now)
+
+    def _wanted(self, now: float) -> list[tuple[PeerID, Shape]]:
+        """Return the (job, resources) of the tasks, actors and bundles that wait for resources anywhere."""
+        groups = [group for member in parse_members(self.host.members()) if member.is_alive for group in member.groups]
+        return [
+            *self.offers.backlog_entries(now),
+            *((demand.job, demand.needs) for demand in self.matchmaking.demands.values() if demand.deficit > 0),
+            *((b"", shape) for _, _, bundles in groups for shape, _ in bundles),
+        ]
+
     def _cannot_reach(self, node: NodeID, now: float) -> None:
         """Reset the link to a member that is alive but unreachable, and inform the member through gossip."""
         why = f"cannot connect to {self._address_of(node)}"
@@ -555,23 +586,31 @@ class NodeCore:
 
         The member's tasks are then retried elsewhere or fail. A new link keeps trying to connect to the member.
         """
-        total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
         text = f"{node_text(node)} is alive, but {why}: check the firewall"
         self._effects.append(Warn("node.unreachable", text))
         self._notify_programs(text)
+        self._reset_member(node, why, now)
+
+    def _reset_member(self, node: NodeID, why: str, now: float) -> None:
+        total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
         self.member_down(node, why, now)
         self.member_up(node, total, now, python)
 
     def traffic_stalled(self, node: NodeID, now: float) -> None:
         """Warn that the exchange of messages or objects with a live, connected member has stalled."""
+        if node in self.absent or self.outages.explains_stalls(now):
+            return
         why = f"{NO_TRAFFIC} {self._address_of(node)}: check the MTU, firewall and load"
         if self.status.note_stall(why, now):
             self._effects.append(Warn("node.stalled_traffic", why))
             self._notify_programs(f"on {node_text(self.node)}, {why}")
 
     def _notify_programs(self, text: str) -> None:
+        self._tell_programs(Notice(text))
+
+    def _tell_programs(self, message: Any) -> None:
         self._effects += [
-            Send(peer, Notice(text)) for peer, client in self.clients.local.items() if client.kind is ClientKind.DRIVER
+            Send(peer, message) for peer, client in self.clients.local.items() if client.kind is ClientKind.DRIVER
         ]
 
     def _address_of(self, node: NodeID) -> str:
@@ -590,13 +629,15 @@ class NodeCore:
         """Handle a live member that had declared this node dead: discard all shared state, and re-add the member."""
         total, foreign = self.remote_nodes.totals.get(node), self.remote_nodes.foreign.get(node, "")
         if total is not None:
-            self._forget_member(node, why, now)
+            self._forget_member(node, why if self.resources.total else WAS_OFFLINE, now)
             self.remote_nodes.up(node, total, foreign=foreign)
             self.dead_holders.node_came_back(node)
             self.actors.names.declared_dead(now)
             self.actors.names.members_changed(now)
 
     def _forget_member(self, node: NodeID, why: str, now: float) -> None:
+        # An offline program must not keep the objects of a colleague's remote program alive.
+        unasked = {} if node in self.remote_nodes.hosts else self.absent.nodes
         borrowers = {}
         for peer in self.remote_nodes.down(node):
             known = self.clients.dead_elsewhere.pop(peer, False)
@@ -609,7 +650,7 @@ class NodeCore:
         if node_peer(node) in holders:
             holders.remove(node_peer(node))
             self.directory.holder_died(node_peer(node))
-        self.dead_holders.node_died(node, borrowers, holders)
+        self.dead_holders.node_died(node, borrowers, holders, unasked)
         self.evacuation.node_gone(node)
         self.actors.node_gone(node, now)
         self.replicas.node_gone(node)

@@ -324,6 +324,7 @@ class NodeStatus:
             "objects": len(self._directory),
             "names": self._actors.names.listed(),
             "detached": self.detached(),
+            "offline": self._host.offline(),
             "copies": len(self._copies),
             "placement_groups": self._groups.coordinator.describe(),
             "tables": self._host.tables(),

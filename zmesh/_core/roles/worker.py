@@ -24,6 +24,7 @@ from zmesh._wire.messages.actors import CallerGone
 from zmesh._wire.messages.links import OfferDirectLink
 from zmesh._wire.messages.nodes import HostLeaves
 from zmesh._wire.messages.tasks import Key, Wrote
+from zmesh._wire.messages.waiting import AskIdle, Idle
 
 SENT_WARNINGS_MAX = 4096
 
@@ -296,6 +297,7 @@ class WorkerCore(ClientCore):
             HostLeaves: ("", _host_leaves),
             Warned: ("", lambda self, peer, message, now: self.send_warning(message)),
             Attach: ("", _attach),
+            AskIdle: ("", lambda self, peer, message, now: self.effects.append(Send(peer, Idle(self.server.idle)))),
             Detach: ("", _detach),
             Pulled: ("", _pulled),
             Cancel: ("", _cancel),

@@ -5,13 +5,14 @@ count as zero, so its workers on all hosts become surplus and are detached. A wo
 client's reply, so the worker is then marked as *stalled*. Like a blocked worker, a stalled worker lets other tasks use
 its resources. Unlike a blocked worker, it still counts towards the client's request, because a replacement would stall
 too. A worker is also marked as stalled if its own process is suspended, or if it cannot print because nobody reads the
-driver's output.
+driver's output, or if it waits for tasks from a client that is offline.
 """
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.host_names import node_text
+from zmesh._core.scheduling.absent_programs import AbsentPrograms
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.workers import DETACHING, Worker
 from zmesh._core.timers import Timers
@@ -39,7 +40,10 @@ class WatchedWorker:
 class StalledPrograms:
     """Periodically looks for unresponsive clients and stuck workers, as long as any client wants workers."""
 
-    def __init__(self, host: HostCalls, effects: list[Effect], timers: Timers, matchmaking: Matchmaking) -> None:
+    def __init__(
+        self, host: HostCalls, effects: list[Effect], timers: Timers, matchmaking: Matchmaking, absent: AbsentPrograms
+    ) -> None:
+        self._absent = absent
         self._host = host
         self._effects = effects
         self._timers = timers
@@ -92,6 +96,7 @@ class StalledPrograms:
             is_stuck = worker.state is DETACHING
             if is_stuck and watched.was_stuck and worker.gpus and not worker.is_stalled:
                 self._effects.append(Send(worker.peer, Stop()))  # the worker's GPU memory is freed only when it exits
+            is_stuck = is_stuck or worker.victim in self._absent
         self._matchmaking.set_stalled(worker, watched.is_suspended or (is_stuck and watched.was_stuck), now)
         watched.was_stuck = is_stuck
         return watched

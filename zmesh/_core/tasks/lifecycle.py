@@ -14,7 +14,7 @@ from math import inf
 from typing import Any, Protocol
 
 from zmesh._core.effects import Effect, Resolved, Send
-from zmesh._core.host_names import node_text
+from zmesh._core.host_names import WAS_OFFLINE, node_text
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
@@ -441,6 +441,8 @@ class OwnedTasks:
             elif reason == KILL_OOM:
                 name = "OutOfMemoryError"
                 text = detail or "was killed by the kernel's out-of-memory killer"
+            elif detail:
+                text = detail
             attributes = {
                 "exit_code": exit_code,
                 "signal_name": signal_name,
@@ -462,6 +464,8 @@ class OwnedTasks:
         else:
             attempts = task.attempt + 1
             text = f"{node_text(node)} that ran {task.spec.name} is gone ({why}); it was started {_times(attempts)}"
+            if why == WAS_OFFLINE:
+                text = f"{task.spec.name} was stopped, because {why} for too long; it was started {_times(attempts)}"
             self.resolve(task, ERROR, ("NodeDiedError", text, {"attempts": attempts}))
         self.announce(task, now)
 

@@ -5,22 +5,31 @@ Importing the client's modules takes as long as starting a node, so the modules 
 
 import gc
 import importlib
+import os
+import sys
 from typing import TYPE_CHECKING, Any
 
 from zmesh._runtime.host import processes, rundir, time_slices
-from zmesh.exceptions import MeshError, NotRunningError
+from zmesh.exceptions import ConfigError, MeshError, NotRunningError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
 
 SCHEMES = ("zmesh://", "ray://")
 # A program that connects to a remote mesh gets a small node of its own. That node exits if it reaches no member of the
-# mesh for this long.
+# mesh for its offline limit, but at least for this long.
 GIVE_UP_S = 60.0
+OFFLINE_LIMIT = "1d"
+OFFLINE_MAX_S = 1e8  # gossip rejects much larger numbers
 
 
 def parse_remote_address(name: str | None) -> tuple[str, int] | None:
-    """Parse `name` as a HOST:PORT address. Return None if it is the name of a local node instead.
+    """Return the first of `_remote_addresses`, or None if `name` is the name of a local node."""
+    return next(iter(_remote_addresses(name)), None)
+
+
+def _remote_addresses(name: str | None) -> list[tuple[str, int]]:
+    """Parse `name` as comma-separated HOST:PORT addresses. Return [] if it is the name of a local node instead.
 
     Raises:
         ConfigError: `name` looks like an address, but is not valid.
@@ -29,10 +38,21 @@ def parse_remote_address(name: str | None) -> tuple[str, int] | None:
     for scheme in SCHEMES:
         text = text.removeprefix(scheme)
     if not rundir.is_address(text) and text == (name or ""):
-        return None
+        return []
     from zmesh._runtime.host import machine
 
-    return machine.parse_address(text)
+    return [machine.parse_address(address.strip()) for address in text.split(",")]
+
+
+def _offline_settings() -> dict[str, Any]:
+    from zmesh._base.durations import parse_duration
+
+    try:
+        limit_s = parse_duration(os.environ.get("ZMESH_OFFLINE_LIMIT") or OFFLINE_LIMIT)
+    except ValueError as error:
+        raise ConfigError(f"ZMESH_OFFLINE_LIMIT: {error}") from None
+    script = "".join(filter(str.isprintable, os.path.basename("".join(sys.argv[:1]))))[:40]
+    return {"offline_s": min(limit_s, OFFLINE_MAX_S), "program": f"{script or 'python'} (pid {os.getpid()})"}
 
 
 def connect(
@@ -61,7 +81,7 @@ def connect(
     node = None
     record = rundir.running(parent_node) if parent_node else None
     if record is None and remote is not None:
-        node = _start_guest(remote, settings, key_file)
+        node = _start_guest(_remote_addresses(name), settings | _offline_settings(), key_file)
         record = node.record
     elif record is None and name != "local":
         record = rundir.find("default" if name in (None, "auto") else str(name))
@@ -94,7 +114,7 @@ def connect(
         if remote is not None:
             from zmesh._runtime.host import machine
 
-            session.information["address"] = machine.format_address(*remote)
+            session.information["address"] = ",".join(machine.format_address(*one) for one in _remote_addresses(name))
         session.greet()
     except BaseException:
         session.shutdown()
@@ -116,7 +136,7 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
         MeshError: the node uses a different protocol version.
     """
     remote = parse_remote_address(name)
-    node = _start_guest(remote, {}, None) if remote is not None else None
+    node = _start_guest(_remote_addresses(name), {}, None) if remote is not None else None
     record = node.record if node is not None else rundir.find(name)
     if record is None and name == "default":
         running = rundir.list_running()
@@ -146,11 +166,13 @@ def observe(name: str, *, any_release: bool = False) -> "Session":
     return session
 
 
-def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: str | None) -> processes.NodeProcess:
-    """Start a remote client's node: a private node without resources that joins the mesh at this address.
+def _start_guest(
+    addresses: list[tuple[str, int]], settings: dict[str, Any], key_file: str | None
+) -> processes.NodeProcess:
+    """Start a remote client's node: a private node without resources that joins the mesh at any of these.
 
     Raises:
-        NotRunningError: no member responds at the address.
+        NotRunningError: no member responds at the addresses.
         ConfigError: this machine has no valid key.
     """
     from zmesh._runtime.host.addresses import reachable
@@ -158,14 +180,19 @@ def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: s
     from zmesh._runtime.network.keyring import Keyring, keyring_path
 
     Keyring.load(keyring_path("default", key_file))
-    problem = why_unreachable(*address)
-    if problem:
-        host, port = address
+    problems = []
+    for host, port in addresses:
+        if not (problem := why_unreachable(host, port)):
+            break
+        problems.append(f"{host}, port {port}: {problem}")
+    else:
         raise NotRunningError(
-            f"no node responds at {host}, port {port}: {problem}. Give HOST:PORT as `zmesh up` prints it on that host"
+            f"no node responds at {'; nor at '.join(problems)}. Give HOST:PORT as `zmesh up` prints it on that host"
         )
+    seeds = [reachable(host, port), *addresses[len(problems) + 1 :], *addresses[: len(problems)]]
     no_resources = {"num_cpus": 0, "num_gpus": 0, "memory": 0, "resources": {}, "labels": {}}
-    guest = settings | no_resources | {"guest": GIVE_UP_S, "join": [reachable(*address)], "key_file": key_file}
+    give_up_s = max(GIVE_UP_S, settings.get("offline_s", 0.0))
+    guest = settings | no_resources | {"guest": give_up_s, "join": seeds, "key_file": key_file}
     return processes.start_node(guest, private=True, meanwhile=_import_session)
 
 

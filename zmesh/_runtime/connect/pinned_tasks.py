@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import Any
 
+from zmesh._base.tracebacks import ended_by_ctrl_c
 from zmesh._core.shapes import host_of
 from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -16,6 +17,7 @@ from zmesh.exceptions import GetTimeoutError, MeshError, TaskError
 
 DISCONNECTED = "that host is no longer connected"
 STATUS_TIMEOUT_S = 5.0
+_RESUME_S = 10.0  # a host has at least this long to reply after this machine was offline
 _WAIT_MIN_S = 0.5  # a result that is ready at its deadline may still have to be copied to this host
 
 
@@ -67,21 +69,28 @@ class PinnedTasks:
         return {}
 
     def result(self, request: ObjectRef[Any] | None, deadline: float) -> Any:
-        """Wait for the result of `submit` until a monotonic deadline.
+        """Wait for the result of `submit` until a monotonic deadline, which is extended while this machine is offline.
 
         Raises:
             MeshError: There is none. The message is a clause that can follow "because".
         """
         if request is None:
             raise MeshError(DISCONNECTED)
-        try:
-            self._session.wait([request._entry], 1, max(0.0, deadline - monotonic()))
-            if request._entry.status != PENDING:
-                return self._session.get([request._entry], max(_WAIT_MIN_S, deadline - monotonic()))[0]
-        except GetTimeoutError:
-            pass
-        except TaskError as error:
-            raise MeshError(f"that host failed with {error.cause!r}") from None
-        except MeshError as error:
-            raise MeshError(f"that host could not be asked: {error}") from None
+        while True:
+            began_s = monotonic()
+            try:
+                self._session.wait([request._entry], 1, max(0.0, deadline - began_s))
+                if request._entry.status != PENDING:
+                    return self._session.get([request._entry], max(_WAIT_MIN_S, deadline - monotonic()))[0]
+            except GetTimeoutError:
+                pass
+            except TaskError as error:
+                raise MeshError(f"that host failed with {error.cause!r}") from None
+            except MeshError as error:
+                raise MeshError(f"that host could not be asked: {error}") from None
+            if not self._session.was_away(began_s - _RESUME_S, max(began_s, deadline)):
+                break
+            if ended_by_ctrl_c():
+                raise MeshError("this machine is offline")
+            deadline = monotonic() + _RESUME_S
         raise MeshError("that host did not respond in time")

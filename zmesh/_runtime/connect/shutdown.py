@@ -3,6 +3,7 @@
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from math import inf
 from time import monotonic
 from typing import TypeVar
 
@@ -57,6 +58,8 @@ def end_work_and_fetch(session: Session, written: WrittenFiles) -> None:
         used_nodes = session.core.output.flush(session.core.node, [])  # lists those that may have workers of the job
     is_ended = False
     try:
+        if written.hosts and session.core.online_s == inf and not ended_by_ctrl_c():  # it may have files to fetch
+            session.wait_for(Waiter(1, condition=lambda: session.core.online_s < inf or session.lost), None)
         end_work(session, written.hosts)
         is_ended = True
     finally:

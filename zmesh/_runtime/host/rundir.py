@@ -321,7 +321,9 @@ def check_name(name: str) -> None:
 
 
 def is_address(text: str) -> bool:
-    """Return whether a string is an address (it has a colon or is an IP address) rather than a node name."""
+    """Return whether a string is an address (it has a colon or is an IP address), or a list, and not a name."""
+    if "," in text:
+        return True
     if ":" in text or not text or text.strip("0123456789."):
         return ":" in text
     import socket  # imported lazily, because it is slow to import and is needed only for names made of digits and dots

@@ -44,6 +44,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 # How long a remote client waits for a member to agree to relay its messages, before trying the next member.
 RELAY_TIMEOUT_S = 3.0
 PAUSE_S = 0.5  # pause before starting over, once every member has been tried as a relay
+NO_MEMBERS_S = 60.0  # the longest that a remote client waits for a mesh whose members have all left
 CLOSE_LINGER_MS = 200  # how long a closing socket may take to send its queued messages
 NO_RELAY = bytes(NODE_ID_BYTES)
 
@@ -102,7 +103,8 @@ class GuestSockets:
     def _dial_next(self, now: float) -> None:
         """Try the next member as a relay, pausing once all members have been tried."""
         self._timers.cancel(self._timer)
-        self._hang_up()
+        # An empty message tells the relay that this process is alive although it closes the connection.
+        self._hang_up(CLOSE_LINGER_MS if self.send(self._relay) else 0)
         if not self._untried:
             addresses = list(dict.fromkeys([*self._seeds, *self._addresses.values()]))
             random.SystemRandom().shuffle(addresses)
@@ -269,9 +271,11 @@ class GuestSockets:
     @property
     def give_up_reason(self) -> str:
         """An error message if the relay was lost at least `give_up_s` ago; otherwise ""."""
-        if not self.problem or monotonic() - self.lost_at_s < self._give_up_s:
+        limit_s = self._give_up_s if self._addresses else min(self._give_up_s, NO_MEMBERS_S)
+        if not self.problem or monotonic() - self.lost_at_s < limit_s:
             return ""
-        return f"this program has reached no member of the mesh for {self._give_up_s:g} s: {self.problem}"
+        why = f"this machine is offline, or all hosts are down ({self.problem})" if self._addresses else self.problem
+        return f"this program has reached no member of the mesh for {limit_s:g} s: {why}"
 
     def link_state(self, node: NodeID) -> str:
         """Return "connected", or the reason why this node cannot reach any member."""

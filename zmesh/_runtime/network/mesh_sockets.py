@@ -15,6 +15,7 @@ import contextlib
 import functools
 import os
 from collections.abc import Callable
+from math import inf
 from time import monotonic
 from typing import Any
 
@@ -63,6 +64,9 @@ NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: 
 NO_DESCRIPTORS = "cannot connect to other hosts, because too many files are open: raise `ulimit -n`"
 RESUBSCRIBE_S = 1.0  # time between retries of subscriptions that failed for lack of a file descriptor
 BLOCKED_S = 15.0  # a member's gossip port is reported as unreachable after being disconnected for this long
+# If a remote client's connection ends within this time of its last message, its machine has closed it, and is not
+# offline: a silent connection times out only after UNACKNOWLEDGED_MS.
+CLOSED_WITHIN_S = 6.0
 # After this many consecutive failed handshakes with a node, its key is assumed to differ from this node's.
 REJECTIONS_MAX = 3
 # Maximum number of membership messages queued while a connection is down. Older messages can be dropped, because gossip
@@ -197,6 +201,7 @@ class MeshSockets:
         self._publishers: dict[NodeID, Dialled] = {}  # gossip subscriptions
         # Routing IDs of the remote clients' nodes that are connected to this node.
         self._guests: dict[NodeID, bytes] = {}
+        self._guests_heard_s: dict[NodeID, float] = {}  # without those that are just connecting or hanging up
         self._relays: dict[NodeID, NodeID] = {}  # for each remote client's node, the member that relays its messages
         # Maps the descriptor of each connection's monitor to (node, connection).
         self._monitored: dict[int, tuple[NodeID, Dialled]] = {}
@@ -335,6 +340,7 @@ class MeshSockets:
         self._key_ids.pop(node, None)
         self._relays.pop(node, None)
         self._guests.pop(node, None)
+        self._guests_heard_s.pop(node, None)
         self._hang_up(self._nodes, node)
 
     def redial(self, node: NodeID) -> None:
@@ -443,6 +449,8 @@ class MeshSockets:
         sent = self._reply(connection, frames)
         if not sent:
             del self._guests[to]  # the remote client's node registers again when it reconnects
+            if monotonic() - self._guests_heard_s.pop(to, -inf) < CLOSED_WITHIN_S:
+                self._handlers.down(to, True)
         return sent
 
     def _reply(self, connection: bytes, frames: tuple[Any, ...]) -> bool:
@@ -540,8 +548,9 @@ class MeshSockets:
             self._handlers.invalid(f"a guest that calls itself {source.hex()}")
             return
         if from_guest:
-            self._guests[source] = sender
+            self._guests[source], self._guests_heard_s[source] = sender, monotonic()
         if from_guest and len(frames) == 1:
+            del self._guests_heard_s[source]
             self._reply(sender, (envelope(self._me, source),))
         elif to == self._me and len(frames) > 1:
             inner = None if from_guest or len(frames) > FORWARDED_FRAMES_MAX else read_envelope(frames[1])

@@ -184,6 +184,7 @@ class Node:
             packages=packages.versions,
             clock=WallClock(),
             guests=lambda: self._mesh.guests() if self._mesh is not None else {},
+            offline=lambda: self._mesh.offline_clients(monotonic()) if self._mesh is not None else [],
             stacks=lambda pid, then: self._stacks.read(pid, then),
             is_stopped=_system.is_stopped,
             is_output_blocked=lambda worker: self._workers.is_output_blocked(worker),

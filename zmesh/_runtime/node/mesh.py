@@ -54,7 +54,8 @@ class Mesh:
 
     Args:
         settings: the node's settings. For "host", "port", "advertise", "join" and "name", see _runtime/host/machine.py.
-            "guest" is the number of seconds for which a remote client's node looks for a relay.
+            "guest" is the number of seconds for which a remote client's node looks for a relay, "offline_s" how long
+            the mesh should wait for it, and "program" its name in `zmesh status`.
         keyring: the keys of the mesh (_runtime/network/keyring.py).
         relay: called with (to, source, frame) to pass an incoming frame to a local driver or worker.
         deliver: called with (source, frame) to pass an incoming frame to this node's state machine.
@@ -86,7 +87,7 @@ class Mesh:
         self.joined: bool | None = None  # None until a member has accepted or refused this node
         self.refused = ""
         self._detoured: set[NodeID] = set()  # unreachable members for which a rerouting warning has been logged
-        self._load_s = 0.0
+        self._load_s = self._absences_s = 0.0
         self._versions: dict[str, bool] = {}  # members' Python versions for which a mismatch warning has been logged
         host, port = settings["host"], settings["port"]
         self.address = machine.parse_address(settings["advertise"], port) if settings.get("advertise") else (host, port)
@@ -127,7 +128,8 @@ class Mesh:
             "keys": [key.id for key in keys],
         }
         host_names.remember(core.node, str(meta["host"]), machine.format_address(*self.address))
-        meta |= {"relay": NO_RELAY} if self.guest else {}
+        if self.guest:
+            meta |= {"relay": NO_RELAY} | {key: settings[key] for key in ("offline_s", "program") if key in settings}
         advertised_host, advertised_port = self.address
         row = Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
         # A remote client's node announces its departure only once, because its relay tells the other members.
@@ -263,10 +265,16 @@ class Mesh:
         if now - self._load_s >= LOAD_S:
             self._load_s = now
             self.membership.set_load(self._core.status.load(), now, urgent=False)
+        self._update_absences(now)
         if now - self._keyring_checked_s >= KEYRING_CHECK_INTERVAL_S:
             self._keyring_checked_s = now
             self._check_keyring(now)
         return self._sockets.drain()
+
+    def _update_absences(self, now: float) -> None:
+        if now - self._absences_s >= LOAD_S:
+            self._absences_s = now
+            self._core.set_absent(self.membership.absent(now), now)
 
     def announce(self, load: dict[str, Any], now: float, urgent: bool) -> None:
         """Spread this node's load by gossip."""
@@ -457,13 +465,30 @@ class Mesh:
         return state
 
     def guests(self) -> dict[NodeID, dict[str, Any]]:
-        """Return the load of each remote client's node whose messages this node relays."""
+        """Return the load of each remote client's node whose messages this node relays, unless it is offline."""
         members, relay = self.membership.members, self.membership.me.node
         if not members.guests:
             return {}
         return {
-            member.row.node: member.load for member in members.values() if member.row.relay == relay and member.alive
+            member.row.node: member.load
+            for member in members.values()
+            if member.row.relay == relay and member.alive and member.row.node not in self._core.absent
         }
+
+    def offline_clients(self, now: float) -> list[dict[str, Any]]:
+        """Return descriptions of the remote programs that the mesh is waiting for."""
+        members = self.membership.members
+        return [
+            {
+                "node": node.hex(),
+                "host": meta.get("host", ""),
+                "program": meta.get("program", ""),
+                "seconds": round(now - since_s),
+                "limit": meta["offline_s"],
+            }
+            for node, since_s in self.membership.absent(now).items()
+            if node in members and "offline_s" in (meta := members[node].row.meta)
+        ]
 
     # Links.
 
@@ -505,6 +530,7 @@ class Mesh:
     def lagged(self, seconds: float) -> None:
         """Report an event loop stall, so that the failure detector does not blame other members for the delay."""
         self.membership.lagged(seconds, monotonic())
+        self._update_absences(monotonic())  # after sleep, this must precede the timers that have expired
 
     def leave(self, now: float) -> None:
         """Announce that this node is leaving."""

@@ -50,6 +50,7 @@ _log = Log("zmesh.session")
 # After a timeout of at least this length, `get` asks other processes why the object is not ready, and reports the
 # reason in the GetTimeoutError. Shorter timeouts skip this slow query.
 EXPLAIN_TIMEOUT_MIN_S = 1.0
+OVERSLEPT_S = 2.0  # a wait that ends this long after its deadline was suspended
 
 
 class Session:
@@ -172,12 +173,20 @@ class Session:
         """Wait for a node's reply to a request, and return it."""
         if ticket is None:
             return None
+        began_s = monotonic()
         self.wait([ticket], 1, timeout)
+        while ticket.status == PENDING and timeout and self.was_away(began_s, began_s + timeout):
+            began_s = monotonic()
+            self.wait([ticket], 1, timeout)
         if ticket.status == PENDING:
             raise GetTimeoutError(f"the node did not respond within {timeout or 0:g} s")
         if ticket.status == ERROR:
             raise build_error(ticket.value)
         return ticket.value
+
+    def was_away(self, began_s: float, deadline: float) -> bool:
+        """Return whether this machine was offline or asleep during a wait that has just timed out."""
+        return not self.lost and (self.core.online_s > began_s or monotonic() > max(began_s, deadline) + OVERSLEPT_S)
 
     def promote(self, entries: list[Entry]) -> None:
         """Register objects with the node, so that their refs may be sent to other processes.

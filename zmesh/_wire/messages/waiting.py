@@ -92,3 +92,22 @@ class Notice:
     """Node to client: a reason why the client's work makes no progress, to be shown to the user."""
 
     text: str
+
+
+@message(183)
+class Offline:
+    """A remote client's node to its driver: whether this machine has lost contact with the mesh."""
+
+    is_offline: bool
+
+
+@message(184)
+class AskIdle:
+    """Node to an actor of an offline program: a request for an Idle message."""
+
+
+@message(185)
+class Idle:
+    """Actor to its node: whether it has neither running nor queued calls."""
+
+    is_idle: bool
