@@ -150,7 +150,7 @@ class BackupManager:
         self._calls: dict[str, ObjectRef[None]] = {}  # {name: the last call}
         self._checkpoints: Checkpoints = {}
         self._checked_at = time.monotonic()
-        self.hosts = len(cluster.nodes())
+        self.hosts = sum(node["Alive"] for node in cluster.nodes())
         self._lease: PlacementGroup | None = None
         if self.hosts > 1:
             try:
