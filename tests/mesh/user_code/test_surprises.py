@@ -13,10 +13,14 @@ rng, mapped, reseeded, shared = numpy.random.default_rng(), random.Random(1), ra
 def draw(): return rng.random()
 def reseed(): return reseeded.seed(1) or reseeded.random()
 {INIT}
-zmesh.get([zmesh.remote(function).remote() for function in (draw, draw, reseed, lambda: shared.random())])
-list(zmesh.map(lambda _: mapped.random(), [1]))
+once, unused, pooled = random.Random(), random.Random(), random.Random()
+zmesh.get(zmesh.remote(lambda: once.random()).remote())
+for function in 2 * [draw, reseed, lambda: shared.random(), lambda noise=0: noise and unused.random()]:
+    zmesh.get(zmesh.remote(max_calls=1)(function).remote())
+assert list(zmesh.map(lambda _: mapped.random(), [1])) == list(zmesh.map(lambda x: x * mapped.random(), [1]))
+assert len(set(zmesh.Executor(1, max_tasks_per_child=1).map(lambda _: pooled.random(), range(3)))) == 1
 """)
-    assert [line.split("`")[1] for line in errors.splitlines()] == ["rng", "mapped"]
+    assert [line.split("`")[1] for line in errors.splitlines()] == ["rng", "mapped", "pooled"]
 
 
 @pytest.mark.expects_warnings("program.random_generator")
@@ -34,7 +38,7 @@ def make(own): return lambda: own.random()
 def main(enclosed):
     for function in (make(random.Random()), lambda own=random.Random(): own.random(), lambda: enclosed.random(),
                      lambda: model.step(), lambda: seeded.step(), lambda: draw(), lambda: shared()):
-        zmesh.get(zmesh.remote(function).remote())
+        zmesh.get([zmesh.remote(max_calls=1)(function).remote() for _ in range(2)])
 model, seeded, draw, shared = Model(), Seeded(), numpy.random.default_rng().random, random.random
 {INIT}
 main(random.Random())

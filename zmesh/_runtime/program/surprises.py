@@ -2,12 +2,22 @@
 
 import contextlib
 import operator
+import os
+import pickle
 import sys
 import types
+import zlib
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from zmesh._base.log import warn
+
+WATCHED_MAX = 16
+
+# In a worker: (generator, checksum of its state on arrival, text, key) until a call draws from it.
+watched: deque[tuple[Any, int, str, str]] = deque(maxlen=WATCHED_MAX)
+_calls = 0  # since the last one arrived
 
 _GENERATORS = {
     ("numpy.random._generator", "Generator"),
@@ -31,8 +41,10 @@ def shared_generators(function: types.FunctionType, used: Mapping[str, Any]) -> 
     return {name: value for name, value in _captured(function, used) if is_generator(value)}
 
 
-def check_generators(users: Mapping[types.FunctionType, Mapping[str, Any]], renewed: set[str]) -> None:
-    """Warn if the functions of one pickle draw from a generator that none of them reseeds.
+def unseeded_generators(
+    users: Mapping[types.FunctionType, Mapping[str, Any]], renewed: set[str]
+) -> Iterator[tuple[Any, str, str]]:
+    """Yield the generators that no function of one pickle reseeds, each with the text and key of its warning.
 
     Args:
         users: The `shared_generators` of each function.
@@ -42,15 +54,37 @@ def check_generators(users: Mapping[types.FunctionType, Mapping[str, Any]], rene
     for function, generators in users.items():
         if "." in function.__qualname__.rpartition("<locals>.")[2]:
             continue  # a method's generator advances with its actor or stored instance
-        for name in generators:
+        for name, generator in generators.items():
             if renewed.isdisjoint((name, name.partition(".")[0])):
-                warn(
-                    "program.random_generator",
-                    f"{function.__qualname__} uses the random generator `{name}`, which is copied with its state, so "
-                    "every worker draws the same numbers. Create the generator in the function, from a seed for each "
-                    "call",
-                    key=name,
+                text = (
+                    f"several calls have drawn the same numbers from the random generator `{name}`, which is copied "
+                    "with its state. Create the generator in the function, from a seed for each call"
                 )
+                yield generator, text, str(id(generator))
+
+
+def watch_generators(generators: list[tuple[Any, str, str]]) -> None:
+    """Remember the states in which these `unseeded_generators` have arrived."""
+    global _calls
+    watched.extend({key: (one, _checksum(one), text, key) for one, text, key in generators}.values())  # once each
+    _calls = 0
+
+
+def report_draws() -> None:
+    """After a call, report the generators that have advanced. The driver warns if two copies of one state have."""
+    global _calls
+    _calls += 1
+    for entry in watched.copy() if _calls.bit_count() == 1 else ():  # so that an unused generator costs nothing
+        generator, before, text, key = entry
+        if _checksum(generator) != before:
+            with contextlib.suppress(ValueError):  # another thread was first
+                watched.remove(entry)
+                warn("program.random_generator", text, key=f"{key}.{before} {os.urandom(8).hex()}")
+
+
+def _checksum(generator: Any) -> int:
+    is_torch = type(generator).__module__ == "torch._C"  # its pickle contains a memory address
+    return zlib.crc32(pickle.dumps(generator.get_state().tolist() if is_torch else generator))
 
 
 def _captured(function: types.FunctionType, used: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

@@ -15,12 +15,17 @@ from zmesh._wire.messages import Warned
 from zmesh.exceptions import MeshError
 
 _deferred: deque[tuple[str, str, str]] = deque(maxlen=log.KEYS_MAX)
+_drawn: deque[str] = deque(maxlen=log.KEYS_MAX)  # the states of generators from which one copy has advanced
 os.register_at_fork(after_in_child=_deferred.clear)
 
 
 def log_here(name: str, text: str, key: str) -> None:
     """Log a warning once this thread holds none of zmesh's locks, because a logging handler may call zmesh."""
-    if interrupts.is_guarded():
+    if name == "program.random_generator" and key != text:  # a report about one copy; see program/surprises.py
+        if (state := key.partition(" ")[0]) in _drawn:
+            log.warn("program.random_generator", text)
+        _drawn.append(state)
+    elif interrupts.is_guarded():
         _deferred.append((name, text, key))
         interrupts.defer(-threading.get_ident(), _log_deferred)
     else:

@@ -5,6 +5,7 @@ import sys
 from typing import Any
 
 from zmesh._base.tracebacks import call_site as call_site
+from zmesh._runtime.program.surprises import report_draws, watched
 
 # Values larger than this go to shared memory. The limit is based on the cost of a `put`, as measured by
 # perf/benchmarks/arrays.py.
@@ -50,6 +51,8 @@ def pack_plain(args: tuple[Any, ...]) -> bytes | None:
 
 def pack_plain_value(value: Any) -> bytes | None:
     """Pickle a result that is a built-in scalar. Return None if it has another type or is too large to be inline."""
+    if watched:  # every call's result passes here
+        report_draws()
     if type(value) not in _SMALL and (type(value) not in _PLAIN or sys.getsizeof(value) > INLINE_BYTES_MAX):
         return None
     data = pickle.dumps(value, 5)

@@ -52,6 +52,7 @@ _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 # Earlier releases must load these pickles too. For them, this registration does nothing, and nor does `slice`.
 _HAS_VERSIONS: registrations.Registration = id, ()
 _RECEIVE = Call(getattr, Call(importlib.import_module, __name__), "_receive", slice)
+_WATCH = Call(getattr, Call(importlib.import_module, __name__), "_watch", slice)
 _receive = merging.receive
 
 # Keep these aliases: existing pickles on disk refer to the functions by these names.
@@ -135,13 +136,24 @@ def _dump(mixin: type, value: Any, out_of_band: bool, *arguments: Any) -> tuple[
         pickler.dump(value)
         if pickler.generators:
             renewed = {name for function in pickler.generators for name in assigned_names(function.__code__)}
-            surprises.check_generators(pickler.generators, renewed | (THREAD.pool or Pool()).used_by_initializer)
+            renewed |= (THREAD.pool or Pool()).used_by_initializer
+            if generators := list(surprises.unseeded_generators(pickler.generators, renewed)):
+                _continue(file, pickler, _after(Call(operator.call, _WATCH, generators), value))
         if pickler.versioned:
-            # The versions are known only now. A second dump continues the pickle, because it shares the memo.
-            file.seek(-1, io.SEEK_END)
-            file.write(pickle.POP)
-            pickler.dump(pickler.with_versions(value))
+            _continue(file, pickler, pickler.with_versions(value))  # the versions are known only now
         return file.getvalue(), buffers, pickler
+
+
+def _watch(generators: list[tuple[Any, str, str]]) -> None:
+    if main_module.is_worker():
+        surprises.watch_generators(generators)
+
+
+def _continue(file: io.BytesIO, pickler: Any, value: Any) -> None:
+    """Replace the result of a finished pickle. A second dump can refer to its objects, because it shares the memo."""
+    file.seek(-1, io.SEEK_END)
+    file.write(pickle.POP)
+    pickler.dump(value)
 
 
 def _register_by_value_modules() -> None:
