@@ -252,7 +252,7 @@ def test_data(tmp_path, monkeypatch, capsys):
         assert bool(capsys.readouterr().err) == is_enabled
 
 
-@pytest.mark.expects_warnings("serve.ignored_option")
+@pytest.mark.expects_warnings("serve.ignored_option", "serve.unhealthy_replica")
 def test_serve(tmp_path, monkeypatch, caplog):
     @serve.deployment(health_check_period_s=0.05, health_check_timeout_s=0.05)
     class Slow:

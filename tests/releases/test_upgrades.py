@@ -183,6 +183,7 @@ print(zmesh.get(refs) == [50_000 + number for number in range(60)])
 
 
 @pytest.mark.parametrize("commit", SHARE_A_MESH)
+@pytest.mark.expects_warnings("connect.failing_host")
 def test_calls_with_repeated_arguments_survive_a_released_node_that_joins(host, commit, tmp_path):
     released = extract_release(commit, tmp_path)
     host.up(CURRENT, "a")

@@ -159,6 +159,7 @@ def test_a_detached_actor_survives_the_death_of_its_supervisor_or_owner_process(
     until(lambda: get(kept.pid.remote()) != pid)
 
 
+@pytest.mark.expects_warnings("connect.pending_group")
 def test_an_actor_and_its_placement_group_wait_for_the_only_suitable_host(nodes, programs):
     client, first = nodes.start(num_cpus=0), nodes.start()
     code = """
@@ -206,6 +207,7 @@ def test_refs_nested_in_a_constructor_argument_survive_the_death_of_the_actors_h
     assert get(kept.read.options(max_task_retries=-1).remote()) == 50_000.0
 
 
+@pytest.mark.expects_warnings("connect.pending_task")
 def test_a_detached_actor_created_during_a_drain_runs_on_a_host_that_joins_later(nodes, programs, tmp_path):
     laptop, leaving = nodes.start(num_cpus=0), nodes.start(num_cpus=2)
     zmesh.init(laptop.name)
@@ -267,6 +269,7 @@ zmesh.get(Counter.options(name="kept", lifetime="detached", max_restarts=1).remo
 
 
 @pytest.mark.parametrize("in_group", [False, True])
+@pytest.mark.expects_warnings("connect.pending_group", "connect.pending_task")
 def test_calls_wait_only_a_limited_time_for_the_only_suitable_host_but_the_actor_returns_with_it(
     nodes, programs, monkeypatch, in_group
 ):
