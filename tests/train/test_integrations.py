@@ -97,20 +97,25 @@ def test_a_transformers_trainer_runs_distributed_and_reports_when_it_saves(tmp_p
             save_strategy="steps",
             save_steps=2,
             logging_steps=2,
-            use_cpu=True,
             report_to=[],
             disable_tqdm=True,
         )
-        trainer = transformers.Trainer(Model(), settings, train_dataset=Batches())
+        trainer = transformers.Trainer(Model(), settings, train_dataset=Batches(), eval_dataset={"a": Batches()})
         trainer.add_callback(RayTrainReportCallback())
         prepare_trainer(trainer).train()
+        assert "eval_a_loss" in trainer.evaluate()
         return int(settings.world_size)
 
+    for step in (4, 6):  # of an earlier run
+        (tmp_path / f"checkpoint-{step}").mkdir()
+        (tmp_path / f"checkpoint-{step}" / "old.bin").touch()
     result = TorchTrainer(loop, scaling_config=TWO).fit()
     assert result.return_value == 2
     assert [metrics["step"] for metrics in result.reports] == [2, 4]
     assert result.checkpoint is not None
-    assert "trainer_state.json" in os.listdir(pathlib.Path(result.checkpoint.path, "checkpoint"))
+    names = set(os.listdir(pathlib.Path(result.checkpoint.path, "checkpoint")))
+    assert {"trainer_state.json", "rng_state_0.pth", "rng_state_1.pth"} <= names
+    assert "old.bin" not in names
 
 
 def rows(seed: int) -> "np.ndarray[Any, Any]":
@@ -185,6 +190,19 @@ def test_jax_lists_the_devices_of_all_ranks() -> None:
         return len(jax.devices()), len(jax.local_devices())
 
     assert JaxTrainer(loop, scaling_config=TWO).fit().return_value == (2, 1)
+
+
+def test_a_jax_function_and_its_config_may_hold_arrays():
+    jnp = pytest.importorskip("jax.numpy")
+    from zmesh.train.jax import JaxTrainer
+
+    weights, scratch = jnp.arange(3), np.zeros(100_000)
+
+    def loop(config):
+        scratch[0] = 1
+        return int(weights @ config["x"])
+
+    assert JaxTrainer(loop, train_loop_config={"x": jnp.ones(3)}, scaling_config=TWO).fit().return_value == 3
 
 
 def test_tf_config_lists_all_ranks() -> None:

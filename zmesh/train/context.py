@@ -6,7 +6,7 @@ a training run, a script acts as the only rank, or as one of torchrun's ranks.
 
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
@@ -72,7 +72,10 @@ class TrainSession:
         lend_dir: The directory for passing checkpoints as files if the driver and all ranks share a host, otherwise "".
         shards: This rank's shard of each dataset, by name.
         shared_resources: Resources of rank 0, such as the rendezvous store, that stay open until all ranks return.
+        are_peers_current: Whether all ranks are actors of zmesh 0.5 or later, whose callbacks make the same calls.
     """
+
+    are_peers_current = False
 
     def __init__(
         self,
@@ -123,7 +126,7 @@ def current() -> TrainSession | None:
 
 
 def report(
-    metrics: dict[str, Any], checkpoint: Checkpoint | None = None, checkpoint_dir_name: str | None = None
+    metrics: Mapping[str, Any], checkpoint: Checkpoint | None = None, checkpoint_dir_name: str | None = None
 ) -> None:
     """Report metrics and, optionally, a checkpoint. Blocks until every rank has reported.
 
@@ -150,7 +153,7 @@ def report(
     Example:
         >>> zmesh.train.report({"loss": 0.5})
     """
-    if not isinstance(metrics, dict):
+    if not isinstance(metrics, Mapping):
         raise ArgumentError(f"report() requires a dict of metrics; got {metrics!r}")
     if checkpoint is not None and not isinstance(checkpoint, Checkpoint):
         raise ArgumentError(
@@ -164,7 +167,7 @@ def report(
     if session is None:
         if names:
             warn("train.ignored_option", "checkpoint_dir_name has no effect outside a trainer")
-        reporting.report(metrics, checkpoint)
+        reporting.report(dict(metrics), checkpoint)
         return
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
         checkpoint = None  # commonly, every rank passes a directory but only rank 0 writes to it
@@ -173,7 +176,9 @@ def report(
             checkpoint = checkpoint.lent(session.lend_dir)
         else:
             checkpoint = checkpoint.shared(session.replicas)
-    session.checkpoint = session.collective_call(REPORT, (plain(metrics), checkpoint, *names)) or session.checkpoint
+    session.checkpoint = (
+        session.collective_call(REPORT, (plain(dict(metrics)), checkpoint, *names)) or session.checkpoint
+    )
 
 
 def _is_empty(path: str | None) -> bool:

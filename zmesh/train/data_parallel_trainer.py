@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from zmesh._api import internal
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
@@ -91,6 +92,7 @@ class DataParallelTrainer:
     _modules: tuple[str, ...] = ()  # modules to preload once per host for all ranks
     _shares_gpus = False  # whether a rank sees the GPUs of the other ranks of its host, and selects its own
     _connects_ranks = False  # whether the framework opens TCP connections between ranks
+    _loads_late = False  # whether the function and its config may be unpickled only after the ranks have connected
 
     def _setup(self) -> Callable[[], None] | None:
         """Return a function that each rank calls before the training function, or None."""
@@ -201,22 +203,36 @@ class DataParallelTrainer:
 
     def _fit_distributed(self, group: WorkerGroup, run: RunRecorder) -> Any:
         """Run the function in rank actors, and return the value from rank 0."""
-        setup = self._setup()
+        setup, loop, arguments = self._setup(), self._function, self._arguments
+        if self._loads_late:
+            loop, arguments = _loaded_on_call(loop, arguments), ()
 
         class Rank(RankWorker):
-            function = staticmethod(self._function)
+            function = staticmethod(loop)
             prepare = None if setup is None else staticmethod(setup)
             shares_gpus = self._shares_gpus
             connects_ranks = self._connects_ranks
-            __preload__ = self._modules
+            __preload__ = (*self._modules, *internal.heavy_modules([self._function]))
 
         Rank.__name__ = Rank.__qualname__ = TrainableSpec(self._function).__name__  # prefixes the ranks' output
         is_trial = get_context().get_trial_id() is not None  # Tune shows the progress of its trials
         progress = Progress(group, is_enabled=bool(self._run.verbose) and not is_trial)
-        TrainController(group, Rank, self._arguments, self._scaling, run, self._datasets, progress).run()
+        TrainController(group, Rank, arguments, self._scaling, run, self._datasets, progress).run()
         if group.status == WorkerGroupStatus.FAILED:
             raise _worker_group_error(group, run)
         return group.returned[0]
+
+
+def _loaded_on_call(function: Callable[..., Any], arguments: tuple[Any, ...]) -> Callable[[], Any]:
+    """Return a function that unpickles the training function and its arguments, and calls it."""
+    internal.check_module_variables(function)
+    packed = internal.serialize((function, arguments), "the training function")  # its refs must be sent too
+
+    def call() -> Any:  # pickled by value, so ranks of earlier releases can run it
+        loaded, values = internal.load_private_copy(lambda: internal.deserialize(packed[0]))
+        return loaded(*values)
+
+    return call
 
 
 class _TuneReporter:

@@ -19,6 +19,7 @@ class JaxTrainer(DataParallelTrainer):
     """
 
     _connects_ranks = True
+    _loads_late = True  # unpickling an array would start JAX's backend, after which it cannot connect
 
     def _setup(self) -> Callable[[], None]:
         return _connect

@@ -111,6 +111,8 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
     backend = config.backend or ("nccl" if use_gpu else "gloo")
     join = partial(distributed.init_process_group, backend, timeout=timedelta(seconds=config.timeout_s))
     session, info = current(), _rank_info()
+    if info.world_size > 1 and backend.endswith("gloo") and not (use_gpu or torch.cuda.is_available()):
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")  # otherwise each rank of Accelerate would train alone
     if "MASTER_ADDR" not in os.environ:
         with _gloo_on(LOOPBACK):
             join(store=distributed.HashStore(), rank=0, world_size=1)

@@ -14,6 +14,7 @@ class ProcessInfo(TypedDict):
         node: The ID of the process's node.
         address, port: Where other ranks can reach the process. The port was free when it was chosen.
         protocol: Absent in zmesh 0.2, whose ranks also lack the methods `open_test_port`, `try_ports` and `close`.
+            From 3, in zmesh 0.5, they have `enter_trial`, and `begin` has `are_peers_current`.
         gpus: The IDs of the GPUs assigned to the process.
         gpu_variables: The environment variables that select the visible GPUs.
         can_share_gpus: Whether the process can be given access to the GPUs of the other ranks on its host.

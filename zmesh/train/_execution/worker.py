@@ -1,5 +1,6 @@
 """The actor that runs one rank. The training function runs in a thread, and the controller polls with `advance`."""
 
+import contextlib
 import os
 import socket
 import sys
@@ -20,6 +21,7 @@ from zmesh.runtime_context import get_gpu_ids, get_runtime_context
 from zmesh.train._execution import network
 from zmesh.train._execution.order import Fingerprint
 from zmesh.train._execution.placement import ProcessInfo
+from zmesh.train._execution.trial_files import View
 from zmesh.train._execution.worker_group import BROADCAST
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
@@ -89,6 +91,7 @@ class RankWorker:
         self._arguments = arguments
         self._error: BaseException | None = None
         self._has_started = False
+        self._view: View | None = None
         self._test_listener: socket.socket | None = None
 
     def process_info(self) -> ProcessInfo:
@@ -102,7 +105,7 @@ class RankWorker:
             "node": own_node["NodeID"],
             "address": address,
             "port": network.free_port(address),
-            "protocol": 2,
+            "protocol": 3,
             "pid": os.getpid(),
             "gpus": gpus,
             "gpu_variables": ["CUDA_VISIBLE_DEVICES", *({"HIP_VISIBLE_DEVICES"} & os.environ.keys())],
@@ -119,11 +122,21 @@ class RankWorker:
         """Describe the first of the ranks' test ports that this host cannot reach, or return ""."""
         return network.first_unreachable(endpoints)
 
+    def enter_trial(self, trial_dir: str) -> View | None:
+        """Change to a trial's view of the working directory, and return it. Return None if there can be none."""
+        with contextlib.suppress(OSError):  # the directory was deleted, or the file system has no links
+            view = View(trial_dir)
+            if os.access(os.curdir, os.W_OK):
+                view.enter()
+                self._view = view
+        return self._view
+
     def begin(
         self,
         session_args: tuple[RankInfo, str, Checkpoint | None, int, str],
         shards: dict[str, Any],
         variables: dict[str, str],
+        are_peers_current: bool = False,
     ) -> None:
         """Start the training function in a thread.
 
@@ -131,6 +144,7 @@ class RankWorker:
             session_args: The rank_info, name, checkpoint, replicas and lend_dir arguments of `TrainSession`.
             shards: This rank's shard of each dataset, by name.
             variables: Environment variables to set.
+            are_peers_current: See `TrainSession`.
         """
         os.environ.update(variables)
         if self._test_listener is not None:
@@ -143,6 +157,7 @@ class RankWorker:
             if address == network.LOOPBACK:  # across hosts, NCCL may find a faster interface by itself
                 os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
         self._session = _ActorSession(*session_args, shards)
+        self._session.are_peers_current = are_peers_current
         self._thread = threading.Thread(target=self._run_function, name="rank", daemon=True)
         self._thread.start()
         self._has_started = True
@@ -155,6 +170,8 @@ class RankWorker:
         try:
             if self.prepare is not None:
                 self.prepare()
+            if self._view is not None:
+                self._view.watch_torch()
             value = self.function(*self._arguments)
             event = RETURNED, value if session.rank_info.rank == 0 else None
         except BaseException as error:  # raised again by the method `error`

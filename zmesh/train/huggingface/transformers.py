@@ -3,18 +3,22 @@
 The `Trainer` discovers its ranks from the environment, as it does under torchrun.
 """
 
+import glob
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from torch import distributed
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from transformers import TrainerCallback
-from transformers.trainer_utils import get_last_checkpoint
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from zmesh._base.files.local import files_below
 from zmesh._runs.checkpoints import Checkpoint
-from zmesh.train.context import get_context, report
+from zmesh.train import collective
+from zmesh.train.context import current, get_context, report
 
 
 class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types
@@ -28,18 +32,43 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
 
     CHECKPOINT_NAME = "checkpoint"
 
+    _earlier: frozenset[tuple[str, int]] = frozenset()  # (path, modification time) of the files of earlier runs
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Record the checkpoint files that exist already. Another host may write the new version of one."""
+        folders = glob.glob(os.path.join(glob.escape(args.output_dir), f"{PREFIX_CHECKPOINT_DIR}-*"))
+        self._earlier = frozenset(version for folder in folders for version in _versions(folder).values())
+
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Report the metrics and the checkpoint. Called on every rank."""
         metrics: dict[str, Any] = {}
         for log in state.log_history:
             metrics |= log
+        source = os.path.join(args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
         with tempfile.TemporaryDirectory() as folder:
-            checkpoint = None
-            if get_context().get_world_rank() == 0:
-                source = get_last_checkpoint(args.output_dir)
-                shutil.copytree(source, os.path.join(folder, self.CHECKPOINT_NAME))
-                checkpoint = Checkpoint.from_directory(folder)
-            report(metrics, checkpoint)
+            names = self._files_to_report(source)
+            for name in names:
+                target = os.path.join(folder, self.CHECKPOINT_NAME, name)
+                os.makedirs(os.path.dirname(target), exist_ok=True)
+                shutil.copy2(os.path.join(source, name), target)
+            report(metrics, Checkpoint.from_directory(folder) if names else None)
+
+    def _files_to_report(self, folder: str) -> set[str]:
+        """Return the names of the files that this run has saved, and that no lower rank sees."""
+        session, rank = current(), get_context().get_world_rank()
+        if not (session and session.are_peers_current and distributed.is_initialized()):
+            return set() if rank else set(files_below(folder))
+        collective.barrier()  # other ranks may still be writing
+        names = {name for name, version in _versions(folder).items() if version not in self._earlier}
+        by_rank: list[Any] = [None] * distributed.get_world_size()
+        distributed.all_gather_object(by_rank, names)
+        return names.difference(*by_rank[:rank])
+
+
+def _versions(folder: str) -> dict[str, tuple[str, int]]:
+    """Return {name: (path, modification time)} for the files below a directory, which may be missing."""
+    paths = {name: os.path.join(folder, name) for name in files_below(folder)} if os.path.isdir(folder) else {}
+    return {name: (path, os.stat(path).st_mtime_ns) for name, path in paths.items()}
 
 
 class _Batches(IterableDataset):  # type: ignore[misc]  # torch has no types here
@@ -65,6 +94,8 @@ def prepare_trainer(trainer: Any) -> Any:
 
     def get_eval_dataloader(dataset: Any = None) -> Any:
         eval_dataset = trainer.eval_dataset if dataset is None else dataset
+        if isinstance(dataset, str) and isinstance(trainer.eval_dataset, Mapping):
+            eval_dataset = trainer.eval_dataset[dataset]
         return (
             original_eval_loader(dataset)
             if _has_samples(eval_dataset)

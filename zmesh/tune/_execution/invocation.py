@@ -1,6 +1,6 @@
 """Calls a trainable inside a trial: reports what a function yields and returns, and steps a `Trainable` class."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from types import GeneratorType
 from typing import Any
@@ -25,7 +25,7 @@ def run_function(trial: TrialSession, function: Callable[..., Any], parameters: 
     if isinstance(returned, GeneratorType):
         returned = _report_yielded(trial, returned)
     last_metrics = {} if trial.last is None else metrics_of(trial.last)
-    if returned is None or (last_metrics and not isinstance(returned, dict) and not _is_number(plain(returned))):
+    if returned is None or (last_metrics and not isinstance(returned, Mapping) and not _is_number(plain(returned))):
         return
     trial.report(last_metrics | _as_metrics(returned), last=True)
 
@@ -43,8 +43,8 @@ def _report_yielded(trial: TrialSession, values: "GeneratorType[Any, Any, Any]")
 
 def _as_metrics(value: Any) -> dict[str, Any]:
     """Convert a value that a trial has returned or yielded to a dict of metrics."""
-    if isinstance(value, dict):
-        return value
+    if isinstance(value, Mapping):
+        return dict(value)
     number = plain(value)
     if not _is_number(number):
         raise TuneError(f"a trial must return or yield a number or a dict of metrics; got {value!r:.80}")

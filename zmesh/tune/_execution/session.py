@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
@@ -157,7 +158,7 @@ class TrialSession:
         Raises:
             TrialStopped: The trial must stop.
         """
-        if not isinstance(metrics, dict):
+        if not isinstance(metrics, Mapping):
             raise ArgumentError(f"report() requires a dict of metrics; got {metrics!r}")
         if checkpoint is not None and not isinstance(checkpoint, Checkpoint):
             raise ArgumentError(f"checkpoint must be a Checkpoint, such as Checkpoint.from_directory({checkpoint!r})")
