@@ -20,12 +20,14 @@ def loop(config):
     inputs = [path.read_text() for path in pathlib.Path().rglob("*.csv")] + [open("../above.txt").read()]
     os.makedirs("out", exist_ok=True)
     subprocess.run(f"printf {name} > out/weights", shell=True)  # as compiled code writes, without an audit event
-    for path in "best.txt", f"data/{name}.txt":
+    if os.path.exists("best.txt"):
+        os.replace("best.txt", "previous.txt")
+    for path in "best.txt", "last.txt", f"data/{name}.txt":
         pathlib.Path(path).write_text(name)
     with open("log.txt", "a") as log:
         log.write(name)
     barrier.wait()
-    metrics = {"inputs": inputs, "best": open("best.txt").read(), "path": os.path.abspath("best.txt")}
+    metrics = {"inputs": inputs, "best": open("last.txt").read(), "path": os.path.abspath("best.txt")}
     train.report(metrics, train.Checkpoint.from_directory("out"))
 
 space = {"train_loop_config": {"name": tune.grid_search(["a", "b"])}}

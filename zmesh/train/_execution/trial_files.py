@@ -76,7 +76,7 @@ class View:
                     if path.is_dir() and not path.is_symlink():
                         original.mkdir(exist_ok=True)
                     elif not (original.exists() and original.samefile(path)):
-                        _replace(original, functools.partial(_link_or_copy, path))
+                        _publish(path, original)
             for folder, _, _ in os.walk(self._root, topdown=False):
                 with contextlib.suppress(OSError):
                     os.rmdir(folder)
@@ -116,6 +116,8 @@ class View:
                 self._before(self._share, path)
         elif event == "sqlite3.connect" and not str(arguments[0]).startswith((":memory:", "file:")):
             self._before(self._share, arguments[0])
+        elif event == "os.rename":  # a renamed link would still lead to the file of its old name
+            self._before(self._copy_file, arguments[0])
         elif event == "os.mkdir":
             self._before(self._copy_files, arguments[0])
 
@@ -137,15 +139,21 @@ class View:
         if not os.path.lexists(path) or self._is_borrowed(path):
             original = self._original(path)
             original.parent.mkdir(parents=True, exist_ok=True)
-            _replace(path, lambda new: new.symlink_to(original))
+            link = self.home / uuid.uuid4().hex  # outside the view, or renaming it would wait for the lock
+            link.symlink_to(original)
+            os.replace(link, path)
 
     def _copy_files(self, folder: Path) -> None:
         """Replace the links in a directory that a rank "creates" by copies, which compiled code can overwrite."""
         links = [path for path in _entries(folder) if path.is_symlink() and self._is_borrowed(path) and path.is_file()]
         if not folder.is_symlink() and sum(path.stat().st_size for path in links) <= COPIED_BYTES_MAX:
             for path in links:
-                os.replace(shutil.copy2(path, self.home / "copy"), path)
+                self._copy_file(path)
                 self._copy_marker(path).touch()
+
+    def _copy_file(self, path: Path) -> None:
+        if path.is_symlink() and self._is_borrowed(path) and path.is_file():
+            os.replace(shutil.copy2(path, self.home / "copy"), path)
 
     def _is_borrowed(self, path: Path) -> bool:
         """Return whether an entry is the link to its original, or an unchanged copy of that."""
@@ -172,14 +180,10 @@ def _entries(folder: Path, limit: int | None = None) -> list[Path]:
     return []
 
 
-def _replace(path: Path, create: Callable[[Path], None]) -> None:
-    temporary = path.with_name(f".{uuid.uuid4().hex}")
-    create(temporary)
-    os.replace(temporary, path)
-
-
-def _link_or_copy(source: Path, target: Path) -> None:
+def _publish(source: Path, target: Path) -> None:
+    temporary = target.with_name(f".{uuid.uuid4().hex}")
     try:
-        os.link(source, target, follow_symlinks=False)
+        os.link(source, temporary, follow_symlinks=False)
     except OSError:
-        shutil.copy(source, target, follow_symlinks=False)
+        shutil.copy(source, temporary, follow_symlinks=False)
+    os.replace(temporary, target)
