@@ -3,6 +3,7 @@
 import base64
 import copy
 import enum
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Self
 
 import pyarrow as pa
@@ -96,6 +97,7 @@ class Preprocessor:
             PreprocessorNotFittedException: `fit` has not been called.
         """
         self._check_fitted()
+        data = dict(data) if isinstance(data, Mapping) and not isinstance(data, dict) else data
         input_format = "pyarrow" if isinstance(data, pa.Table) else "numpy" if isinstance(data, dict) else "pandas"
         batch_format: Any = input_format if self._implements(input_format) else self._batch_format()
         if batch_format != input_format:

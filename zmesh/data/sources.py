@@ -20,7 +20,7 @@ from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import from_batch, from_rows, is_masked
+from zmesh.data._engine.block_builder import from_batch, from_rows, is_masked, to_numpy
 from zmesh.data._engine.counts import parse_count, parse_num_blocks
 from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
@@ -192,15 +192,16 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
 
 @_accepts_parallelism
 def from_items(items: Iterable[object], *, override_num_blocks: int | None = None) -> Dataset:
-    """Create a dataset from Python objects. A dict becomes a row; any other object becomes the column `item`.
+    """Create a dataset from Python objects. A mapping becomes a row; any other object becomes the column `item`.
 
     Example:
         >>> zmesh.data.from_items(["a", "b"]).take_all()
         [{'item': 'a'}, {'item': 'b'}]
     """
-    if isinstance(items, dict) or hasattr(items, "columns"):
+    if isinstance(items, Mapping) or hasattr(items, "columns"):
         raise TypeError(f"from_items requires a list of rows; got {type(items).__name__}. Use from_pandas for columns")
-    rows = [item if isinstance(item, dict) else {"item": item} for item in items]
+    rows: list[Any] = [item if isinstance(item, Mapping) else {"item": item} for item in items]
+    rows = [row if isinstance(row, dict) else dict(row) for row in rows]
     # Each run of rows with the same keys becomes a table, so that a missing key does not turn into None.
     runs = [list(run) for _, run in itertools.groupby(rows, dict.keys)]
     if len(runs) > (override_num_blocks or BLOCKS_MAX):
@@ -286,7 +287,7 @@ def from_numpy(ndarrays: "ArrayLike | Sequence[ArrayLike]", *, override_num_bloc
     Writable arrays are copied, because the program could modify them before the dataset executes. Masked values
     become null, or NaN if the rows are arrays.
     """
-    inputs = [array if is_masked(array) else np.asarray(array) for array in _as_list(ndarrays)]
+    inputs = [array if is_masked(array) else np.asarray(to_numpy(array)) for array in _as_list(ndarrays)]
     arrays = [array.copy() if array.flags.writeable else array for array in inputs]
     tables = [from_batch({"data": array}, "from_numpy") for array in arrays]
     return _from_tables(tables, "from_numpy", parse_num_blocks(override_num_blocks), are_blocks=True)

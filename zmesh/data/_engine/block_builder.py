@@ -4,7 +4,7 @@ import datetime
 import itertools
 import operator
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -52,7 +52,7 @@ def from_batch(batch: Any, caller: str, restore: Restore | None = None) -> Table
     if isinstance(batch, pa.Table | pa.RecordBatch):
         table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
         return without_views(from_vectors(table))
-    if isinstance(batch, dict):
+    if isinstance(batch, Mapping):
         columns = {str(name): _column(values, str(name), caller, restore) for name, values in _aligned(batch).items()}
         lengths = {name: len(values) for name, values in columns.items()}
         if len(set(lengths.values())) > 1:
@@ -82,7 +82,7 @@ def _column(
     return build_column(values if prepare is None else prepare(values), name, caller) if restored is None else restored
 
 
-def _aligned(batch: dict[Any, Any]) -> dict[Any, Any]:
+def _aligned(batch: Mapping[Any, Any]) -> dict[Any, Any]:
     """Put the pandas Series in a dict into the row order of the first one."""
     batch = {**batch}
     series = {name: values for name, values in batch.items() if hasattr(values, "iloc")}
@@ -131,7 +131,7 @@ def from_rows(rows: Sequence[Any], caller: str, restore: Restore | None = None) 
         SchemaError: The values of a column have incompatible types.
     """
     for kind in dict.fromkeys(map(type, rows)):
-        if not issubclass(kind, dict):
+        if not issubclass(kind, Mapping):
             raise TypeError(f"{caller} returned {kind.__name__}; a row must be a dict, such as {{'value': ...}}")
     names = dict.fromkeys(itertools.chain.from_iterable(rows))
     if not names:
@@ -143,11 +143,13 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     """Return an Arrow array of the values of a column."""
     if isinstance(values, pa.Array | pa.ChunkedArray):
         return values
-    if hasattr(values, "detach"):  # a PyTorch tensor
-        values = values.detach().cpu().numpy()
+    if _is_foreign_array(type(values)):
+        values = to_numpy(values)
     if hasattr(getattr(values, "dtype", None), "na_value"):  # a pandas extension dtype, such as categorical
         with suppress(pa.ArrowException, TypeError):
             return pa.array(values, from_pandas=True)
+    if isinstance(values, np.ndarray) and _is_narrow_float(values.dtype):
+        values = values.astype(np.float32)
     if is_masked(values) and values.ndim > 1:
         values = _unmasked(values, name, caller)
     if isinstance(values, np.ndarray) and values.dtype.kind not in NON_ARROW_KINDS:
@@ -157,11 +159,11 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     if isinstance(values, str | bytes) or not hasattr(values, "__len__"):
         kind = type(values).__name__
         raise ValueError(f"{caller} returned {kind} for the column {name!r}; expected a list or an array")
-    if "torch" in sys.modules:
-        values = [value.detach().cpu().numpy() if hasattr(value, "detach") else value for value in values]
-    else:
-        values = list(values)
-    if "numpy.ma" in sys.modules and any(issubclass(kind, np.ma.MaskedArray) for kind in set(map(type, values))):
+    values = list(values)
+    types = set(map(type, values))
+    if tensors := set(filter(_is_tensor, types)):
+        values = [to_numpy(value) if type(value) in tensors else value for value in values]
+    if "numpy.ma" in sys.modules and any(issubclass(kind, np.ma.MaskedArray) for kind in types):
         values = [_unmasked(value, name, caller) if is_masked(value) else value for value in values]
     first = next((value for value in values if value is not None), None)
     if isinstance(first, np.ndarray):
@@ -205,6 +207,40 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     if mixture:
         raise SchemaError(f"{caller}: the column {name!r} cannot hold {mixture}: convert the values to one type")
     return array
+
+
+def _is_foreign_array(cls: type) -> bool:
+    """Return whether NumPy can convert instances. Those of table libraries would lose their nulls and types."""
+    if not (hasattr(cls, "__array__") or hasattr(cls, "__array_interface__")):
+        return False
+    return not any(
+        base.__module__.partition(".")[0] in ("numpy", "pandas", "polars", "pyarrow") for base in cls.__mro__
+    )
+
+
+def _is_tensor(cls: type) -> bool:
+    """Return whether a cell is just an array. An image, or an array with labels or units, remains an object."""
+    return _is_foreign_array(cls) and hasattr(cls, "__dlpack__")
+
+
+def _is_narrow_float(dtype: Any) -> bool:
+    """Return whether this is a type such as JAX's bfloat16, which Arrow lacks."""
+    return bool(dtype.type.__module__ == "ml_dtypes" and "float" in dtype.name)
+
+
+def to_numpy(value: Any) -> Any:
+    """Convert another library's array to a NumPy array or scalar, if it has one of NumPy's plain types."""
+    if hasattr(value, "detach"):  # a PyTorch tensor
+        value = value.detach().cpu()
+        value = value.float() if str(value.dtype).startswith(("torch.bfloat", "torch.float8")) else value
+        return value.numpy()[()]
+    with suppress(TypeError, ValueError, RuntimeError):  # it is ragged or sparse, or holds random keys
+        array = np.asanyarray(value)
+        if _is_narrow_float(array.dtype):
+            return array.astype(np.float32)[()]
+        if array.dtype.kind not in NON_ARROW_KINDS:
+            return array[()]
+    return value
 
 
 def is_masked(values: Any) -> bool:

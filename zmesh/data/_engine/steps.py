@@ -396,11 +396,13 @@ class RowStep(UdfStep):
 
 def _checked_rows(rows: Any) -> Any:
     """Return the result of a `flat_map` function. Reject a dict, whose keys would be mistaken for rows."""
-    if isinstance(rows, dict) and rows:
+    if isinstance(rows, Mapping) and rows:
         raise TypeError("the function of flat_map must return a list of rows, but returned a dict; use [row], or map")
     return rows
 
 
 def _copied(row: Any) -> Any:
     """Return a copy of a row, because the function may reuse its dict for the next row."""
-    return row.copy() if type(row) in (dict, Padded, Unpadded) else row
+    if type(row) in (dict, Padded, Unpadded):
+        return row.copy()
+    return dict(row) if isinstance(row, Mapping) else row

@@ -1,0 +1,51 @@
+"""Any mapping counts as a dict, and the array of any library as NumPy's."""
+
+from collections import UserDict, namedtuple
+from types import MappingProxyType
+
+import numpy as np
+import pytest
+
+pytestmark = pytest.mark.usefixtures("two_cpus")
+pytest.importorskip("polars", reason="in the extra `data`")
+
+from zmesh import data  # noqa: E402
+
+USES = {
+    "map_batches": lambda make: data.range(1).map_batches(lambda _: make([[1, 2]], [3])),
+    "map_groups": lambda make: data.range(1).groupby("id").map_groups(lambda _: make([[1, 2]], [3])),
+    "map": lambda make: data.range(1).map(lambda _: make([1, 2], 3)),
+    "flat_map": lambda make: data.range(1).flat_map(lambda _: [make([1, 2], 3)]),
+    "from_items": lambda make: data.from_items([make([1, 2], 3)]),
+}
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("mapping", [UserDict, MappingProxyType])
+def test_mappings_are_rows_and_batches(use, mapping):
+    assert USES[use](lambda a, b: mapping({"a": a, "b": b})).take_all() == [{"a": [1, 2], "b": 3}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("library", ["torch", "jax.numpy"])
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_arrays_become_numeric_columns(use, library, dtype):
+    module = pytest.importorskip(library)
+
+    def make(*values):
+        return {
+            name: module.asarray(value, dtype=getattr(module, dtype)) for name, value in zip("ab", values, strict=True)
+        }
+
+    batch = USES[use](make).take_batch()
+    assert [(values.dtype, values.tolist()) for values in batch.values()] == [(np.float32, [[1, 2]]), (np.float32, [3])]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+def test_a_collated_batch_is_moved_and_keeps_its_classes(device):
+    torch = pytest.importorskip("torch")
+    Pair = namedtuple("Pair", "inputs label")
+    batches = data.range(1).iter_torch_batches(device=device, collate_fn=lambda _: Pair(UserDict(x=torch.ones(1)), 1))
+    assert [batch.inputs.data["x"].device.type for batch in batches] == [device]
