@@ -2,7 +2,9 @@
 
 import functools
 import pickle
+import random
 import threading
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -74,3 +76,25 @@ def test_resuming_with_a_reordered_grid_is_rejected(tmp_path, caplog):
             search("cba")
         assert sorted(result.metrics["name"] for result in search("abc")) == list("abc")
     assert "differ from" not in caplog.text
+
+
+@pytest.mark.expects_warnings("tune.interrupted", "tune.changed_space")
+@pytest.mark.parametrize("is_random", [False, True])
+def test_resuming_with_other_numbers_in_the_objects_is_rejected(tmp_path, caplog, is_random):
+    class Interrupt(tune.Callback):
+        def on_trial_complete(self, *args, **kwargs):
+            raise KeyboardInterrupt
+
+    def search(sizes, *callbacks):
+        models = [model(layer=model(size=size), state=is_random and [random.random(), time.time()]) for size in sizes]
+        config = tune.RunConfig(name="sizes", storage_path=tmp_path, callbacks=list(callbacks), verbose=0)
+        space = {"model": tune.grid_search(models)}
+        return tune.Tuner(lambda config: vars(config["model"].layer), param_space=space, run_config=config).fit()
+
+    with zmesh.testing.mesh():
+        with pytest.raises(KeyboardInterrupt):
+            search([1, 2, 3], Interrupt())
+        with pytest.raises(ConfigError, match="differs in model"):
+            search([5, 6, 7])
+        assert sorted(result.metrics["size"] for result in search([1, 2, 3])) == [1, 2, 3]
+    assert ("differ from" in caplog.text) == is_random

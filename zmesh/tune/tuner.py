@@ -35,7 +35,7 @@ from zmesh.tune.progress import Progress
 from zmesh.tune.result_grid import ResultGrid, load_results
 from zmesh.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler, create_scheduler
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher, create_searcher
-from zmesh.tune.search._objects import Description, describe_objects, have_changed
+from zmesh.tune.search._objects import Description, describe_objects, describe_settings, have_changed
 from zmesh.tune.search._variants import classes, merged, outline, parts
 from zmesh.tune.search.sample import Domain, Function
 from zmesh.tune.search.searcher import _without_limiter, parse_objectives, restore_state, stateful_searcher
@@ -414,6 +414,12 @@ class Tuner:
         earlier_domains = metadata.get("drawn", domains)
         earlier_objects = metadata.get("objects", objects)  # earlier releases did not store them
         verdicts = {key: have_changed(earlier_objects.get(key, []), objects[key]) for key in objects}
+        for key, numbers in describe_settings(self._space).items():
+            earlier_numbers = metadata.get("numbers", {}).get(key, {})
+            if verdicts.get(key) is None and any(
+                earlier_numbers.get(place, now) != now for place, now in numbers.items()
+            ):
+                verdicts[key] = True
         changed = ", ".join(
             sorted(
                 key
@@ -482,6 +488,7 @@ class Tuner:
             prefix=prefix,
             drawn=domains,
             objects=objects,
+            numbers=describe_settings(self._space),
             values=values,
             trainable=name,
             code={sys.implementation.cache_tag: code_fingerprint(self._trainable.function)},

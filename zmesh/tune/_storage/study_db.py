@@ -112,6 +112,7 @@ class StudyDB:
         self._uploaded_at = time.monotonic()
         self._saved_report_counts: dict[int, int] = {}  # {trial: how many of its reports are written}
         self._encoded_trials: dict[int, _EncodedTrial] = {}  # by trial number, for running trials
+        self._postponed: dict[int, Trial] = {}  # the trials whose latest checkpoint waits for its interval
         self._checkpoint_written_at: dict[int, float] = {}  # {trial: time.monotonic() of its last checkpoint write}
         self._holders: WeakValueDictionary[str, Checkpoint] = WeakValueDictionary()  # {directory: its checkpoint}
         self._shadowed: set[str] = set()  # IDs of the trials whose shadowed parameters have been saved
@@ -328,7 +329,11 @@ class StudyDB:
                     shutil.rmtree(entry.path) if entry.is_dir() else os.unlink(entry.path)
 
     def maintain(self) -> None:
-        """Maintain the backups and start an upload if one is due. Call this periodically."""
+        """Maintain the backups, and write checkpoints or start an upload if that is due. Call this periodically."""
+        due_at = time.monotonic() - CHECKPOINT_INTERVAL_S
+        for number in [number for number in self._postponed if self._checkpoint_written_at[number] <= due_at]:
+            if not (trial := self._postponed.pop(number)).is_finished():
+                self.persist_checkpoints(trial, last=False)
         if self._backups is not None:
             self._backups.maintain(self._connection)
         if time.monotonic() - self._uploaded_at > CHECKPOINT_INTERVAL_S:
@@ -512,11 +517,14 @@ class StudyDB:
         if kept and (last or now - self._checkpoint_written_at.setdefault(trial.number, now) >= CHECKPOINT_INTERVAL_S):
             self._checkpoint_written_at[trial.number] = now
             self._unwritten.pop(trial, None)
+            self._postponed.pop(trial.number, None)
             try:
                 self._write_checkpoints(trial, kept, last=last)
             except OSError as error:
                 self._unwritten[trial] = error
                 self._warn(error)
+        elif kept:
+            self._postponed[trial.number] = trial
         if last and self._uploader is not None:
             self._uploader.add_artifacts(trial)
 

@@ -1,12 +1,16 @@
 """Compares the objects in the grids and choices of a search space, such as paths and models, with an earlier run's."""
 
+import functools
+import inspect
 import os
+import sys
+from collections import deque
 from collections.abc import Iterator
 from numbers import Number
 from typing import Any
 
 from zmesh._base.fingerprints import Fingerprinter, qualified_name
-from zmesh._runs.metrics import PLAIN
+from zmesh._runs.metrics import PLAIN, plain
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import ActorHandle
 from zmesh.tune.search._variants import is_grid, parts
@@ -14,12 +18,59 @@ from zmesh.tune.search.sample import Categorical, Domain
 
 Description = tuple[str, str]  # (name, fingerprint). The fingerprint is "" if it would not cover the whole object.
 _PATH_PREFIX = "path:"  # distinguishes file names from the names of types and functions
+_STATEFUL = {*sys.stdlib_module_names, "zmesh"} - {"argparse", "types"}
+PARTS_MAX = 500  # of one object that are searched for settings
+ITEMS_MAX = 8  # a longer list is taken for data
+DIGITS_MAX = 6  # a number with more may be a time, an ID or a random weight
 
 
 def describe_objects(space: Any) -> dict[str, list[Description]]:
     """Return a description of each object, in order, for each parameter that has any."""
     described = {"/".join(map(str, path)): [*map(_describe, _objects(part))] for path, part in parts(space)}
     return {name: objects for name, objects in described.items() if objects}
+
+
+def describe_settings(space: Any) -> dict[str, dict[str, float]]:
+    """Return {parameter: {place: number}} for the short numbers in its objects, such as a model's depth."""
+    return {
+        "/".join(map(str, path)): {
+            place: number
+            for index, value in enumerate(_objects(part))
+            for place, number in _settings(str(index), value)
+        }
+        for path, part in parts(space)
+    }
+
+
+def _settings(name: str, root: Any) -> Iterator[tuple[str, float]]:
+    todo = deque([(name, root)])
+    for _ in range(PARTS_MAX):
+        if not todo:
+            return
+        place, value = todo.popleft()
+        value = plain(value) if isinstance(value, Number) else value
+        if type(value) in (bool, int, float):
+            if abs(value) < 10**DIGITS_MAX and float(f"{value:.{DIGITS_MAX}g}") == value:
+                yield place, value
+        else:
+            todo += ((f"{place}.{key}", part) for key, part in _members(value).items() if type(key) in (str, int))
+
+
+def _members(value: Any) -> dict[Any, Any]:
+    if isinstance(value, dict):
+        return value if len(value) <= PARTS_MAX else {}
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value)) if len(value) <= ITEMS_MAX or hasattr(value, "_fields") else {}
+    if isinstance(value, functools.partial):
+        return {"args": value.args, **value.keywords}
+    # Other objects of Python and zmesh, such as loggers, files and handles, hold the state of this process.
+    package = str(type(value).__module__).partition(".")[0]
+    if isinstance(value, type) or (package in _STATEFUL):
+        return {}
+    slots = (
+        name for cls in type(value).__mro__ for name, member in vars(cls).items() if inspect.ismemberdescriptor(member)
+    )
+    return {name: getattr(value, name, None) for name in slots} | dict(getattr(value, "__dict__", {}))
 
 
 def _objects(tree: Any) -> Iterator[Any]:
