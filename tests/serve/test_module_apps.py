@@ -59,12 +59,15 @@ def served(tmp_path, monkeypatch):
     """Return a function that deploys the module after a change, and returns the replica's app and module."""
     monkeypatch.syspath_prepend(tmp_path)
 
-    def serve_module(source, change=lambda shop: None, target=lambda shop: getattr(shop, "Api", shop.app), **options):
+    def serve_module(
+        source, change=lambda shop: None, target=lambda shop: getattr(shop, "Api", shop.app), use=id, **options
+    ):
         (tmp_path / "module_shop.py").write_text(source)
         change(shop := importlib.import_module("module_shop"))
         blob, *_ = pack(plan_of(deployment_of(target(shop), options).bind(), "shop")[0])
         del sys.modules["module_shop"]
         loaded, _, _ = internal.deserialize(blob)
+        use(loaded)
         return getattr(loaded, INGRESS, loaded), importlib.import_module("module_shop")
 
     yield serve_module
@@ -253,3 +256,18 @@ def test_a_request_that_waits_behind_websockets_gets_a_warning(tmp_path, caplog,
             await (await third).close()
 
     asyncio.run(run())
+
+
+def test_the_constructor_of_a_script_fills_the_imported_app(served):
+    def target(shop):
+        app = shop.app
+
+        @serve.ingress(app)
+        class Api:
+            def __init__(self):
+                app.state.model = 7
+
+        return Api
+
+    _, shop = served(SOURCE, target=target, use=lambda cls: cls())
+    assert shop.app.state.model == 7

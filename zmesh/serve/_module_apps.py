@@ -299,6 +299,8 @@ def _choose_target(origin: _Origin, target: Any, variables: Variables) -> Any:
         )
     if not inspect.isclass(target):
         return imported
+    if type(received) is type(imported) and hasattr(received, "__dict__"):
+        received.__dict__ = vars(imported)  # the script's variables hold the copy, and its constructor may fill that
     setattr(target, INGRESS, imported)
     return target
 
