@@ -62,6 +62,8 @@ SUITES = LIBRARIES | {
     "logic": ("tests/core/", "tests/wire/", "tests/sim/"),  # no processes
     "hosts": ("tests/hosts/",),  # network namespaces, ssh and SLURM
     "cases": ("tests/case_studies/",),  # Debian's aligner, and a model from Hugging Face
+    "models": ("tests/models/",),  # a model from Hugging Face
+    "services": ("tests/services/",),  # SeaweedFS and PostgreSQL
     "portable": ("tests/portable/",),  # the layer over the operating system
     "runtime": ("tests/",),  # everything else
 }

@@ -71,6 +71,7 @@ def test_rows_without_columns_are_counted() -> None:
     assert data.range(100).map(lambda row: {}).count() == 100
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_a_corrupt_row_group_is_named_in_the_error_or_skipped_alone(tmp_path: pathlib.Path) -> None:
     path = tmp_path / "a.parquet"
     parquet.write_table(data.range(4).take_batch(batch_format="pyarrow"), path, row_group_size=2)

@@ -1,5 +1,7 @@
 """Datasets in an S3 server on loopback."""
 
+from urllib.parse import quote
+
 import pytest
 
 import zmesh
@@ -70,3 +72,24 @@ def test_a_lost_connection_ends_the_run_even_if_errors_are_skipped():
             with pytest.raises(OSError, match=r"(?i)connect") as caught:
                 reader.take_all()
             assert s3.SECRET not in s3.all_said(caught.value)
+
+
+def test_a_list_of_urls_needs_one_client(server):
+    from zmesh.data._engine.formats.paths import list_files
+
+    names = "a", "b c", "d#e"
+    for name in names:
+        server.put(f"listed/{quote(name)}/file", b"1")
+    files = list_files([server.url(f"listed/{name}/") for name in names], ())
+    assert [file.path for file in files] == [f"{s3.BUCKET}/listed/{name}/file" for name in names]
+    assert len({id(file.filesystem) for file in files}) == 1
+
+
+def test_an_append_copies_nothing_and_a_failed_overwrite_keeps_its_rows(server, monkeypatch):
+
+    url = server.url().replace("s3:", "s3a:")
+    monkeypatch.setattr("zmesh._base.files.operations.move_file", None)
+    zmesh.data.range(4, override_num_blocks=2).write_json(url)
+    with pytest.raises(UnicodeDecodeError):
+        zmesh.data.from_items([{"id": b"a"}, {"id": b"\xff"}]).write_json(url, mode="overwrite")
+    assert zmesh.data.read_json(url).sum("id") == 6

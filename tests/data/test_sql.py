@@ -60,7 +60,7 @@ class Psycopg:
             if name and "delete" in query:
                 raise self.NotSupportedError
 
-        return mock.Mock(execute=execute, description=[("name",)], fetchmany=mock.Mock(side_effect=[[(name,)], []]))
+        return mock.Mock(execute=execute, description=[("name", 25)], fetchmany=mock.Mock(side_effect=[[(name,)], []]))
 
     def close(self):
         pass
@@ -93,3 +93,9 @@ def test_write_sql_passes_values_in_one_column_order_for_all_blocks(tmp_path: pa
         first, *others = (data.from_items([row]) for row in ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 3}))
         first.union(*others).write_sql("insert into t values (?, ?)", connect)
         assert database.execute("select * from t order by b").fetchall() == [(1, 2), (1, 2), (None, 3)]
+
+
+def test_an_empty_result_has_its_columns():
+    empty = data.read_sql("select 1 as id, 2 as b where 0", lambda: sqlite3.connect(":memory:"))
+    assert empty.columns() == ["id", "b"]
+    assert data.range(1).join(empty, "left_outer", on=("id",)).take_all() == [{"id": 0, "b": None}]

@@ -59,6 +59,7 @@ def test_memo_keeps_results(server):
     assert first == again != other
 
 
+@pytest.mark.expects_warnings("checkpoint.damaged")
 def test_no_secret_is_shown(server, caplog):
     store = Store(server.url("damaged"))
     store.save("run", "whole")

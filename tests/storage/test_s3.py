@@ -9,6 +9,7 @@ import pytest
 
 import zmesh
 from tests import s3
+from tests.until import until
 from zmesh import train, tune
 from zmesh._base.files.locations import resolve_arrow, resolve_fsspec
 from zmesh._runs import storage
@@ -143,7 +144,8 @@ def test_renewed_credentials_name_the_same_location(server, root):
     path = tune.Tuner(trial, run_config=tune.RunConfig("night", server.url())).fit().experiment_path
     origin = root / "local-copies" / "night" / ".url"
     origin.write_text(path)  # as earlier releases wrote it
-    renewed = path.replace(s3.SECRET, "renewed") + "&session_token=new"
+    renewed = path.replace(f"{s3.KEY}:{s3.SECRET}", "renewed:renewed")
+    renewed += "" if isinstance(server, s3.SeaweedFS) else "&session_token=new"  # a real server checks tokens
     assert len(tune.Tuner.restore(renewed, trial, num_samples=2).fit()) == 2
     assert origin.read_text() == path.replace(f"{s3.KEY}:{s3.SECRET}@", "")
 
@@ -182,3 +184,15 @@ def test_a_download_through_arrow_makes_one_request_per_block(server, tmp_path, 
     storage.Storage(*locate(server, "arrow", "blocks")).fetch("", str(tmp_path))
     assert (tmp_path / "file").read_bytes() == content
     assert len(reads) == 3  # the last one finds the end
+
+
+def test_a_checkpoint_is_uploaded_without_a_further_report(server, monkeypatch):
+    monkeypatch.setattr("zmesh.tune._storage.study_db.CHECKPOINT_INTERVAL_S", 1.0)
+    url = server.url()
+
+    def long_epoch(config):
+        trial(config)
+        until(lambda: any("checkpoint_" in name for name, _, _ in storage.Storage(url).files("")))
+
+    with zmesh.init("local", num_cpus=1):
+        assert not tune.Tuner(long_epoch, run_config=tune.RunConfig(storage_path=url)).fit().errors

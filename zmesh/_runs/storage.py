@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from zmesh._base.extras import missing_package
-from zmesh._base.files import operations
+from zmesh._base.files import aws, operations
 from zmesh._base.files.locations import is_url as is_url
 from zmesh._base.files.locations import path_within, resolve_fsspec
 from zmesh._base.files.locations import plain_path as plain_path
@@ -63,6 +63,8 @@ class Storage:
     def _connected(self) -> Iterator[Any]:
         """Yield the filesystem with its listing cache cleared, and convert client errors to OSError."""
         files = self._files
+        if self._filesystem is None and self.url.startswith("s3") and aws.program_endpoint():
+            files = resolve_fsspec(self.url)[0]  # an unpickled client would use this host's endpoint
         if hasattr(self._filesystem, "type_name"):  # an Arrow filesystem, which may wrap an fsspec filesystem
             from zmesh._base.files.arrow_handler import as_arrow
 
@@ -122,7 +124,7 @@ class Storage:
         """Yield the filesystem and the path to write to. If renaming is supported, that is a temporary path."""
         path = self._full_path(name)
         with self._connected() as files:
-            files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            _make_parent(files, path)
             if not operations.can_rename(files):
                 yield files, path
                 return
@@ -213,7 +215,7 @@ class Storage:
                 return
             for name in names:
                 source, target = f"{root}/{name}", f"{root}{ending}/{name}"
-                files.makedirs(target.rpartition("/")[0], exist_ok=True)
+                _make_parent(files, target)
                 try:
                     files.cp_file(source, target)
                 except NotImplementedError:  # FTP, for example, can rename but not copy
@@ -225,3 +227,11 @@ class Storage:
         """Remove a file or directory if it exists."""
         with contextlib.suppress(FileNotFoundError), self._connected() as files:  # it may be removed concurrently
             operations.remove_tree(files, self._full_path(name))
+
+
+def _make_parent(files: Any, path: str) -> None:
+    try:
+        files.makedirs(path.rpartition("/")[0], exist_ok=True)
+    except OSError:  # on an object store, this concerns the bucket, and the credentials may be limited to a prefix
+        if not operations.is_object_store(getattr(files, "fs", files)):
+            raise

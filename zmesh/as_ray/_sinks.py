@@ -8,6 +8,7 @@ import pyarrow as pa
 
 from zmesh.data._engine.batch_formats import to_arrays, to_batch, to_rows
 from zmesh.data._engine.block_builder import from_batch
+from zmesh.data._engine.formats.output_directory import OutputDirectory
 from zmesh.data._engine.formats.paths import resolve_path
 from zmesh.data._write import _absolute_path
 from zmesh.data.datasink import Datasink, WriteContext
@@ -101,7 +102,7 @@ class _FileDatasink(Datasink[None]):
         """Create the directory."""
         self._write_id = uuid.uuid4().hex
         if self.try_create_dir:
-            self.filesystem.create_dir(self.path, recursive=True)
+            OutputDirectory(self.filesystem, self.path).create()
 
     def _open(self, task: WriteContext, suffix: str = "") -> Any:
         stem, dot, ending = self.filename_provider.get_filename_for_task(self._write_id, task.task_idx).partition(".")

@@ -19,6 +19,7 @@ import pyarrow as pa
 from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.extras import require
+from zmesh._base.files.operations import is_object_store
 from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_errors
 from zmesh.data._dataset_protocol import DatasetLike
@@ -35,7 +36,7 @@ from zmesh.data._engine.formats.paths import check_url, refuse_write_into_table,
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
 from zmesh.data._engine.lazy_modules import fs, pq
 from zmesh.data._engine.pieces import Block, Piece
-from zmesh.data._engine.plan import Exchange, is_uneven
+from zmesh.data._engine.plan import Exchange, has_nan_for_null, is_uneven
 from zmesh.data._engine.schemas import is_flat
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.data._types import (
@@ -85,9 +86,8 @@ def write_sql(
     options = {"max_retries": 0, **(options.pop("ray_remote_args", None) or {}), **options}
     # The exchange separates the write from the upstream tasks, so that those can still be retried.
     source = dataset._derive(Exchange("columns in one order", (dataset._node,), _align_columns, needs_rows=False))
-    written = source._add_step(
-        "write_sql", partial(insert_rows, statement, connection_factory), options, whole=True, converts_objects=True
-    )
+    insert = partial(insert_rows, statement, connection_factory, is_nan_null=has_nan_for_null(dataset._node))
+    written = source._add_step("write_sql", insert, options, whole=True, converts_objects=True)
     try:
         for _ in written._run_for(dataset):
             pass
@@ -168,19 +168,21 @@ def write_files(
         filesystem,
         **{"rows_max": max_rows, "names": name_provider, **attributes},
     )
-    is_new = not sink.exists()
+    target_fs, root = resolve_path(sink.path, filesystem)
+    is_new = target_fs.get_file_info(root).type == fs.FileType.NotFound
     if not is_new and mode == "error":
         raise FileExistsError(
             f"{sink.path} already exists; choose another path, or pass mode='append' or mode='overwrite'"
         )
     if not is_new and mode == "ignore":
         return
-    target_fs, root = resolve_path(sink.path, filesystem)
     folder = OutputDirectory(target_fs, root.rstrip("/"))
     if ending == "parquet" or mode == "overwrite":
         refuse_write_into_table(target_fs, root, redact(sink.path))
     if may_create_dir:
-        target_fs.create_dir(root, recursive=True)
+        folder.create()
+    if is_object_store(target_fs):  # like those of a read, the tasks get this client's endpoint
+        sink = replace(sink, path=root, filesystem=target_fs)
     recover_writes(target_fs, folder.files())
     old_files = folder.files() if mode == "overwrite" else []
     is_staged = mode == "overwrite" or name_provider is not None  # a provider's names may collide with existing files
@@ -188,7 +190,7 @@ def write_files(
     try:
         sink.check_writable()
         if is_staged:
-            target_fs.create_dir(staging_dir)
+            OutputDirectory(target_fs, staging_dir).create()
             sink = replace(sink, staging_dir=f"{STAGING_PREFIX}{sink.run}")
         if isinstance(target_fs, fs.LocalFileSystem) and internal.may_use_other_hosts():
             sink = replace(sink, marker=stamps.marker(f"{folder.path}/.{sink.run}"))  # removed below, or in rollback

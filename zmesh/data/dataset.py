@@ -762,7 +762,7 @@ class Dataset:
     @shortened
     def materialize(self) -> "MaterializedDataset":
         """Execute the dataset. The blocks stay in the object store for as long as the returned dataset exists."""
-        node = Materialized(tuple(self._run(retains_blocks=True)))
+        node = plan.result_of(self._node, self._run(retains_blocks=True))
         plan.inherit_table_versions(node, self._node)
         materialized = MaterializedDataset(node, self.name)
         materialized._report = self._report
@@ -843,7 +843,7 @@ class Dataset:
         all_blocks = self._materialized_blocks()
         rows = sum(block.rows for block in all_blocks)
         sizes = [rows // n + (not equal and part < rows % n) for part in range(n)]
-        return _split_at_sizes(all_blocks, sizes, locality.hosts_of_hints(locality_hints, n))
+        return _split_at_sizes(self._node, all_blocks, sizes, locality.hosts_of_hints(locality_hints, n))
 
     def split_at_indices(self, indices: Sequence[int]) -> list["MaterializedDataset"]:
         """Execute the dataset and split it at these sorted row indices, into `len(indices) + 1` parts."""
@@ -852,7 +852,9 @@ class Dataset:
             raise ValueError(f"indices must be a non-empty, sorted list of non-negative integers; got {indices}")
         all_blocks = self._materialized_blocks()
         ends = [*indices, max(indices[-1], sum(block.rows for block in all_blocks))]
-        return _split_at_sizes(all_blocks, [end - start for start, end in zip([0, *ends], ends, strict=False)])
+        return _split_at_sizes(
+            self._node, all_blocks, [end - start for start, end in zip([0, *ends], ends, strict=False)]
+        )
 
     def split_proportionately(self, proportions: Sequence[float]) -> list["MaterializedDataset"]:
         """Execute the dataset and split it into parts with these fractions of the rows, and one with the rest."""
@@ -966,7 +968,8 @@ class Dataset:
     ) -> None:
         """Execute a statement such as `INSERT INTO movie VALUES(?, ?)` with the values of each row.
 
-        Each block is one transaction. See `read_sql` for `connection_factory`.
+        Each block is one transaction. See `read_sql` for `connection_factory`. If the dataset has passed through a
+        function of NumPy or pandas batches, where NaN stands for a missing number, NaN is written as NULL.
         """
         _write.write_sql(self, sql, connection_factory, options)
 
@@ -1022,9 +1025,9 @@ def _as_int(value: Any) -> Any:
 
 
 def _split_at_sizes(
-    all_blocks: Sequence[Block], sizes: Sequence[int], hosts: Sequence[str] = ()
+    source: plan.Node, all_blocks: Sequence[Block], sizes: Sequence[int], hosts: Sequence[str] = ()
 ) -> list[MaterializedDataset]:
     """Split blocks into datasets with these numbers of rows. An empty one keeps the columns."""
     empty = [block.view(0, 0) for block in all_blocks[:1]]
     parts = locality.split_by_host(all_blocks, sizes, hosts) if hosts else split_blocks(all_blocks, sizes)
-    return [MaterializedDataset(Materialized(tuple(part or empty))) for part in parts]
+    return [MaterializedDataset(plan.result_of(source, part or empty)) for part in parts]

@@ -1,7 +1,9 @@
 """`DataIterator`: streams the rows or batches of a dataset while the rest is still being computed."""
 
+import copy
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections import UserDict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 
@@ -237,10 +239,11 @@ class DataIterator:
 
     def materialize(self) -> "MaterializedDataset":
         """Execute the source, and return its blocks as a dataset."""
-        from zmesh.data._engine.plan import Materialized
+        from zmesh.data._engine.plan import Materialized, result_of
         from zmesh.data.dataset import MaterializedDataset
 
-        return MaterializedDataset(Materialized(tuple(self._source._run())))
+        source = getattr(self._source, "_node", Materialized(()))  # a reader of `streaming_split` has no plan
+        return MaterializedDataset(result_of(source, self._source._run()))
 
 
 def _to_tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
@@ -255,24 +258,31 @@ def _to_tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
                 f"the column {name!r} holds strings or arrays of different shapes, so it cannot be a tensor; "
                 "drop it, or pass collate_fn="
             )
-        dtype = dtypes.get(name) if isinstance(dtypes, dict) else dtypes
+        dtype = dtypes.get(name) if isinstance(dtypes, Mapping) else dtypes
         tensor = torch.as_tensor(values if values.flags.writeable else values.copy())
         tensors[name] = tensor if dtype is None else tensor.to(dtype)
     return tensors
 
 
 def _to_device(value: Any, device: Any, *, pin_memory: bool) -> Any:
-    """Move tensors to a device, including those nested in dicts, lists and tuples."""
+    """Move tensors to a device, including those nested in mappings, lists and tuples."""
     import torch
 
     if isinstance(value, torch.Tensor):
         if device.type == "cpu":
             return value
         return (value.pin_memory() if pin_memory else value).to(device, non_blocking=pin_memory)
-    if isinstance(value, dict):
-        return {name: _to_device(item, device, pin_memory=pin_memory) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        return type(value)(_to_device(item, device, pin_memory=pin_memory) for item in value)
+    if isinstance(value, Mapping):
+        if device.type == "cpu" and not isinstance(value, dict):
+            return value
+        moved = {name: _to_device(item, device, pin_memory=pin_memory) for name, item in value.items()}
+        if not isinstance(value, UserDict):
+            return moved
+        value = copy.copy(value)  # a tokenizer's output has methods and attributes of its own
+        value.update(moved)
+    elif isinstance(value, list | tuple):
+        items = (_to_device(item, device, pin_memory=pin_memory) for item in value)
+        return getattr(value, "_make", type(value))(items)
     return value
 
 

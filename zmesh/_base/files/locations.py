@@ -9,6 +9,7 @@ import re
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote
 
+from zmesh._base.files import aws
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.urls import Url, redact, redacted_errors, split_url
 
@@ -63,7 +64,7 @@ def resolve_fsspec(location: str) -> tuple[Any, str]:
     url = split_url(location)
     options: dict[str, Any] = {"use_listings_cache": False} if url.scheme in OBJECT_STORES else {}
     if url.scheme in ("s3", "s3a"):
-        options |= _s3fs_options(url.user_info, url.query)
+        options |= _s3fs_options(url.user_info, _with_endpoint(url, aws.program_endpoint()).query)
         location = str(url._replace(user_info="", query=""))
     if "::" in url.path and not _is_chain(url):
         filesystem = fsspec.core.url_to_fs(location.partition("::")[0], **options)[0]
@@ -82,8 +83,13 @@ def _is_chain(url: Url) -> bool:
 
 
 @redacted_errors()
-def resolve_arrow(location: str, filesystem: Any = None, *, for_reading: bool = False) -> tuple[Any, str]:
+def resolve_arrow(
+    location: str, filesystem: Any = None, *, for_reading: bool = False, clients: dict[Url, Any] | None = None
+) -> tuple[Any, str]:
     """Return the Arrow filesystem of a path or URL, and the path within it.
+
+    Args:
+        clients: Keeps the filesystem of each bucket for further calls. Each has connections of its own.
 
     Raises:
         ValueError: The URL is invalid or ambiguous.
@@ -97,8 +103,11 @@ def resolve_arrow(location: str, filesystem: Any = None, *, for_reading: bool = 
         return as_arrow(filesystem), path_within(filesystem, location)
     if "://" not in location:
         return fs.LocalFileSystem(), plain_path(location)
-    url = split_url(location)
-    if url.scheme in ("file", "local"):
+    url = _with_endpoint(split_url(location), aws.program_endpoint())
+    bucket = url._replace(path="")
+    if clients and bucket in clients:
+        filesystem, path = clients[bucket], f"{url.host}{url.path}".rstrip("/")
+    elif url.scheme in ("file", "local"):
         filesystem, path = fs.LocalFileSystem(), plain_path(location.partition("://")[2])
     elif url.scheme not in ("", "hf") and not url.scheme.startswith("fsspec+"):  # Arrow passes these on to fsspec
         user_info = re.sub("[/@#?]", lambda match: quote(match[0], safe=""), url.user_info)
@@ -107,10 +116,49 @@ def resolve_arrow(location: str, filesystem: Any = None, *, for_reading: bool = 
         except ArrowInvalid:
             if url.scheme == "s3" and (url.user_info or url.query):
                 raise
+        if clients is not None and filesystem is not None and url.scheme in ("s3", "gs", "gcs"):
+            clients[bucket] = filesystem
     if filesystem is None:
+        if url.scheme == "s3a":  # unlike Arrow's client, that of s3fs is pickled without the endpoint of its variables
+            location = str(_with_endpoint(url, aws.own_endpoint()))
         filesystem, path = resolve_fsspec(location.removeprefix("fsspec+"))
         return as_arrow(filesystem), path
     return filesystem, _literal_or_decoded(filesystem, path, for_reading=for_reading)
+
+
+def _with_endpoint(url: Url, endpoint: str) -> Url:
+    """Add an endpoint to an S3 URL that has none."""
+    if not endpoint or url.scheme not in ("s3", "s3a") or "endpoint_override=" in url.query:
+        return url
+    return url._replace(query=f"{url.query}{'&' if url.query else '?'}endpoint_override={quote(endpoint, safe='')}")
+
+
+def resolve_delta(location: str, options: dict[str, str] | None) -> tuple[str, dict[str, str] | None]:
+    """Return a URL and `storage_options` for deltalake, which ignores the options and credentials in a URL.
+
+    Raises:
+        ValueError: The URL has options that cannot be converted.
+    """
+    url = split_url(location)
+    if url.scheme not in ("s3", "s3a"):
+        if "endpoint_override=" in url.query:
+            raise ValueError(f"pass the options of {redact(location)} as storage_options=, not in the URL")
+        return location, options
+    url = _with_endpoint(url, aws.program_endpoint() or aws.own_endpoint())  # tasks read with these options
+    parsed = _s3fs_options(url.user_info, url.query)
+    converted = {
+        "endpoint": parsed.get("endpoint_url"),
+        "region": parsed.get("client_kwargs", {}).get("region_name"),
+        "access_key_id": parsed.get("key"),
+        "secret_access_key": parsed.get("secret"),
+        "session_token": parsed.get("token"),
+        "allow_http": parsed.get("endpoint_url", "").startswith("http://") and "true",
+    }
+    given = " ".join(options or ()).lower()  # each option has several spellings
+    added = {f"AWS_{name.upper()}": value for name, value in converted.items() if value and name not in given}
+    if "AWS_ENDPOINT" in added:
+        added["AWS_ENDPOINT_URL"] = added.pop("AWS_ENDPOINT")
+    return str(url._replace(user_info="", query="")), added | (options or {})
 
 
 def _literal_or_decoded(filesystem: Any, path: str, *, for_reading: bool) -> str:

@@ -22,6 +22,16 @@ def _is_flat(filesystem: Any) -> bool:
     return bool(filesystem.async_impl) and _protocol(filesystem) in OBJECT_STORES
 
 
+def is_object_store(filesystem: Any) -> bool:
+    """Return whether an fsspec or Arrow filesystem needs no directories, and shows a file only once it is closed."""
+    while hasattr(filesystem, "base_fs"):
+        filesystem = filesystem.base_fs
+    filesystem = getattr(getattr(filesystem, "handler", None), "fs", filesystem)
+    if hasattr(filesystem, "type_name"):
+        return filesystem.type_name in ("s3", "gcs")
+    return _is_flat(filesystem) and _protocol(filesystem) not in ("abfs", "az")
+
+
 def _is_pattern(path: str) -> bool:
     return re.search(r"[*?\[]", path) is not None
 

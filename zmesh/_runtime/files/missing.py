@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from zmesh._base.files import aws
 from zmesh._options import archives
 from zmesh._runtime.files import copies
 from zmesh._runtime.program.files import is_below
@@ -53,6 +54,33 @@ class Place(NamedTuple):
 
 
 place: Place | None = None  # of this process
+_missed: list[str] = []  # the last path that a task has looked for in vain because it is large or ignored
+
+
+def looked_for(path: str) -> None:
+    """Record that a path is missing. A loader may go on to ask a hub for a model of that name, and fail there."""
+    if _was_left_out(path):
+        _missed[:] = [path]
+
+
+def _was_left_out(path: str) -> bool:
+    if place is None or not (place.omitted and place.copy and is_below(path, place.copy)):
+        return False
+    _, reason = archives.why_omitted(os.path.relpath(path, place.copy), place.omitted)
+    return reason in (archives.TOO_LARGE, archives.IGNORED, archives.NOT_A_PROJECT)
+
+
+def _add_indirect_note(error: BaseException, place: Place) -> None:
+    """Explain an error that names no file, but follows from credentials or a file that were not sent."""
+    if isinstance(error, TaskError):
+        return
+    with contextlib.suppress(Exception):  # formatting an exception runs user code
+        reason = aws.explain(error)
+        if not reason and _missed and not os.path.exists(path := _missed.pop()):
+            name = os.path.relpath(path, place.copy)
+            reason = f"Its worker had looked for {name}. {_explain(FileNotFoundError(0, '', path), place, [])}"
+        if reason and not any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ())):
+            error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")
 
 
 def add_note(error: BaseException) -> None:
@@ -62,6 +90,9 @@ def add_note(error: BaseException) -> None:
     cause: BaseException | None = error
     if not isinstance(error, FileNotFoundError | ConnectionRefusedError) and error.__suppress_context__:
         cause = error.__cause__ or error.__context__  # a library has replaced it with an error of its own
+    if place is not None and not (isinstance(cause, FileNotFoundError) and _file_name(cause)):
+        _add_indirect_note(error, place)
+    _missed.clear()
     if place is None or not isinstance(cause, FileNotFoundError | ConnectionRefusedError):
         return
     modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(cause.__traceback__)]
@@ -120,7 +151,9 @@ def _file_name(error: OSError) -> str:
     if isinstance(error.filename, str | bytes | os.PathLike):
         return os.fsdecode(error.filename)
     text = error.args[-1] if error.args and type(error.args[-1]) is str else ""
-    return next((match[1] for pattern in _NAMED if (match := re.match(pattern, text[:4096]))), "")
+    name = next((match[1] for pattern in _NAMED if (match := re.match(pattern, text[:4096]))), "")
+    is_path = name == text or re.search(r"/|\.\w", name) or re.search(r"(?i)no such file|not found\.$|not exist", text)
+    return name if is_path else ""  # other messages quote options too
 
 
 def _why_not_in_copy(name: str, place: Place) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.files import aws
 from zmesh._options import variables
 from zmesh._runtime.host.processes import PATH_VARIABLES
 
@@ -46,6 +47,7 @@ def process_state() -> dict[str, Any]:
         | library_variables(),
         "inherited": dict(_missing_in_node),
         "logging": logging_state(),
+        "s3_endpoint": os.fsencode(aws.own_endpoint()),
     }
 
 
@@ -129,6 +131,7 @@ def take_over(state: dict[str, Any], *, elsewhere: bool) -> None:
             _replaced[name] = os.environb.get(name)
             _set(name, value)
     time.tzset()
+    aws.sent_endpoint = os.fsdecode(state.get("s3_endpoint", ""))
     if "jax" in sys.modules and state["environment"].get(_JAX_X64) == b"1":
         sys.modules["jax"].config.update("jax_enable_x64", True)
     from zmesh._runtime.program import loggers

@@ -23,7 +23,7 @@ from zmesh import _system
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._options.archives import SCRIPT_SUFFIXES
-from zmesh._runtime.files import callers, copies, listings
+from zmesh._runtime.files import callers, copies, listings, missing
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.copies import TICK_NS
 from zmesh._runtime.files.lookups import Lookups, is_named
@@ -295,6 +295,8 @@ class FileAccesses(Lookups):
         frames = callers.library_frames(frame) if (copy := self._copy_of(path := os.path.abspath(given))) else None
         if frames is not None and {*map(callers.module_of, frames)} <= {"genericpath", "pathlib"}:
             self._use(CopyEvent.READ, copy, path)
+        if copy:
+            missing.looked_for(path)
         self._note_missing(frame, given)
 
     def _note_missing(self, frame: FrameType, given: str) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
+from zmesh._base.files import aws
 from zmesh._options.variables import describes_host
 from zmesh._runtime.files.callers import is_named_by_user
 from zmesh._runtime.files.observed_calls import notify
@@ -47,6 +48,7 @@ def watch(checksums: Mapping[bytes, int], report: Callable[[str], None]) -> None
         value = os.environb.get(name)
         if (value is None or checksum(value) != theirs) and not describes_host(os.fsdecode(name)):
             _differing[os.fsdecode(name)] = None if value is None else os.fsdecode(value)
+    aws.unsent = {name: own for name, own in _differing.items() if name.startswith("AWS_")}
     if _differing and type(os.environ) is _Environ:
         os.environ.__class__ = _WatchedEnviron
 
@@ -55,6 +57,7 @@ def ignore(names: Iterable[str | bytes]) -> None:
     """Stop watching variables that the program or a runtime environment has set for its tasks."""
     for name in names:
         _differing.pop(os.fsdecode(name), None)
+        aws.unsent.pop(os.fsdecode(name), None)
 
 
 def check_interpreter() -> None:

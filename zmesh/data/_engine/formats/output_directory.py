@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
+from zmesh._base.files.operations import is_object_store
 from zmesh._base.log import warn
 from zmesh.data._engine.lazy_modules import fs
 
@@ -34,6 +35,17 @@ class OutputDirectory:
 
     filesystem: Any
     path: str
+
+    def create(self) -> None:
+        """Create the directory. An object store needs only its bucket, to which the credentials may not extend."""
+        if not is_object_store(self.filesystem):
+            self.filesystem.create_dir(self.path or "/", recursive=True)
+            return
+        bucket, is_missing = self.path.partition("/")[0], False
+        with contextlib.suppress(OSError):
+            is_missing = self.filesystem.get_file_info(bucket).type == fs.FileType.NotFound
+        if is_missing and not isinstance(self.filesystem, fs.SubTreeFileSystem):
+            self.filesystem.create_dir(bucket)
 
     def files(self, part: str = "") -> list[str]:
         """Return the paths of the files whose relative path contains `part`. Symbolic links are not followed."""
@@ -132,11 +144,19 @@ class OutputDirectory:
         moves = self._moves(staging_dir)
         self.remove(old.intersection(self.files()))
         for folder in {destination.rpartition("/")[0] for destination in moves.values()}:
-            self.filesystem.create_dir(folder, recursive=True)
+            if not is_object_store(self.filesystem):
+                self.filesystem.create_dir(folder, recursive=True)
         with ThreadPoolExecutor(MOVES_MAX) as pool:
             list(pool.map(self._move, moves, moves.values()))
-        with contextlib.suppress(FileNotFoundError):
-            self.filesystem.delete_dir(staging_dir)
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                self.filesystem.delete_dir(staging_dir)
+        except OSError:
+            if not is_object_store(self.filesystem):
+                raise
+            self.remove(
+                [], {path.rpartition("/")[0] for path in moves}
+            )  # a bulk deletion may need rights to the bucket
         self.remove([manifest])
         return {*moves.values()}
 

@@ -386,8 +386,9 @@ def list_files(
     files: list[File] = []
     missing = 0
     locations = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
+    clients: dict[Any, Any] = {}
     for location in locations:
-        location_fs, path = resolve_arrow(os.fspath(location), filesystem, for_reading=True)
+        location_fs, path = resolve_arrow(os.fspath(location), filesystem, for_reading=True, clients=clients)
         info, shown = location_fs.get_file_info(path), redact(os.fspath(location))
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:

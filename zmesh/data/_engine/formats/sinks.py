@@ -1,8 +1,9 @@
-"""Encodes blocks as files or SQL rows, in workers. A file has a temporary name until it is complete."""
+"""Encodes blocks as files or SQL rows, in workers. A file appears under its name only when it is complete."""
 
 import io
 import os
 import re
+import sys
 import tempfile
 import uuid
 from collections.abc import Callable
@@ -14,12 +15,14 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base import stamps
+from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
 from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import column_to_numpy, to_rows
 from zmesh.data._engine.block_builder import from_rows
 from zmesh.data._engine.formats.paths import HIVE_NULL, resolve_path
+from zmesh.data._engine.formats.sql_types import is_psycopg
 from zmesh.data._engine.grouping import split_by_key
 from zmesh.data._engine.lazy_modules import fs, pc, pq
 from zmesh.data._engine.schemas import concat_tables, conform, rebatch, unify_schemas
@@ -55,11 +58,6 @@ class FileSink:
     run: str = field(default_factory=lambda: uuid.uuid4().hex)
     staging_dir: str = ""
     marker: stamps.Stamp | None = None
-
-    def exists(self) -> bool:
-        """Return whether the directory exists."""
-        filesystem, path = resolve_path(self.path, self.filesystem)
-        return bool(filesystem.get_file_info(path).type != fs.FileType.NotFound)
 
     def check_writable(self) -> None:
         """Write a test byte if the directory is local.
@@ -125,9 +123,15 @@ class FileSink:
     def _create(self, folder: str, name: str, write: Callable[[Any], object]) -> str:
         filesystem, path = resolve_path(self.path, self.filesystem)
         path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
+        final_path = "/".join(part for part in (path, folder, name) if part)
+        if is_object_store(filesystem):  # closing an upload publishes it, even after an error, so encode first
+            with pa.BufferOutputStream() as encoded:
+                write(encoded)
+                with filesystem.open_output_stream(final_path, compression=None) as stream:
+                    stream.write(encoded.getvalue())
+            return final_path
         if folder:
             filesystem.create_dir(f"{path}/{folder}", recursive=True)
-        final_path = "/".join(part for part in (path, folder, name) if part)
         temporary_path = "/".join(part for part in (path, folder, f".{name}.{self.run}{uuid.uuid4().hex[:8]}") if part)
         try:
             with filesystem.open_output_stream(temporary_path, compression=None) as stream:
@@ -346,12 +350,37 @@ def encode_image(column: str, kind: str, table: Table, stream: Any) -> None:
     stream.write(buffer.getvalue())
 
 
-def insert_rows(statement: str, connection_factory: Callable[[], Any], table: Table, task: TaskContext) -> Any:
+def insert_rows(
+    statement: str, connection_factory: Callable[[], Any], table: Table, task: TaskContext, *, is_nan_null: bool = False
+) -> Any:
     """Execute a statement for each row of a table, in one transaction."""
     connection = connection_factory()
     try:
-        connection.cursor().executemany(statement, [tuple(dict.values(row)) for row in to_rows(table)])
+        cursor = connection.cursor()
+        needs_lists = _refuses_arrays(cursor)
+
+        def parameter(value: Any) -> Any:
+            if needs_lists and isinstance(value, np.ndarray):
+                value = value.tolist()
+            if is_nan_null and type(value) is list:
+                return [*map(parameter, value)]
+            return None if is_nan_null and isinstance(value, float | np.floating) and value != value else value
+
+        cursor.executemany(statement, [tuple(map(parameter, dict.values(row))) for row in to_rows(table)])
         connection.commit()
     finally:
         connection.close()
     return table.slice(0, 0)
+
+
+def _refuses_arrays(cursor: Any) -> bool:
+    """Return whether this is psycopg without an adapter for NumPy's arrays, such as pgvector registers."""
+    if not is_psycopg(cursor):
+        return False
+    try:
+        if hasattr(cursor, "adapters"):
+            cursor.adapters.get_dumper(np.ndarray, sys.modules["psycopg.adapt"].PyFormat.AUTO)
+            return False
+    except cursor.connection.ProgrammingError:
+        return True
+    return all(cls is not np.ndarray for cls, _ in sys.modules["psycopg2.extensions"].adapters)

@@ -5,9 +5,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
+import pyarrow as pa
+
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.block_builder import from_rows
 from zmesh.data._engine.blocks import deduplicate_names
+from zmesh.data._engine.formats.sql_types import is_psycopg, type_without_values, with_declared_digits
 
 FIRST_FETCH_ROWS = 100  # their size determines how many rows are fetched next
 FETCH_ROWS_MAX = 10_000
@@ -35,9 +38,8 @@ def _server_cursor(connection: Any, arguments: tuple[Any, ...]) -> Any:
     Returns:
         The cursor, or None for other drivers and for statements that PostgreSQL does not accept in a cursor.
     """
-    packages = {base.__module__.partition(".")[0] for base in type(connection).__mro__}
     sql = arguments[0]
-    if not (packages & {"psycopg", "psycopg2"} and isinstance(sql, str) and _SINGLE_QUERY.fullmatch(sql)):
+    if not (is_psycopg(connection) and isinstance(sql, str) and _SINGLE_QUERY.fullmatch(sql)):
         return None
     if not connection.autocommit:
         try:
@@ -59,13 +61,33 @@ def _server_cursor(connection: Any, arguments: tuple[Any, ...]) -> Any:
 
 def _fetch(cursor: Any) -> Iterator[Table]:
     description = cursor.description
-    count = FIRST_FETCH_ROWS
-    while rows := cursor.fetchmany(count):
-        description = description or cursor.description  # a server-side cursor may have none before the first fetch
-        names = deduplicate_names(column[0] for column in description)
+    rows = cursor.fetchmany(FIRST_FETCH_ROWS)
+    description = description or cursor.description or ()  # a server-side cursor may have none before the first fetch
+    names = deduplicate_names(column[0] for column in description)
+    columns = dict(zip(names, description, strict=True))
+    # A declared type is used only if no row has a value, because the connection may convert values to another.
+    unseen = {name: kind for name in names if (kind := type_without_values(cursor, columns[name])) != pa.null()}
+    if names and not rows:
+        yield _typed(pa.table(dict.fromkeys(names, pa.nulls(0))), columns, unseen)
+    while rows:
         table = from_rows([_as_dict(names, row) for row in rows], "read_sql")
         count = max(1, min(FETCH_ROWS_MAX, len(rows) * FETCH_BYTES // max(1, table.nbytes)))
-        yield table
+        unseen = {
+            field.name: unseen[field.name] for field in table.schema if field.name in unseen and field.type == pa.null()
+        }
+        if unseen:
+            rows = cursor.fetchmany(count)
+            yield _typed(table, columns, {} if rows else unseen)
+        else:
+            yield _typed(table, columns, {})
+            rows = cursor.fetchmany(count)
+
+
+def _typed(table: Table, descriptions: Mapping[str, Any], null_types: Mapping[str, pa.DataType]) -> Table:
+    for index, name in enumerate(table.column_names):
+        column = pa.nulls(len(table), null_types[name]) if name in null_types else table[name]
+        table = table.set_column(index, name, with_declared_digits(column, descriptions.get(name, ())))
+    return table
 
 
 def _as_dict(names: Sequence[str], row: Any) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from zmesh._base.files.locations import resolve_delta
 from zmesh._base.log import warn
 from zmesh.data._engine import blocks
 from zmesh.data._engine.aliases import Table
@@ -94,6 +95,7 @@ def delta_source(
     """Return the source of one version of a Delta Lake table, and the values that identify it in cache keys."""
     import deltalake
 
+    path, storage_options = resolve_delta(path, storage_options)
     table = deltalake.DeltaTable(path, version, storage_options)
     source = _delta_snapshot(table, path, storage_options, wanted)
     if version is None:
@@ -238,6 +240,7 @@ def write_delta(
     from deltalake import DeltaTable
     from deltalake.exceptions import CommitFailedError
 
+    path, storage_options = resolve_delta(path, storage_options)
     if mode == "append":
         dataset = dataset.materialize()  # first, so that commits made while it executes are no conflict
     for attempts_left in reversed(range(APPEND_ATTEMPTS if mode == "append" else 1)):

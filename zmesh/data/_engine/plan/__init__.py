@@ -418,6 +418,25 @@ def inherit_table_versions(result: Materialized, source: Node) -> None:
             vars(result).setdefault("materialized_versions", {}).update(versions)
 
 
+def has_nan_for_null(node: Node) -> bool:
+    """Return whether a plan's rows have passed through a function that receives missing numbers as NaN."""
+    return any(
+        vars(operator).get("has_nan_for_null")
+        or (
+            isinstance(operator, Apply) and getattr(operator.step, "batch_format", "") in ("default", "numpy", "pandas")
+        )
+        for operator in walk(node)
+    )
+
+
+def result_of(source: Node, blocks: Iterable[Block]) -> Materialized:
+    """Return the node for blocks that a plan has produced."""
+    result = Materialized(tuple(blocks))
+    if has_nan_for_null(source):
+        vars(result)["has_nan_for_null"] = True
+    return result
+
+
 def input_files(node: Node) -> list[str]:
     """Return the paths of all files that are read."""
     if isinstance(node, Read):

@@ -1,0 +1,116 @@
+"""`read_sql` and `write_sql` give the results of plain SQL on PostgreSQL."""
+
+import contextlib
+import functools
+import importlib
+from decimal import Decimal
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+
+import zmesh
+from tests.laptop import PLACES, Project
+from tests.services import postgres
+from zmesh import data
+from zmesh.data.expressions import col
+
+pytestmark = pytest.mark.slow
+ITEMS = """
+drop table if exists items, copy;
+create table items as select i as id, nullif(i % 7, 3) as count, nullif(i % 5, 0) / 4::float8 as price,
+    (i * i / 8.0)::numeric(12, 2) as amount, 'n' || i as name, i > 9 as flag, date '2026-01-01' + i as day,
+    now() as at, localtimestamp as local, array[i, 1] as list from generate_series(1, 300) i;
+create table copy (like items)
+"""
+
+
+@pytest.fixture(scope="module")
+def address():
+    with postgres.serving() as running, zmesh.testing.mesh(num_cpus=2):
+        yield running
+
+
+@pytest.fixture(params=["psycopg", "psycopg2"])
+def connect(request, address):
+    factory = functools.partial(importlib.import_module(request.param).connect, address)
+    execute(factory, ITEMS)
+    return factory
+
+
+def execute(connect, statement):
+    with contextlib.closing(connect()) as connection, connection, connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.description and cursor.fetchall()
+
+
+def test_a_table_is_copied_with_its_nulls_and_nans(connect):
+    execute(connect, "update items set price = 'NaN' where id = 1")
+    data.read_sql("table items", connect).materialize().write_sql(f"insert into copy values (%s{', %s' * 9})", connect)
+    assert execute(connect, "(table items except all table copy) union (table copy except all table items)") == []
+
+
+@pytest.mark.parametrize("then", [lambda rows: rows.sort("id"), lambda rows: rows.materialize().split(1)[0]])
+def test_computed_nulls_and_arrays_arrive(connect, then):
+    def double(batch):
+        return {name: 2 * values for name, values in batch.items()} | {"list": np.outer(batch["count"], [1, 2])}
+
+    rows = then(data.read_sql("select id, count, price from items", connect).map_batches(double))
+    rows.write_sql("insert into copy (id, count, price) select %s, %s, %s where cardinality(%s::float8[]) = 2", connect)
+    expected = execute(connect, "select 2 * id, 2 * count, 2 * price from items order by 1")
+    assert execute(connect, "select id, count, price from copy order by 1") == expected
+
+
+@pytest.mark.parametrize("rows", ["items limit 1", "copy", "items a left join copy on false limit 100"])
+def test_the_schema_does_not_depend_on_the_rows(connect, rows):
+    query = f"select {'copy.' * ('join' in rows)}* from {rows}"
+    expected = data.read_sql("table items", connect).schema()
+    assert data.read_sql(query, connect).schema().base_schema == expected.base_schema
+
+
+def test_a_join_with_an_empty_result_has_its_columns(connect):
+    joined = data.range(1).join(data.read_sql("select id, name from copy", connect), "left_outer", on=("id",))
+    assert joined.take_all() == [{"id": 0, "name": None}]
+
+
+def test_daily_exports_fit_together(connect, tmp_path):
+    query = "select amount, amount * 3 as computed from items"
+    for day in (1, 300, 999):
+        rows = data.read_sql(f"{query} where id = {day}", connect)
+        rows.write_parquet(tmp_path / "files" / str(day))
+        rows.write_delta(tmp_path / "table")
+    expected = execute(connect, f"{query} where id in (1, 300) order by 1")
+    for rows in pq.read_table(tmp_path / "files").to_pylist(), data.read_delta(tmp_path / "table").take_all():
+        assert sorted(tuple(row.values()) for row in rows) == expected
+    total = data.read_sql(query, connect).with_column("x", col("computed") * col("computed") + col("amount")).sum("x")
+    assert [(total,)] == execute(connect, "select sum(9 * amount * amount + amount) from items")
+
+
+@pytest.mark.parametrize("kind", ["parquet", "delta"])
+def test_rows_are_appended_to_an_export_whose_precision_was_inferred(connect, tmp_path, kind):
+    for rows in (
+        data.from_items([{"amount": Decimal("9.50")}]),
+        data.read_sql("select amount from items where id = 4", connect),
+    ):
+        getattr(rows, f"write_{kind}")(tmp_path)
+    assert getattr(data, f"read_{kind}")(tmp_path).sum("amount") == Decimal("11.50")
+
+
+PROGRAM = """
+import sys, psycopg, zmesh
+zmesh.init(num_cpus=2)
+connect = lambda: psycopg.connect(sys.argv[1])
+rows = zmesh.data.read_sql("select count, price from items", connect).repartition(4)
+rows = rows.map_batches(lambda batch: {"price": batch["count"] * batch["price"]})
+rows.write_sql("insert into copy (price) values (%s)", connect)
+"""
+
+
+@pytest.mark.parametrize("connect", ["psycopg"], indirect=True)
+@pytest.mark.parametrize("place", PLACES)
+def test_a_program_appends_in_each_run(connect, address, tmp_path, place):
+    project = Project(tmp_path, place)
+    for run in (1, 2):
+        project.run(PROGRAM, address)
+        expected = execute(connect, f"select {run} * count(count * price), {run} * sum(count * price) from items")
+        assert execute(connect, "select count(price), sum(price) from copy") == expected

@@ -1,0 +1,90 @@
+"""What only a real S3 server shows: credentials, rights to a prefix, and hosts with other settings."""
+
+import re
+import uuid
+
+import pytest
+
+import zmesh
+from tests import s3
+from tests.laptop import PLACES, Project
+from tests.ports import free_ports
+from zmesh import data
+from zmesh.util.checkpoint import Store
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def server():
+    with s3.serving() as running, zmesh.testing.mesh(num_cpus=2):
+        yield running
+
+
+@pytest.mark.parametrize("scheme", ["s3", "s3a"])
+def test_rights_to_one_prefix_suffice(server, scheme):
+    url = server.url(f"{s3.TEAM}/{scheme}").replace(f"s3://{s3.KEY}", f"{scheme}://{s3.TEAM}")
+    rows = data.from_items([{"n": 1, "day": "a"}, {"n": 2, "day": "b"}])
+    for mode, total in ("append", 3), ("append", 6), ("overwrite", 3):
+        rows.write_parquet(url, mode=mode, partition_cols=["day"])
+        assert data.read_parquet(url).sum("n") == total
+    Store(url).save("state", 7)
+    assert Store(url).load("state") == 7
+    with pytest.raises(OSError, match=r"(?i)denied|forbidden"):
+        rows.write_parquet(url.replace(f"/{s3.TEAM}/", "/other/"))
+
+
+def test_delta_follows_the_options_of_its_url(server, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_ports()}")
+    url = server.url()
+    for total in (3, 6):
+        data.range(3).write_delta(url)
+        assert data.read_delta(url).sum("id") == total
+
+
+PROGRAM = """
+import os, sys, zmesh
+from zmesh.util.checkpoint import Store
+url = sys.argv[1]
+{init}
+store = Store(url + "/store")
+
+def dataset():
+    zmesh.data.range(4, override_num_blocks=2).write_parquet(url + "/rows", mode="overwrite")
+    return zmesh.data.read_parquet(url + "/rows").sum("id")
+
+def checkpoint():
+    zmesh.get(zmesh.remote(lambda: store.save("state", 7)).remote())
+    return store.load("state")
+
+def memo():
+    return zmesh.get(zmesh.remote(memo=url + "/memo")(lambda: 8).remote())
+
+for use in dataset, checkpoint, memo:
+    try:
+        print(use())
+    except Exception as error:
+        print(" ".join([str(error), *getattr(error, "__notes__", ())]).replace("\\n", " "))
+"""
+
+
+def project_on_other_endpoint(tmp_path, place, **variables):
+    endpoint = f"http://127.0.0.1:{free_ports()}"
+    return Project(tmp_path, place, AWS_EC2_METADATA_DISABLED="true", AWS_ENDPOINT_URL=endpoint, **variables)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_tasks_write_to_the_endpoint_of_the_program(server, tmp_path, place):
+    project = project_on_other_endpoint(tmp_path, place, AWS_ACCESS_KEY_ID=s3.KEY, AWS_SECRET_ACCESS_KEY=s3.SECRET)
+    url = f"s3://{s3.BUCKET}/{uuid.uuid4().hex}"
+    for _ in range(2):
+        assert project.run(PROGRAM.format(init="zmesh.init(num_cpus=2)"), url).stdout == "6\n7\n8\n"
+
+
+def test_an_error_names_the_host_and_the_line_that_sends_credentials(server, tmp_path):
+    project, url = project_on_other_endpoint(tmp_path, "laptop"), f"s3://{s3.BUCKET}/{uuid.uuid4().hex}"
+    errors = project.run(PROGRAM.format(init=""), url).stdout
+    lines = re.findall(r"the host host-[ab].*(zmesh\.init\(.*?\}\}\))", errors)
+    assert len(lines) == 3, errors
+    assert s3.SECRET not in errors
+    assert project.run(PROGRAM.format(init=lines[0]), url).stdout == "6\n7\n8\n"

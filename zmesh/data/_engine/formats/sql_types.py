@@ -1,0 +1,55 @@
+"""Takes from a cursor's description what the values of a query cannot tell about the types of its columns."""
+
+import datetime
+from contextlib import suppress
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine.aliases import Column
+
+DIGITS_MAX = 38  # of a decimal128, which is the widest that Delta Lake and polars have
+_NUMERIC, _TIMESTAMPTZ = 1700, 1184
+# What Arrow infers from psycopg's values, by the OID of the type. Source: PostgreSQL's catalog pg_type.
+_POSTGRES_TYPES = {
+    16: pa.bool_(),
+    17: pa.binary(),
+    **dict.fromkeys((20, 21, 23), pa.int64()),
+    **dict.fromkeys((25, 1042, 1043), pa.string()),
+    **dict.fromkeys((700, 701), pa.float64()),
+    **dict.fromkeys((1005, 1007, 1016), pa.list_(pa.int64())),
+    **dict.fromkeys((1009, 1015), pa.list_(pa.string())),
+    **dict.fromkeys((1021, 1022), pa.list_(pa.float64())),
+    1082: pa.date32(),
+    1083: pa.time64("us"),
+    1114: pa.timestamp("us"),
+    1186: pa.duration("us"),
+    _NUMERIC: pa.decimal128(1, 0),
+}
+
+
+def is_psycopg(value: object) -> bool:
+    """Return whether a connection or cursor is one of psycopg 2 or 3."""
+    return any(base.__module__.partition(".")[0] in ("psycopg", "psycopg2") for base in type(value).__mro__)
+
+
+def type_without_values(cursor: Any, description: Any) -> pa.DataType:
+    """Return the type of a column that has only nulls, or the null type if the driver does not tell."""
+    if not is_psycopg(cursor):
+        return pa.null()
+    if description[1] == _TIMESTAMPTZ:
+        zone = getattr(cursor.connection.info, "timezone", datetime.UTC)
+        return pa.scalar(datetime.datetime.now(zone)).type
+    return _POSTGRES_TYPES.get(description[1], pa.null())
+
+
+def with_declared_digits(column: Column, description: Any) -> Column:
+    """Give decimals the precision and scale of their SQL type, or else the largest precision."""
+    if not pa.types.is_decimal128(column.type):
+        return column
+    precision, scale = [*description, *[None] * 6][4:6]
+    if not (type(precision) is type(scale) is int and 0 <= scale <= precision and 0 < precision <= DIGITS_MAX):
+        precision, scale = DIGITS_MAX, column.type.scale
+    with suppress(pa.ArrowInvalid):  # the driver reports something else in these fields
+        return column.cast(pa.decimal128(precision, scale))
+    return column
