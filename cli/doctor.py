@@ -1,6 +1,7 @@
 """`zmesh doctor`: checks this host and the members of its mesh, and suggests a fix for each finding."""
 
 import json
+import os
 import shutil
 import sys
 import textwrap
@@ -12,6 +13,7 @@ import click
 from zmesh import lifecycle, pools
 from zmesh._api import internal
 from zmesh._api.cluster import host_name
+from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._version import __version__
 from zmesh.exceptions import MeshError
 from zmesh.watch._ids import display_names
@@ -93,8 +95,22 @@ def _check_mesh(node: str) -> list[Check]:
     if pythons := describe_pythons(members):
         found = f"members with different minor versions cannot share tasks, actors or jobs: {pythons}"
         checks.append(_check("python", "warning", found, "start all nodes with one minor version of Python"))
-    checks += _check_packages(replies)
+    checks += _check_packages(replies) + _check_sharing(replies)
     return checks + [check for pool in listed for check in _check_pool(pool)]
+
+
+def _check_sharing(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) -> list[Check]:
+    """Report which hosts can mount shared directories. A limit matters only to those who set the variable."""
+    hosts: dict[tuple[str, ...], list[str]] = {}
+    for member, reply in replies:
+        if reply and member.get("total"):
+            hosts.setdefault(tuple(reply.get("mounts", ())), []).append(host_name(member))
+    checks = []
+    for found, names in hosts.items():
+        text, is_full = internal.describe_mounts(found)
+        status = "ok" if is_full or not os.environ.get(SHARE_VARIABLE) else "warning"
+        checks.append(_check("sharing", status, f"{', '.join(dict.fromkeys(names))}: {text}"))
+    return checks
 
 
 def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]]) -> list[Check]:

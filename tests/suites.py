@@ -149,6 +149,9 @@ SAMPLES = {
     # What plain `.ci/run` runs on hosts in network namespaces.
     "hosts-sample": (
         "tests/hosts/test_files.py::",
+        "tests/hosts/share/test_consistency.py::test_directories_have_their_own_paths",
+        "tests/hosts/share/test_generated.py::test_operations_have_their_local_outcomes",
+        "tests/hosts/share/test_faults.py::test_a_task_is_retried_after_a_kill[mount]",
         *(f"{GENERATED_FILES}[{seed}]" for seed in (0, 2, 8, 10)),
         "tests/hosts/test_differences.py::test_each_variable_of_the_shell",
         "tests/hosts/test_differences.py::test_temporary_cached_and_shared_files",

@@ -44,6 +44,7 @@ RANKS = (
     "zmesh._options",
     "zmesh._runtime",
     "zmesh._runtime.host",
+    "zmesh._runtime.share",
     "zmesh._runtime.program",
     "zmesh._runtime.files",
     "zmesh._runtime.values",

@@ -98,6 +98,16 @@ def _address_in(output: str) -> str:
     return ""
 
 
+def _mounts_in(output: str) -> str:
+    """Return what the output of `zmesh status --json` says about shared directories, as a further sentence."""
+    from zmesh._runtime.share import ability
+
+    for brace in re.finditer(r"^\{", output, re.MULTILINE):
+        with contextlib.suppress(ValueError):
+            return f" It {ability.describe(json.JSONDecoder().raw_decode(output, brace.start())[0].get('mounts', ()))}."
+    return ""
+
+
 def start(
     hosts: list[str],
     options: list[str],
@@ -142,6 +152,7 @@ def _start(
     line = keys.export(key_file, make=True) + "\n"
     ring = f" --key-file {shlex.quote(key_file)}" if key_file else ""
     take_key = f'"$zmesh" key import{ring} >/dev/null || exit\n'
+    status = f'"$zmesh" status --json --node {shlex.quote(name)} 2>/dev/null || true'
     results: list[HostResult] = []
 
     def note(result: HostResult) -> None:
@@ -150,18 +161,18 @@ def _start(
 
     def up(some: list[str], seeds: list[str]) -> None:
         words = ["--host", "auto", *options, "--name", name, *(word for seed in seeds for word in ("--join", seed))]
-        for reply in _run(some, f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)}', "", START_TIMEOUT_S, name):
+        script = f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)} || exit\n{status}'
+        for reply in _run(some, script, "", START_TIMEOUT_S, name):
             match = re.search(r"address (\S+)\.$", reply.output, re.MULTILINE)
             if reply.error or match is None:
                 note(HostResult(reply.host, reply.error or "the node did not report its address", failed=True))
             else:
                 lines = [line for line in reply.output.splitlines() if line.startswith(("node ", "zmesh: "))]
-                note(HostResult(reply.host, " ".join(reversed(lines)), match[1]))
+                note(HostResult(reply.host, " ".join(reversed(lines)) + _mounts_in(reply.output), match[1]))
 
     running: dict[str, str] = {}  # {host: address of its node}
     ready: list[str] = []
-    look = f'{take_key}"$zmesh" status --json --node {shlex.quote(name)} 2>/dev/null || true'
-    for reply in _run(hosts, look, line, LOOK_TIMEOUT_S, name):
+    for reply in _run(hosts, take_key + status, line, LOOK_TIMEOUT_S, name):
         address = "" if reply.error else _address_in(reply.output)
         if reply.host in errors and not address:
             results.append(HostResult(reply.host, errors[reply.host], failed=True))

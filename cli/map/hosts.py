@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import zmesh
+from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._options.archives import SCRIPT_SUFFIXES
@@ -56,6 +57,8 @@ def survey(
     existing, read_stamp = directory, stamps.read
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
+    is_live = internal.is_shared(directory)
+    locate = internal.locate if is_live else str  # earlier releases lack it, but are then left out
     names = variables.portable()  # the values stay here, since a host may be left out
 
     # These functions are pickled by value, so that nodes of earlier releases can run them.
@@ -65,21 +68,21 @@ def survey(
             folders[:] = [name for name in folders if not name.startswith((".", "__pycache__"))]
 
     def look() -> tuple[Any, ...]:
-        ancestor, changed_ns, files = directory, 0, {}
-        with contextlib.suppress(OSError), os.scandir(directory) as entries:
-            changed_ns = int(any(entries))
+        ancestor, changed_ns, files = (here := locate(directory)), 0, {}
+        with contextlib.suppress(OSError), os.scandir(here) as entries:
+            changed_ns = int(is_live or any(entries))
         own = read_stamp(existing)
-        for path in itertools.islice(visible_files(), 0 if own == before else WATCHED_MAX):
+        for path in itertools.islice(visible_files(), 0 if is_live or own == before else WATCHED_MAX):
             with contextlib.suppress(OSError):
                 changed_ns = max(changed_ns, os.lstat(path).st_ctime_ns)
         while not os.path.lexists(ancestor):
             ancestor = os.path.dirname(ancestor)
-        access = os.X_OK if ancestor == directory else os.X_OK | os.W_OK
+        access = os.X_OK if ancestor == here else os.X_OK | os.W_OK
         is_usable = os.path.isdir(ancestor) and os.access(ancestor, access)
         problem = "" if is_usable else f"the directory {directory} cannot be created or entered"
         for path in paths:
             with contextlib.suppress(OSError):
-                status = os.stat(os.path.join(directory, path))
+                status = os.stat(os.path.join(here, path))
                 files[path] = status.st_size, status.st_mtime_ns
         digests = {name: hashlib.sha256(value).digest() for name, value in os.environb.items() if name in names}
         return os.uname().nodename, own, problem, changed_ns, digests, files
@@ -95,7 +98,7 @@ def survey(
         try:
             if ref in ready:
                 name, theirs, problem, changed_ns, digests, files = zmesh.get(ref)
-                is_shared = stamps.matches(before, theirs) and stamps.matches(theirs, after)
+                is_shared = is_live or (stamps.matches(before, theirs) and stamps.matches(theirs, after))
                 own = frozenset(one for one in digests if digests[one] != hashlib.sha256(os.environb[one]).digest())
                 host = Host(name, is_shared, problem, changed_ns, own, files)
         except MeshError as error:
@@ -174,7 +177,7 @@ def report_left_out(hosts: Iterable[Host], directory: str) -> None:
     """Say which hosts run no jobs, in one line for each reason."""
     reasons: dict[str, list[Host]] = {}
     for host in hosts:
-        unshared = f"the directory {directory} is not shared. To run jobs there anyway, add `--wd .`"
+        unshared = f"the directory {directory} is not shared. Add `--share .`, or to run jobs there anyway, `--wd .`"
         reasons.setdefault(host.problem or unshared, []).append(host)
     for reason, some in reasons.items():
         warn("map.host_left_out", f"leaving out {_listed(some)}, where {reason}")
@@ -186,7 +189,7 @@ def report_unshared(hosts: Sequence[Host], directory: str) -> None:
         warn(
             "map.unshared_directory",
             f"the directory {directory} is not shared with {_listed(hosts)}: jobs there do not see this host's files. "
-            "--transferfile copies them",
+            "`--share .` lets them, and --transferfile copies them",
         )
 
 
@@ -196,7 +199,7 @@ def report_files_left(hosts: Sequence[Host], directory: str) -> None:
         warn(
             "map.files_left",
             f"jobs have left files in {directory} on {_listed(hosts)}, where that directory is not shared. "
-            "--return copies them",
+            "With `--share .` they write here, and --return copies them",
         )
 
 
@@ -204,7 +207,8 @@ def report_running_here() -> None:
     """Say that no member runs jobs."""
     warn(
         "map.running_here",
-        "the jobs run on this machine instead. To use the hosts, copy the files with --transferfile and --return",
+        "the jobs run on this machine instead. To use the hosts, add `--share .`, or copy the files with "
+        "--transferfile and --return",
     )
 
 

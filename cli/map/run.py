@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import zmesh
 from zmesh._api.connection import init_with_worker
+from zmesh._options.limits import SHARE_VARIABLE
 from zmesh.exceptions import ConfigError, NodeDiedError
 
 from .jobs.task import INSIDE
@@ -27,6 +28,8 @@ def run(words: Sequence[str], settings: Settings) -> int:
         if not (os.path.isdir(settings.tmpdir) and os.access(settings.tmpdir, os.W_OK)):
             raise ConfigError(f"--tmpdir {settings.tmpdir}: not a writable directory")
         os.environ["TMPDIR"] = os.path.abspath(settings.tmpdir)
+    if settings.share:
+        os.environ[SHARE_VARIABLE] = os.pathsep.join([os.environ.get(SHARE_VARIABLE, ""), *settings.share])
     sys.unraisablehook = _report_unless_out_of_memory
     with contextlib.suppress(MemoryError):  # the error is raised outside, where the memory is free again
         return _run_or_show(words, settings)

@@ -285,6 +285,13 @@ class Settings:
     workdir: str | None = flag(
         HOSTS, "--wd", "--workdir", metavar="DIR", help="Working directory of the jobs. Default: the current directory."
     )
+    share: tuple[str, ...] = flag(
+        HOSTS,
+        "--share",
+        metavar="DIR:...",
+        multiple=True,
+        help="Let jobs on all hosts read and write these directories of this machine. Adds to ZMESH_SHARE.",
+    )
     env: tuple[str, ...] = flag(
         HOSTS,
         "--env",
@@ -341,6 +348,7 @@ FLAGS: dict[str, Flag] = {
 
 # The flags that can be used with --py and --call.
 WITH_PYTHON = (
+    "share",
     "arg_file",
     "null",
     "delimiter",

@@ -139,6 +139,7 @@ class Lab:
             self.path(name, "/tmp/bin").mkdir()
             self.path(name, HOME).mkdir()
             mounts = "mount --bind /tmp/setup/hosts /etc/hosts; mount --bind /tmp/setup/passwd /etc/passwd"
+            mounts += "; mknod -m 666 /dev/shm/fuse c 10 229; mount --bind /dev/shm/fuse /dev/fuse"
             assert self.hosts.run(i, ["sh", "-ec", f"{mounts}; hostname {name}"]).returncode == 0
             if i:
                 os.chown(self.path(name, HOME), UID, UID)

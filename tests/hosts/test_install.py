@@ -82,6 +82,9 @@ def test_the_commands_of_the_page_work(make_lab):
     lab = make_lab(3)
     clone = lab.path("laptop", f"{HOME}/zmesh")
     (clone / "hello.py").write_text(recipes.block(PAGE, "python", "where"))
+    (clone / "compress.py").write_text(recipes.block(PAGE, "python", "compress"))
+    (clone / "scans").mkdir()
+    (clone / "scans/a.tif").write_bytes(bytes(20 << 20))  # too large for a copy
     (clone / "zmesh.service").write_text(recipes.block(PAGE, "ini", "ExecStart"))
     for host in lab.names:
         lab.command(host, "systemctl", Path(__file__).with_name("systemctl.py").read_text())
@@ -89,11 +92,12 @@ def test_the_commands_of_the_page_work(make_lab):
     address = ",".join(f"{lab.hosts.address(host)}:27700" for host in (1, 2, 3))
     page = re.sub(r"192\.168\.1\.7:27700\S*", address, (recipes.DOCS / PAGE).read_text())
     blocks = re.findall(r"^```console\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    assert len(blocks) == 6
+    assert len(blocks) == 7
     for block in blocks:
         script = "\n".join(re.findall(r"^\w*\$ (.*)", block, re.MULTILINE))
         script = script.replace("zmesh key import", "export XDG_CONFIG_HOME=/tmp/colleague; zmesh key import")
-        output = lab.run(script)
+        output = lab.run(script.replace("ZMESH_SHARE", f"ZMESH_NODE={address} ZMESH_SHARE"))
+        assert "ZMESH_SHARE" not in script or (clone / "scans/a.tif.gz").exists()
         for line in block.splitlines():
             assert re.match(r"\w*\$ |\.\.\.|a: ", line) or line in output.splitlines(), output
         if "--install" in script:

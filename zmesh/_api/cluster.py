@@ -47,6 +47,8 @@ def status() -> dict[str, Any]:
       have passed of their `limit`.
     - `copies`: The number of copies held of other hosts' objects.
     - `placement_groups`: `{ID: dict}` for the groups created on this node, as in `placement_group_table`.
+    - `mounts`: `[ability, reason for a limit]`, where the ability to mount shared directories is "full", "relative"
+      or "none". Empty for a private node.
     - `tables`: `{name: number of entries}` for each table in the node's process, for finding memory leaks. The names
       may change.
     - `members`: A list with a dict for each member, this node first; empty for a private node.
@@ -96,7 +98,9 @@ def nodes() -> list[dict[str, Any]]:
 def compatible_nodes() -> list[dict[str, Any]]:
     """Return those of `nodes()` that are alive and can run this process's tasks and actors."""
     members = _members()
-    return [node for node, member in zip(_describe(members), members, strict=True) if _is_compatible(member)]
+    left_out = auto_init().status(brief=True).get("left_out", ()) if auto_init().environments.share else ()
+    pairs = zip(_describe(members), members, strict=True)
+    return [node for node, member in pairs if _is_compatible(member) and member["node"] not in left_out]
 
 
 def _is_compatible(member: dict[str, Any]) -> bool:

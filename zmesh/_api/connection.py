@@ -88,6 +88,7 @@ def init(
     preload: Sequence[str] = (),
     memo: str | os.PathLike[str] | None = None,
     ray_semantics: bool | None = None,
+    share: Sequence[str | os.PathLike[str]] | None = None,
     **others: Any,
 ) -> Context:
     """Connect this program to a mesh, and wait until its node responds.
@@ -141,6 +142,8 @@ def init(
             `await` leaves the task running, work that no node can run stays pending, `ObjectRefGenerator.completed()`
             returns a ref, and a finished training run resumes if its name is used again. Default: True under `zmesh
             as-ray`, otherwise False.
+        share: Directories of this machine that tasks and actors on all hosts see live, at the same paths. Default:
+            those in `ZMESH_SHARE`, separated by colons. See docs/guides/files.md.
         others: Settings of Ray that zmesh does not support. They are accepted only with values that have no effect.
 
     Returns:
@@ -274,7 +277,7 @@ def _start_session(
 
 
 def _fetch_files_of_child() -> None:
-    if _session is not None and _has_own_session() and _session.environments.sent:
+    if _session is not None and _has_own_session() and (_session.environments.sent or _session.environments.share):
         vars(threading)["_shutdown"]()  # join the other threads first, as they may still submit tasks
         _shutdown_at_exit()
 
@@ -326,7 +329,9 @@ def _connect(arguments: dict[str, Any], settings: dict[str, Any], parent_node: s
         return LocalSession(namespace, settings["num_cpus"] or os.cpu_count() or 1)
     from zmesh._runtime.connect import connect
     from zmesh._runtime.program import ray_mode
+    from zmesh._runtime.share import settings as share_settings
 
+    settings["share"] = None if settings["any_python"] else share_settings.describe(arguments.get("share"))
     name = _or_default(address)
     if ray_mode.has_semantics() and not parent_node:
         from zmesh._runtime.connect import ray_addresses

@@ -4,7 +4,7 @@ Each function connects to a mesh first if this process has no session yet.
 """
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
@@ -22,6 +22,7 @@ from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import generators, preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import definitions, module_constants, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
@@ -79,6 +80,24 @@ def node_of_actor(actor: Any) -> str:
 def withdraw_call(ref: ObjectRef[Any]) -> None:
     """Cancel an actor call unless it has started. Unlike after `cancel`, one that has started keeps its outcome."""
     ref._session.withdraw(ref._entry)
+
+
+def is_shared(path: str) -> bool:
+    """Return whether this program shares an absolute path with all hosts. Always false in a task."""
+    share = auto_init().environments.share
+    return share is not None and share.contains(path)
+
+
+def locate(path: str) -> str:
+    """Return where this host has a path of the program's machine. It differs only on a host without user namespaces."""
+    return shared.locate(path)
+
+
+def describe_mounts(found: Sequence[str]) -> tuple[str, bool]:
+    """Describe the key `mounts` of a node's status, and return whether the node has no limits."""
+    from zmesh._runtime.share import ability
+
+    return ability.describe(found), ability.FULL in found
 
 
 def may_use_other_hosts() -> bool:

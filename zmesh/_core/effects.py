@@ -119,6 +119,7 @@ class Spawn:
     slot: int
     template: Template | None = None
     environment: str = ""  # the scheduling constraint that names the worker's runtime environment
+    shares_of: PeerID = b""  # the job whose shared directories the worker must see
 
 
 @dataclass(slots=True)

@@ -40,6 +40,10 @@ class HostCalls:
         recorded: Called with (query, clock, now). Returns the rows that workers have recorded, and the number of rows
             omitted.
         keep_metrics: Stores the metrics of a driver that is exiting.
+        share_ability: What this host can mount, and what limits that; see _runtime/share/ability.py.
+        share_frame: Called with (job, node, frame) to pass another node's frame to the agent of shared directories.
+        check_share: Called with (job, configuration, callback) to learn why workers could not see a job's directories.
+        share_peer_gone, stop_share: Tell the agents that the link to a node, or a job, has ended.
     """
 
     pid: int = 0
@@ -64,6 +68,11 @@ class HostCalls:
     is_output_blocked: Callable[[PeerID], bool] = lambda worker: False
     recorded: Callable[[Query, float, float], tuple[list[Any], int]] = lambda query, clock, now: ([], 0)
     keep_metrics: Callable[[list[Any]], None] = lambda rows: None
+    share_ability: tuple[str, ...] = ()
+    share_frame: Callable[[PeerID, NodeID, bytes], None] = lambda job, node, frame: None
+    check_share: Callable[[PeerID, dict[str, Any], Callable[[str], None]], None] = lambda job, config, then: then("")
+    share_peer_gone: Callable[[NodeID], None] = lambda node: None
+    stop_share: Callable[[PeerID], None] = lambda job: None
 
     def executing(self, slot: int) -> Executing | None:
         """Return the task that the worker in this slot is running, or None if the worker is idle."""

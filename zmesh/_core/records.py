@@ -546,6 +546,7 @@ class Client:
     kind: ClientKind
     pid: int
     config: dict[str, Any] = field(default_factory=dict)
+    job: PeerID = b""  # of a worker that was started for one
 
 
 class ViewedArgument:

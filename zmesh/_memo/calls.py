@@ -21,6 +21,7 @@ from zmesh._memo.folder import Folder
 from zmesh._memo.keys import Deferred, Scheme, completed, files_of, have_changed, join_digests, keys_of, latest_stamp
 from zmesh._runtime.session.class_updates import ANY_VERSION
 from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.state import PROCESS, ClassVersions
@@ -173,9 +174,11 @@ class Memo:
         if found is not None:
             return found[0]
         value = self._function(*args, **kwargs)
+        shared.finish_task()  # a result that this rejects must not be cached
         try:
             self._folder.write(file, value)
         except OSError as error:
+            shared.take_errors()
             warn(
                 "memo.not_saved",
                 f"cannot cache the results of {self._place} in {self._folder}: {error}",
@@ -187,7 +190,7 @@ class Memo:
         if not (self._checked or self._folder.is_url) and self._folder.read_bytes(MARKER_FILE) != self._mark:
             raise ConfigError(
                 f"memo= requires a folder that all hosts share, but on this worker's host {self._folder.path} is "
-                "missing or is a different folder: use a shared folder or a URL"
+                "missing or is a different folder: add it to ZMESH_SHARE, or use a shared folder or a URL"
             )
         self._checked = True
 

@@ -19,6 +19,7 @@ from zmesh._base.files.local import exists
 from zmesh._base.files.locations import is_url, plain_path
 from zmesh._base.urls import join, redact
 from zmesh._runs.storage import Storage
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import ConfigError
 
@@ -51,10 +52,11 @@ class Folder:
             raise ConfigError(f"the folder must be a path or a URL; got {path!r}")
         self._remote = Storage(os.fspath(path)) if is_url(path) else None
         self.is_url = self._remote is not None
-        self.path = os.fspath(path) if self._remote is not None else plain_path(path)
+        self._original = os.fspath(path) if self._remote is not None else plain_path(path)
+        self.path = shared.locate(self._original)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Folder, (self.path,)
+        return Folder, (self._original,)
 
     def __str__(self) -> str:
         return redact(self.path)

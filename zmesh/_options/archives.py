@@ -15,7 +15,7 @@ from typing import NamedTuple
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
 from zmesh._base.log import warn
-from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE, Exclusions
+from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE, Exclusions, literal_pattern
 from zmesh.exceptions import ConfigError
 
 PACKAGE_BYTES_MAX = 512 << 20  # sum of the files in one package. Source: Ray's limit
@@ -77,6 +77,13 @@ class Selection:
         else:
             self.omitted.setdefault("", PERHAPS_IGNORED)
 
+    def discard(self, tops: Sequence[str]) -> None:
+        """Remove these names and all below them."""
+        prefixes = tuple(f"{top}{os.sep}" for top in tops)
+        self.files = [file for file in self.files if not f"{file.name}{os.sep}".startswith(prefixes)]
+        self.directories = [name for name in self.directories if not f"{name}{os.sep}".startswith(prefixes)]
+        self.emptied = {name for name in self.emptied if not f"{name}{os.sep}".startswith(prefixes)}
+
     def incomplete(self) -> list[str]:
         """Return the directories and patterns for which a task may find fewer files than the program does."""
         return sorted(self.emptied | {name or "*" for name, reason in self.omitted.items() if reason == TOO_LARGE})
@@ -125,7 +132,12 @@ def files_beside(root: str, loaded: Iterable[str], *, as_ray: bool = True) -> li
 
 
 def select_beside(
-    root: str, loaded: Iterable[str], *, as_ray: bool = True, previous: Selection | None = None
+    root: str,
+    loaded: Iterable[str],
+    *,
+    as_ray: bool = True,
+    previous: Selection | None = None,
+    shared: Sequence[str] = (),
 ) -> Selection:
     """Select the files in a script's directory that are sent to other hosts automatically: all, if they are small.
 
@@ -139,11 +151,12 @@ def select_beside(
         as_ray: As for `files_of`.
         previous: What the program sent last. Running tasks may still need it, so its directories stay selected, as do
             its unchanged files if their group has since become too large.
+        shared: The names of the shared directories in `root`, which are not searched.
     """
-    selection = Selection()
+    selection, skipped = Selection(), [*map(literal_pattern, shared)]
 
     def walk(rayignores: list[str] | None, noted: Selection) -> Iterator[File]:
-        for file in _walk(root, "", (*_ALWAYS_IGNORED, *_IGNORED_BESIDE), (), rayignores, noted):
+        for file in _walk(root, "", (*_ALWAYS_IGNORED, *_IGNORED_BESIDE), skipped, rayignores, noted):
             if _is_readable(file):
                 yield file
             else:

@@ -31,6 +31,7 @@ _OTHER_RAY_KEYS = (  # of current and earlier versions of Ray
     *("_inject_current_ray", "_nsight", "_ray_commit", "_ray_release", "_rocprof_sys"),
 )
 _PACKAGE_KEYS = ("packages", "pip_check", "pip_version", "uv_check", "uv_version")  # only the first has an effect
+SHARED_VIEW = "shared"  # as the file view of "job_directory": the package lacks what is shared of the original
 UV_LOCK = "uv.lock"
 # The first line of Requirements that are options of `uv sync`. An older node gives it to pip, which refuses it.
 UV_SYNC = "--uv-lock-requires-zmesh-0.4-on-this-host"

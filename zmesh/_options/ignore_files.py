@@ -43,16 +43,27 @@ class Exclusions:
         defaults: Patterns that apply before those of any file.
         forced: Patterns whose exclusions no file can undo.
         rayignore: Whether `.rayignore` files apply.
+        gitignore: Whether `.gitignore` files do.
+        ignore_case: Whether patterns match names in any case.
 
     Raises:
         ConfigError: A pattern is invalid.
     """
 
     def __init__(
-        self, root: str, defaults: Iterable[str] = (), forced: Iterable[str] = (), *, rayignore: bool = True
+        self,
+        root: str,
+        defaults: Iterable[str] = (),
+        forced: Iterable[str] = (),
+        *,
+        rayignore: bool = True,
+        gitignore: bool = True,
+        ignore_case: bool = False,
     ) -> None:
         self._root = root
         self._rayignore = rayignore
+        self._files = IGNORE_FILES if gitignore else IGNORE_FILES[:1]
+        self._ignore_case = ignore_case
         try:
             self._forced = [_rule(line, "") for line in forced if line]
         except (ValueError, re.error) as error:
@@ -86,7 +97,7 @@ class Exclusions:
 
     def _rules_in(self, directory: str) -> tuple[list[_Rule], tuple[str, ...]]:
         if directory not in self._known:
-            rules, names = self._rules_in(os.path.dirname(directory)) if directory else (self._defaults, IGNORE_FILES)
+            rules, names = self._rules_in(os.path.dirname(directory)) if directory else (self._defaults, self._files)
             for count, name in enumerate(names, 1):
                 path = os.path.join(self._root, directory, name)
                 if os.path.isfile(path):
@@ -95,8 +106,16 @@ class Exclusions:
             path = os.path.join(self._root, directory, RAYIGNORE)  # as in Ray, it adds to the other files
             if self._rayignore and os.path.isfile(path):
                 rules = [*rules, *_read(path, directory)]
+            if self._ignore_case:
+                flags = re.DOTALL | re.IGNORECASE
+                rules = [rule._replace(pattern=re.compile(rule.pattern.pattern, flags)) for rule in rules]
             self._known[directory] = rules, names
         return self._known[directory]
+
+
+def literal_pattern(path: str) -> str:
+    """Return the pattern that matches only this relative path."""
+    return "/" + re.sub(r"[*?[\\]", r"\\\g<0>", path)
 
 
 def _read(path: str, directory: str) -> Iterator[_Rule]:

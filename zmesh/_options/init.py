@@ -24,7 +24,7 @@ _UNSUPPORTED_RAY_SETTINGS = {  # {setting: (accepted values, which have no effec
 _DEFAULTS = {"log_to_driver": True, "local": False, "spill_compression": "none", "preload": ()}  # all others: None
 _PER_CALL = ("ignore_reinit_error", "logging_level", "others")  # they concern the call of `init`, not the session
 # Programs on one node may differ in these.
-_PER_PROGRAM = ("log_to_driver", "namespace", "runtime_env", "preload", "memo", "ray_semantics")
+_PER_PROGRAM = ("log_to_driver", "namespace", "runtime_env", "preload", "memo", "ray_semantics", "share")
 
 
 def non_default(arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,6 +10,8 @@
 A node has an effectively unlimited amount, CONSTRAINT_PLENTY, of each constraint that it satisfies.
 """
 
+from collections.abc import Mapping
+
 UNIT = 10_000  # resource amounts are integers, in units of 1/10,000
 NODE = "node:"
 LABEL = "label:"
@@ -18,6 +20,8 @@ LABEL_SELECTOR = "labels:"
 ENVIRONMENT = "env:"
 # Separates a runtime environment's digest from the environment variables with which its workers start.
 START_VARIABLES = "="
+# The environment of the worker that owns detached actors. It outlives its job, so it sees no shared directories.
+OWNER_ENVIRONMENT = f"{ENVIRONMENT}DetachedActors"
 SPREAD = "spread"
 CONSTRAINT_PLENTY = 1 << 40
 
@@ -30,6 +34,11 @@ def is_constraint(name: str) -> bool:
 def is_label(name: str) -> bool:
     """Whether a name in a resource request is a constraint on labels."""
     return name.startswith((LABEL, LABEL_SELECTOR))
+
+
+def shares_directories(config: Mapping[str, object], job: bytes) -> bool:
+    """Return whether a job shares directories. That of detached actors only inherits its creator's configuration."""
+    return bool(config.get("share")) and config.get("driver") == job
 
 
 def amounts_of(shape: dict[str, int]) -> dict[str, float]:

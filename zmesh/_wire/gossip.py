@@ -397,6 +397,7 @@ _META: dict[str, Check] = {
     "total": is_shape,
     "version": _is_string,
     "python": _is_string,
+    "mounts": _is_string,
     "numpy": _is_string,
     "host": _is_string,
     "pid": _count,

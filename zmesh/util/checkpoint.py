@@ -7,6 +7,7 @@ import socket
 import urllib.parse
 from typing import Any
 
+from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._base.validation import INT32_MAX, as_integer
@@ -131,11 +132,11 @@ def _origin_of(path: str) -> tuple[str, stamps.Stamp] | None:
 
 @functools.lru_cache(maxsize=64)  # the check reads a file system that may be slow
 def _warn_unless_shared(path: str, host: str, stamp: stamps.Stamp) -> None:
-    if socket.gethostname() != host and not stamps.is_shared(stamp):
+    if socket.gethostname() != host and not stamps.is_shared((internal.locate(stamp[0]), *stamp[1:])):
         warn(
             "checkpoint.not_shared",
             f"{path} on the host {socket.gethostname()} is not the directory of that name on {host}, so each sees "
-            "only its own checkpoints. Give the Store a URL, or a directory that all hosts share",
+            "only its own checkpoints. Give the Store a URL, or a directory that all hosts share, as with ZMESH_SHARE",
         )
 
 

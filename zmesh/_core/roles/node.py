@@ -38,6 +38,7 @@ from zmesh._core.records import ClientKind, Limits
 from zmesh._core.roles.clients import Clients
 from zmesh._core.roles.job_workers import JobWorkers
 from zmesh._core.roles.remote_work import RemoteWork
+from zmesh._core.roles.shares import Shares
 from zmesh._core.roles.status import NO_TRAFFIC, NodeStatus
 from zmesh._core.scheduling.absent_programs import AbsentPrograms
 from zmesh._core.scheduling.matchmaking import Matchmaking
@@ -195,6 +196,7 @@ class NodeCore:
             memory_monitor=self.memory_monitor,
             context=self,
         )
+        self.shares = Shares(self.host, effects, clients, remote_nodes, self.matchmaking)
         self.absent = AbsentPrograms(
             effects,
             self.matchmaking,
@@ -293,6 +295,7 @@ class NodeCore:
             **self.kept_segments.node_handlers,
             **self.pools.node_handlers,
             **self.replicas.node_handlers,
+            **self.shares.node_handlers,
         }
 
     def _create_client_handlers(self) -> dict[type[Any], Callable[[PeerID, Any, float], None]]:
@@ -373,6 +376,7 @@ class NodeCore:
         if self.clients.greet(peer, message, worker, now) and worker is not None:
             worker.pid = message.pid
             self.matchmaking.worker_registered(worker, now)
+        self.shares.client_joined(peer, peer if worker is None else worker.job)
 
     def _demand(self, peer: PeerID, m: Demand, now: float) -> None:
         self.stalled_programs.heard_from(peer, now)
@@ -543,6 +547,7 @@ class NodeCore:
                 self.actors.names.met(now)
             self.dead_holders.node_came_back(node)
             self.unknown_nodes.met(node, now)
+            self.shares.link_restarted(node)
             self.actors.names.members_changed(now)
             self.clients.members_changed(now)
             self.groups.coordinator.retry_waiting(now)
@@ -632,6 +637,7 @@ class NodeCore:
             self._forget_member(node, why if self.resources.total else WAS_OFFLINE, now)
             self.remote_nodes.up(node, total, foreign=foreign)
             self.dead_holders.node_came_back(node)
+            self.shares.link_restarted(node)
             self.actors.names.declared_dead(now)
             self.actors.names.members_changed(now)
 
@@ -657,6 +663,7 @@ class NodeCore:
         self.hold_reporter.home_gone(node)
         self.node_leases.node_gone(node, self.matchmaking.demands.get)
         self.offers.node_gone(node)
+        self.host.share_peer_gone(node)
         self.kept_segments.node_gone(node)
         self._effects += [Send(peer, NodeGone(node, why)) for peer in self.clients.local]
         self.clients.members_changed(now)

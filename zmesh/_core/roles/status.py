@@ -293,6 +293,8 @@ class NodeStatus:
             status["jobs_with_files"] = [job.hex() for job in self._files.jobs]
         if m.packages:
             status["packages"] = self._host.packages()
+        if m.brief and (left_out := self._clients.left_out(peer)):
+            status["left_out"] = {node.hex(): why for node, why in left_out.items()}
         self._effects.append(Send(peer, StatusReply(m.request, status)))
 
     def brief(self) -> dict[str, Any]:
@@ -314,6 +316,7 @@ class NodeStatus:
         """Return the full status, in the format documented for `zmesh.status`."""
         matchmaking = self._matchmaking
         return self.brief() | {
+            "mounts": list(self._host.share_ability),
             "clients": [
                 {"peer": peer.hex(), "kind": client.kind.value, "pid": client.pid}
                 for peer, client in self._clients.local.items()

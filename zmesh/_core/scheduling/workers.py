@@ -1,6 +1,6 @@
 """The records that matchmaking.py keeps about a node's workers and about its clients' requests for workers."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -94,6 +94,8 @@ class ClientDemand:
     workers: int = 0
     suspended_workers: int = 0  # the value of `workers` to restore when the client responds again
     avoid: Sequence[NodeID] = ()  # nodes whose workers the client would not use
+    shares: bool = False  # whether the workers must see their job's shared directories
+    left_out: Mapping[NodeID, str] = field(default_factory=dict)  # the nodes whose workers would not; see RemoteNodes
     hosts: dict[NodeID, int] = field(default_factory=dict)  # how many of the workers should be on certain nodes
     has_new_hosts: bool = False  # whether those nodes have yet to be asked
     depth: int = 0
@@ -197,8 +199,8 @@ def kinds_for(demand: ClientDemand) -> list[Kind]:
 
 
 def needs_own_start(demand: ClientDemand) -> bool:
-    """Whether a resource request's runtime environment has variables to set before a worker starts or preloads."""
-    return START_VARIABLES in demand.environment or bool(demand.overrides and demand.modules)
+    """Whether a worker must be started for a resource request: with its shared directories or variables."""
+    return demand.shares or START_VARIABLES in demand.environment or bool(demand.overrides and demand.modules)
 
 
 def template_of(

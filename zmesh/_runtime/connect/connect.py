@@ -67,8 +67,8 @@ def connect(
     """Find or start a node and connect to it. `zmesh.init` documents the values that `name` can have.
 
     Args:
-        settings: the options for a node that this call starts; see _runtime/host/capacity.py. "preload" applies only to
-            this job's workers. "worker_ahead" requests a worker before the session's modules are imported.
+        settings: the options for a node that this call starts; see _runtime/host/capacity.py. "preload" and "share"
+            apply only to this job. "worker_ahead" requests a worker before the session's modules are imported.
         parent_node: in a forked child, the run directory of the parent's node. That node is used if it is still
             running.
 
@@ -77,6 +77,7 @@ def connect(
         ConfigError: a setting is invalid.
     """
     preload, worker_ahead = settings.pop("preload", ()), settings.pop("worker_ahead", False)
+    share = settings.pop("share", None)
     remote = parse_remote_address(name)
     node = None
     record = rundir.running(parent_node) if parent_node else None
@@ -99,7 +100,7 @@ def connect(
     from zmesh._runtime.connect.node_link import NodeLink
 
     namespace = namespace or DEFAULT_NAMESPACE
-    link = NodeLink(record, "driver", is_private=node is not None, namespace=namespace, preload=preload)
+    link = NodeLink(record, "driver", is_private=node is not None, namespace=namespace, preload=preload, share=share)
     try:
         if worker_ahead:
             link.request_worker()
@@ -116,6 +117,10 @@ def connect(
 
             session.information["address"] = ",".join(machine.format_address(*one) for one in _remote_addresses(name))
         session.greet()
+        if share is not None:
+            from zmesh._runtime.connect.sharing_hosts import await_hosts
+
+            await_hosts(session, record["version"])
     except BaseException:
         session.shutdown()
         raise

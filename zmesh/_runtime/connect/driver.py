@@ -123,6 +123,7 @@ class DriverSession(Session):
             remote_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
             log_to_driver=log_to_driver,
         )
+        self.environments.share = link.share
         self.tasks.check_files = self._check_files
 
     def _check_files(self, digest: str) -> None:

@@ -98,7 +98,7 @@ class HostDifferences:
                     "files.not_sent",
                     f"a task on the host {host}{action} did not find {some(lacking)}. Hidden, ignored, large and later "
                     "files are not sent, nor those of a home directory or outside the program's. Pass their contents "
-                    "as arguments, or use a file system that all hosts share; see docs/guides/files.md",
+                    "as arguments, or add the directory to ZMESH_SHARE. Serve and detached actors need a working_dir",
                 )
         elif path not in self._arrived and (
             event == CopyEvent.WRITTEN_OUTSIDE or not any(map(stamps.is_shared, json.loads(detail)))
@@ -106,7 +106,7 @@ class HostDifferences:
             warn(
                 "files.written_outside",
                 f"{path} was written on the host {host}, outside its copy of the program's directory. Such files stay "
-                "on their host, and this program does not see them. Use a file system that all hosts share, or "
+                "on their host, and this program does not see them. Add the directory to ZMESH_SHARE, or use "
                 "relative paths inside the script's directory, at whose path the host must have no files of its own",
                 key="",
             )
@@ -117,6 +117,6 @@ def warn_written_by_detached(host: str, path: str) -> None:
     warn(
         "files.written_by_detached",
         f"a Serve replica or detached actor wrote {path} on the host {host}. Such files do not come back, and "
-        "`zmesh leftovers` lists them. Write to a file system that all hosts share",
+        "`zmesh leftovers` lists them. It outlives ZMESH_SHARE, so write to a file system that all hosts share",
         key="",
     )

@@ -11,6 +11,7 @@ from zmesh._runtime.host import machine, packages, processes, rundir
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.program import state
 from zmesh._runtime.program.files import job_config
+from zmesh._runtime.share.settings import Share
 from zmesh._version import __version__
 from zmesh._wire.codec import encode
 from zmesh._wire.ids import TOKEN_BYTES, local_peer, node_peer
@@ -27,6 +28,7 @@ class NodeLink:
         is_private: Whether this process has started the node.
         namespace: The namespace of the job's named actors.
         preload: Modules that the workers of this job import when they start.
+        share: The directories that they see live.
 
     Attributes:
         first_message: The message that the session must send to the node first.
@@ -36,7 +38,14 @@ class NodeLink:
     """
 
     def __init__(
-        self, record: dict[str, Any], kind: str, *, is_private: bool, namespace: str, preload: Sequence[str] = ()
+        self,
+        record: dict[str, Any],
+        kind: str,
+        *,
+        is_private: bool,
+        namespace: str,
+        preload: Sequence[str] = (),
+        share: Share | None = None,
     ) -> None:
         node_id = bytes.fromhex(record["node"])
         self.record, self.kind, self.namespace = record, kind, namespace
@@ -48,6 +57,9 @@ class NodeLink:
         self.began = job_config()
         config = {**self.began, "namespace": namespace, "preload": list(preload), "driver": self.me}
         config["logs_warnings"] = True
+        self.share = share
+        if share is not None:
+            config["share"] = list(share)
         if kind == "driver" and (record.get("relay") or not is_private):
             config["variables"] = state.checksums()
             if record.get("relay") or not machine.is_loopback(record.get("host", "127.0.0.1")):

@@ -4,6 +4,7 @@ import os
 from collections.abc import Iterable, Sequence
 
 from zmesh._base.log import Log, warn
+from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.connect.written_files import some
 from zmesh._runtime.files import related
 from zmesh._runtime.files.conflicts import is_database
@@ -23,13 +24,14 @@ def report_merge(versions: Sequence[Version]) -> None:
             "files.conflict",
             f"tasks on {_hosts(lost)} wrote {_names(lost)}, but {some(version.conflict for version in lost)}. Your "
             f"files stay as they are, and those of the tasks are kept as {some(map(_local_name, lost))}. Let either "
-            "the program or its tasks write a file, close it here before they end, and delete old outputs first",
+            "the program or its tasks write a file, close it here before they end, and delete old outputs first. "
+            f"{SHARE_ADVICE}",
         )
     if renamed := [version for version in placed if version.is_renamed]:
         warn(
             "files.several_versions",
             f"there are different versions of {_names(renamed)} on several hosts. They are kept as "
-            f"{some(map(_local_name, renamed))}. Let each task write a file of its own",
+            f"{some(map(_local_name, renamed))}. Let each task write a file of its own. {SHARE_ADVICE}",
         )
     updaters: dict[str, list[Version]] = {}
     for version in placed:
@@ -39,7 +41,7 @@ def report_merge(versions: Sequence[Version]) -> None:
         warn(
             "files.equal_updates",
             f"tasks on {_hosts(merged)} made the same update to their copies of {_names(merged)}, so it has only one "
-            "of them. Let each task write a file of its own",
+            f"of them. Let each task write a file of its own. {SHARE_ADVICE}",
         )
     deleted = [version for version in versions if version.change.kind is Kind.DELETED and not version.precedes_deletion]
     # A journal stays with its database, and the user must not be told to delete it.

@@ -12,6 +12,7 @@ from typing import Any
 
 from zmesh._base.log import warn
 from zmesh._base.status_line import StatusLine
+from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.connect.pinned_tasks import DISCONNECTED, PinnedTasks
 from zmesh._runtime.connect.return_report import report_merge
 from zmesh._runtime.connect.write_order import Copy, missed_by_tasks, order_against_program
@@ -200,7 +201,10 @@ def _report_what_stays(copies: Sequence[Copy]) -> None:
                 reasons.setdefault(version.problem or "the program was interrupted", []).append(version.change.name)
         for reason, names in reasons.items():
             location = f"{copy.host.name}:{copy.path}"
-            warn("files.left_on_host", f"{some(names)} stays in {location}, because {reason}. See `zmesh leftovers`")
+            warn(
+                "files.left_on_host",
+                f"{some(names)} stays in {location}, because {reason}. See `zmesh leftovers`. {SHARE_ADVICE}",
+            )
 
 
 def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> None:

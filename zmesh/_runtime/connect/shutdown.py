@@ -142,6 +142,8 @@ def _warn_dropped(dropped: list[Task], what: str) -> None:
 
 def _end_workers(session: Session, other_nodes: Collection[NodeID]) -> None:
     core = session.core
+    if session.environments.share is not None:  # any worker may still write to the shared directories as it exits
+        other_nodes = {*map(host_of, core.victim.totals)} - {b""}
 
     def send_requests() -> list[Entry]:
         members = map(host_of, core.victim.totals) if other_nodes else ()

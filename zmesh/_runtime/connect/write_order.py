@@ -84,7 +84,7 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
         warn(
             "files.deleted_only_here",
             f"the program deleted {some(outdated)}, but tasks on {copy.host.name} still had it, and used it again. "
-            "Use a new directory for each round, or a file system that all hosts share",
+            "Use a new directory for each round, or share it with ZMESH_SHARE",
         )
     return missed
 

@@ -35,7 +35,7 @@ def warn_read_too_early(reader: str, names: Iterable[str], hosts: Iterable[str])
         "files.read_too_early",
         f"{reader} read or looked for {some(names)} without the changes of tasks on {some(hosts)}. What tasks write on "
         "such hosts comes back only when the program ends or calls zmesh.shutdown(). Read it after that, return the "
-        "data from the task, or use a file system that all hosts share",
+        "data from the task, or share the directory with ZMESH_SHARE",
         key=reader,
     )
 
@@ -95,7 +95,7 @@ class WrittenFiles:
                 warn(
                     "files.not_here_yet",
                     f"a task on the host {host.name} wrote {detail}, which is not here yet. In an interactive session, "
-                    "call zmesh.shutdown() to fetch what tasks have written",
+                    "call zmesh.shutdown() to fetch what tasks have written, or share the directory with ZMESH_SHARE",
                     key="",
                 )
         elif effect.event in (CopyEvent.READ, CopyEvent.ACCESSED, CopyEvent.APPENDED) and root:
@@ -142,7 +142,7 @@ class WrittenFiles:
                 "files.edited",
                 f"{some(outdated)} changed here between calls of a remote function, and the host {host.name} "
                 f"{evidence} the old version. Files are sent only at a function's first call: pass the contents as an "
-                "argument",
+                "argument, or share the directory with ZMESH_SHARE",
                 key="",
             )
 

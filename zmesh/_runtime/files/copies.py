@@ -309,10 +309,12 @@ def strays(directory: str) -> Iterator[Change]:
 # Updating.
 
 
-def create_empty(copy: str, root: str) -> None:
-    """Create a copy of a directory whose files are not sent."""
+def create_empty(copy: str, root: str, links: Mapping[str, str] = {}) -> None:
+    """Create a copy of a directory whose files are not sent, with links to the shared directories in it."""
     os.mkdir(copy, 0o700)
     write_record(copy, Record(os.urandom(8).hex(), root))
+    if links:
+        update(copy, "", root, Layout(1, links=links))
 
 
 def update(copy: str, package: str, root: str, layout: Layout, *, link: bool = False) -> list[tuple[str, str]]:

@@ -9,13 +9,19 @@ from typing import NamedTuple
 
 from zmesh._base.files import aws
 from zmesh._options import archives
+from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.files import copies
 from zmesh._runtime.program.files import is_below
+from zmesh._runtime.share.worker import shared
 from zmesh.exceptions import TaskError
 
 _BEGINNING = "The task ran on the host "
 _WORKING_DIR = 'zmesh.init(runtime_env={"working_dir": "."})'
 _OTHER_WAYS = "pass its contents as an argument, or keep it on a file system that all hosts share"
+_DETACHED = (
+    "Detached actors and Serve outlive the program, so they get a copy instead of the directories of ZMESH_SHARE"
+)
+_PARTLY_SHARED = "Add the directories of the file, of the script and of its start to ZMESH_SHARE"
 _AUTHENTICATION = (
     "zmesh: tasks and actors do not get the key of the program's multiprocessing.Manager(); the workers of "
     "zmesh.Executor and Pool do. Use one of those, zmesh.util.queue.Queue, or an actor"
@@ -85,6 +91,11 @@ def _add_indirect_note(error: BaseException, place: Place) -> None:
 
 def add_note(error: BaseException) -> None:
     """If an exception is about a file or manager that this host lacks, add a note with the reason and the remedy."""
+    _add_note(error)
+    shared.explain(error)
+
+
+def _add_note(error: BaseException) -> None:
     if type(error).__module__ == "multiprocessing.context" and type(error).__name__ == "AuthenticationError":
         error.add_note(_AUTHENTICATION)
     cause: BaseException | None = error
@@ -103,7 +114,8 @@ def add_note(error: BaseException) -> None:
     with contextlib.suppress(AttributeError, OSError, ValueError):
         if not any(str(note).startswith(_BEGINNING) for note in getattr(error, "__notes__", ())):
             reason = _MANAGER if is_manager else _explain(cause, place, modules)
-            error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")
+            if reason:
+                error.add_note(f"{_BEGINNING}{os.uname().nodename}, not on the program's own. {reason}")
 
 
 def _explain(error: OSError, place: Place, modules: list[str | None]) -> str:
@@ -111,6 +123,15 @@ def _explain(error: OSError, place: Place, modules: list[str | None]) -> str:
     if modules[-1:] == ["subprocess"] and os.sep not in name:
         return f"If {name} is a command, install it there, on the PATH of the node"
     path = os.path.abspath(name)
+    if shared.share is not None and shared.contains(os.path.realpath(path)):
+        return ""  # the program lacks it too
+    if shared.share is not None and (not place.copy or shared.locate(path) != path):
+        return shared.why_missing(path)
+    advice = _DETACHED if shared.is_detached else _PARTLY_SHARED if shared.share else SHARE_ADVICE
+    return f"{_why_not_sent(name, path, place)}. {advice}"
+
+
+def _why_not_sent(name: str, path: str, place: Place) -> str:
     if name and place.copy and is_below(path, place.copy):
         return _why_not_in_copy(os.path.relpath(path, place.copy), place)
     if name and not os.path.isabs(name) and _is_substitute(cwd := os.getcwd(), place):
@@ -128,9 +149,9 @@ def _explain(error: OSError, place: Place, modules: list[str | None]) -> str:
         )
         if os.path.exists(os.path.join(place.copy, name)):
             return f"{advice}: {name} was sent"
-        shared = "A library that makes paths absolute needs a file system that all hosts share"
+        needed = "A library that makes paths absolute needs a file system that all hosts share"
         reason = _why_not_in_copy(name, place)
-        return f"{advice}: {name}. {shared}. If the task reads the file rather than writes it: {reason}"
+        return f"{advice}: {name}. {needed}. If the task reads the file rather than writes it: {reason}"
     if name and place.root and not is_below(path, place.root):
         problem = f"{name} is outside the program's directory, {place.root}, so it was not sent"
         return f"{problem}. Move it there and use a relative path, {_OTHER_WAYS}"

@@ -20,6 +20,7 @@ from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import outdated_files, ray_mode
 from zmesh._runtime.program.files import is_below
+from zmesh._runtime.share.settings import Share
 
 SETTLED_NS = 2_000_000_000  # a second change sooner than this may leave the ctime as it is
 
@@ -31,7 +32,8 @@ class SentDirectories:
         packages: The last package of each directory.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, share: Share | None = None) -> None:
+        self._share = share
         self.packages: dict[str, Package] = {}
         self.originals = Originals()
         self.accesses = program_accesses.of_process
@@ -73,12 +75,16 @@ class SentDirectories:
     def _select(self, root: str, pack: Callable[[str, list[archives.File]], Package]) -> dict[str, Any]:
         modules = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         previous, cwd = self._selections.get(root), current_directory()
-        selection = archives.select_beside(
-            root, filter(None, modules), as_ray=ray_mode.has_semantics(), previous=previous
-        )
-        _add_outputs(root, earlier := outputs.load(root), selection)
+        shared = self._share.entries_in(root) if self._share else {}
+        selection, earlier = archives.Selection(), outputs.load(root)
+        if not (self._share and self._share.contains(root)):
+            selection = archives.select_beside(
+                root, filter(None, modules), as_ray=ray_mode.has_semantics(), previous=previous, shared=[*shared]
+            )
+            _add_outputs(root, earlier, selection)
         if cwd != root and is_below(cwd, root):  # tasks start there, even if none of its files are sent
             selection.directories = sorted({*selection.directories, os.path.relpath(cwd, root)})
+        selection.discard([*shared])
         names = [file.name for file in selection.files]
         with self.originals.reading(
             file for file in selection.files if file.name in earlier and earlier[file.name].mtime_ns == file.changed_ns
@@ -88,7 +94,7 @@ class SentDirectories:
             package = pack(root, selection.files)
             self.originals.add(selection.files, _folders_of(root, selection))
         self.edits.add(package.digest, selection.files, _folders_of(root, selection))
-        links, previous_links = links_of(root, selection), self._links.get(root)
+        links, previous_links = links_of(root, selection) | shared, self._links.get(root)
         self._links[root] = links
         is_same = previous is not None and (self.packages[root], previous.directories) == (
             package,

@@ -133,7 +133,7 @@ class Node:
             self._effects,
             self._timers,
             Limits(workers_max=boxes.slots if total else 0, preload=settings.get("preload") or ()),
-            self._host_calls(),
+            self._host_calls(settings),
             memory_monitor=MemoryMonitor(*capacity.memory_shares(settings)),
         )
         self.core = trace.follow(core, "node")
@@ -167,7 +167,7 @@ class Node:
         self._stop_reasons: list[str] = []  # reasons for a shutdown that the node has initiated itself
         self._directory_timer = self._timers.set(monotonic() + DIRECTORY_CHECK_INTERVAL_S, self._check_directory)
 
-    def _host_calls(self) -> HostCalls:
+    def _host_calls(self, settings: dict[str, Any]) -> HostCalls:
         return HostCalls(
             pid=os.getpid(),
             python=self._python,
@@ -190,6 +190,11 @@ class Node:
             is_output_blocked=lambda worker: self._workers.is_output_blocked(worker),
             recorded=lambda *args: self._workers.recordings.query(*args),
             keep_metrics=lambda rows: self._workers.recordings.keep_metrics(rows),
+            share_ability=settings.get("share_ability", ()),
+            share_frame=lambda *args: self._workers.agents.deliver(*args),
+            check_share=lambda job, config, then: self._workers.agents.mount(job, config, lambda v: then(v.problem)),
+            share_peer_gone=lambda node: self._workers.agents.peer_gone(node),
+            stop_share=lambda job: self._workers.agents.stop(job),
             tables=lambda: table_sizes(self, ("zmesh._core.", "zmesh._runtime.")),
         )
 
@@ -287,6 +292,9 @@ class Node:
         # if a key file is named, because a typo in the path would otherwise start a separate mesh.
         must_exist = settings.get("join") or settings.get("key_file")
         keyring = Keyring.load(path) if must_exist else Keyring.load_or_create(path)
+        self._workers.agents.secrets.append(path)
+        with contextlib.suppress(ConfigError):  # the keys of all meshes
+            self._workers.agents.secrets.append(os.path.dirname(os.path.dirname(keyring_path())))
         self._mesh = Mesh(
             settings,
             keyring,

@@ -32,6 +32,7 @@ from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.network.mesh_sockets import MeshSockets
 from zmesh._runtime.node.fetched_copies import FetchedCopies
 from zmesh._runtime.node.log import log_line
+from zmesh._runtime.share import ability
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._version import __version__
 from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, Row
@@ -130,6 +131,8 @@ class Mesh:
         host_names.remember(core.node, str(meta["host"]), machine.format_address(*self.address))
         if self.guest:
             meta |= {"relay": NO_RELAY} | {key: settings[key] for key in ("offline_s", "program") if key in settings}
+        else:
+            meta["mounts"] = next(iter(core.host.share_ability), ability.NONE)
         advertised_host, advertised_port = self.address
         row = Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
         # A remote client's node announces its departure only once, because its relay tells the other members.
@@ -323,6 +326,8 @@ class Mesh:
                 f"{platform.python_version()}: neither runs tasks of the other, as functions pickled by "
                 "one may fail to load in the other"
             )
+        if total:
+            self._core.shares.member_up(row.node, row.meta["mounts"] == ability.FULL if "mounts" in row.meta else None)
         self._core.member_up(row.node, total, monotonic(), minor)
         if row.relay:  # resend unacknowledged messages, as a remote client's node may have switched relays
             self._core.links.reconnected(row.node, monotonic())
@@ -333,6 +338,7 @@ class Mesh:
             address = machine.format_address(*member.row.address)
             log_line(f"zmesh node: {host_names.node_text(effect.node)} at {address} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
+        self._core.shares.member_down(effect.node)
         self._core.clients.old_members.pop(effect.node, None)
         self._detoured.discard(effect.node)
         self._sockets.remove_member(effect.node)

@@ -135,7 +135,12 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
         forks = ForkServer.start(boxes, make_worker, [*run_dir.locks, *to_program], _prepare)
         from zmesh._runtime.node.main import Node
 
-        node = Node(node_id, settings, run_dir, forks, boxes, settings["driver"])
+        share_ability: tuple[str, ...] = ()
+        if not settings["driver"]:
+            from zmesh._runtime.share import ability
+
+            share_ability = ability.probe()
+        node = Node(node_id, settings | {"share_ability": share_ability}, run_dir, forks, boxes, settings["driver"])
         run_dir.write_record(node.record | {"settings": settings})
         run_dir.write_leave_report({})
     except BaseException:

@@ -15,6 +15,7 @@ from zmesh._core.roles.node import NodeCore
 from zmesh._core.scheduling.workers import STARTING
 from zmesh._core.timers import Timers
 from zmesh._options.environments import start_variables
+from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import describe_status
@@ -23,6 +24,8 @@ from zmesh._runtime.node.log import log_line
 from zmesh._runtime.node.memory import MemoryGauge
 from zmesh._runtime.node.recordings import Recordings
 from zmesh._runtime.output.pipes import Outputs
+from zmesh._runtime.share.agents import Agents
+from zmesh._runtime.share.settings import View
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._runtime.worker.forkserver import Ended, ForkServer, Started
 from zmesh._runtime.worker.templates import Templates
@@ -73,6 +76,17 @@ class WorkerProcesses:
         self._outputs = Outputs(poller, timers, self._function, self._on_output, effects)
         self._templates = Templates(forks, timers, poller, self._on_reports, libraries, core.clients.alive)
         self._templates.prepare_for_all(preload)
+        self.agents = Agents(
+            core.node,
+            poller,
+            timers,
+            run_directory=run_dir.path,
+            cache_root=cache_root(),
+            config_of=core.job_config,
+            send=core.shares.send,
+            kill_workers=self._kill_mount_users,
+        )
+        self._mount_users: dict[PeerID, PeerID] = {}  # the job of each worker that uses a mount
         poller.add(forks.fileno(), self._on_reports)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Spawn: self._spawn,
@@ -107,13 +121,36 @@ class WorkerProcesses:
             # The first worker may start even if file descriptors are scarce.
             if self._check_descriptors() and len(self._slots) > 1:
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-            self._templates.spawn(effect, lambda forks: self._fork(forks, effect))
+        except OSError as error:
+            self._not_started(effect.peer, error)
+            return
+        if job := effect.shares_of:
+            if effect.template is not None:
+                self._templates.warm_up(effect.template)
+            self.agents.mount(job, self._core.job_config(job), lambda view: self._spawn_with(effect, view))
+        else:
+            self._spawn_with(effect, None)
+
+    def _spawn_with(self, effect: fx.Spawn, view: View | None) -> None:
+        if view is not None and view.status_file:
+            self._mount_users[effect.peer] = effect.shares_of
+        try:
+            self._templates.spawn(effect, lambda forks: self._fork(forks, effect, view))
         except OSError as error:
             self._not_started(effect.peer, error)
 
-    def _fork(self, forks: ForkServer, effect: fx.Spawn) -> None:
+    def _kill_mount_users(self, job: PeerID) -> None:
+        for peer in [peer for peer, its_job in self._mount_users.items() if its_job == job]:
+            worker = self._core.matchmaking.workers.get(peer)
+            if worker is not None and worker.pid:
+                worker.detail = worker.detail or "was killed because its host has lost the shared directories"
+                with contextlib.suppress(OSError):  # the fork server would be too late
+                    os.kill(worker.pid, signal.SIGKILL)
+            self._templates.kill(peer)
+
+    def _fork(self, forks: ForkServer, effect: fx.Spawn, view: View | None) -> None:
         try:
-            pipes = forks.spawn(effect.peer, effect.slot, start_variables(effect.environment))
+            pipes = forks.spawn(effect.peer, effect.slot, start_variables(effect.environment), view)
         except OSError as error:
             self._not_started(effect.peer, error)
         else:
@@ -145,6 +182,7 @@ class WorkerProcesses:
 
     def _on_exit(self, report: Ended) -> None:
         tail = self._outputs.close(report.peer)
+        self._mount_users.pop(report.peer, None)
         self._run_dir.remove_socket(report.peer)
         if not report.pid and not self._core.memory_monitor.shortage:
             tail = _PROCESS_LIMIT if report.status >> 8 == errno.EAGAIN else os.strerror(report.status >> 8)

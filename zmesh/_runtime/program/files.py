@@ -16,6 +16,7 @@ from zmesh._options.limits import is_text
 from zmesh._runtime.host.machine import python_minor
 from zmesh._runtime.host.processes import current_directory, import_path
 from zmesh._runtime.program import extensions, ray_mode, state
+from zmesh._runtime.share.worker import shared
 
 _INTERPRETER_PATH = r"/(site|dist)-packages(/|$)|/lib(64)?/python3[.\dt]+(zip|/lib-dynload)?$"
 
@@ -113,7 +114,7 @@ class ProgramFiles:
         state.take_over(context, elsewhere=self.elsewhere)
         if not self.elsewhere:
             extensions.take_over(context.get("extensions", {}))
-        self._import_first([path for path in paths if self._may_use(path)])
+        self._import_first([path for path in map(_import_location, paths) if self._may_use(path)])
         if self._copy is not None:
             self.use_copy(*self._copy)
         ray_mode.take_over(context)
@@ -123,7 +124,9 @@ class ProgramFiles:
         """Change to the driver's working directory."""
         cwd = self._context["cwd"]
         root, copy = self._copy or ("", "")
-        if copy and is_below(cwd, root):
+        if shared.contains(located := shared.locate(cwd)):
+            cwd = located
+        elif copy and is_below(cwd, root):
             cwd = copy + cwd[len(root) :]
         elif cwd in self.substitutes:
             cwd = self.substitutes[cwd]
@@ -133,16 +136,21 @@ class ProgramFiles:
             os.chdir(cwd)
 
     def _may_use(self, path: str) -> bool:
-        return not self.elsewhere or is_trusted(path, self._context.get("owners", {}).get(path, -1))
+        if not self.elsewhere or (shared.contains(path) and not is_installed(f"{path}/")):
+            return True
+        return not shared.is_scaffold(path) and is_trusted(path, self._context.get("owners", {}).get(path, -1))
 
     def lacks(self, root: str) -> bool:
         """Return whether the driver's directory is missing on this host, or is unsafe to import from."""
+        if any(is_below(there, root) for there in shared.view.moved):  # only a copy can link to the mount
+            return True
         return not (self._may_use(root) and os.access(root, os.R_OK | os.X_OK))
 
     def needs_substitute(self, cwd: str) -> bool:
         """Return whether the driver's working directory is neither on this host nor in the copy."""
         is_copied = self._copy is not None and is_below(cwd, self._copy[0])
-        return self.elsewhere and not is_copied and (cwd in self.substitutes or self.lacks(cwd))
+        is_here = is_copied or shared.contains(shared.locate(cwd))
+        return self.elsewhere and not is_here and (cwd in self.substitutes or self.lacks(cwd))
 
     @property
     def uses_copy(self) -> bool:
@@ -161,6 +169,10 @@ class ProgramFiles:
         sys.path[:] = list(dict.fromkeys([*paths, *sys.path]))
 
 
+def _import_location(path: str) -> str:
+    return path if re.search(_INTERPRETER_PATH, path) else shared.locate(path)
+
+
 def is_trusted(path: str, owner: int) -> bool:
     """Return whether code may be imported from a directory that a driver on another host has named.
 
@@ -176,7 +188,7 @@ def is_trusted(path: str, owner: int) -> bool:
         status = os.stat(path)
         if status.st_mode & stat.S_IWOTH:
             return False
-        while status.st_uid in (0, os.getuid(), owner):
+        while status.st_uid in (0, os.getuid(), owner) or path in shared.view.trusted:
             if path == os.sep:
                 return True
             path = os.path.dirname(path)

@@ -15,12 +15,13 @@ from typing import Any
 from zmesh import _system
 from zmesh._base.files import aws
 from zmesh._options import variables
+from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.host.processes import PATH_VARIABLES
 
 _PER_WORKER = tuple(map(os.fsencode, variables.PER_WORKER))  # these are not inherited
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # a node makes these paths absolute in its own environment
 # These environment variables hold paths that are valid only on the driver's host, so other hosts do not inherit them.
-_PER_HOST = (*map(os.fsencode, variables.HOST_PATHS), *_NODE_PATHS)
+_PER_HOST = (*map(os.fsencode, variables.HOST_PATHS), *_NODE_PATHS, SHARE_VARIABLE.encode())
 _FOR_ALL_HOSTS = (b"TZ",)  # these variables of the shell affect results, and are no secrets
 # Python reads these only when it starts, so a worker cannot adopt them. They affect results.
 OF_INTERPRETER = ("PYTHONHASHSEED", "PYTHONINTMAXSTRDIGITS", "PYTHONOPTIMIZE")

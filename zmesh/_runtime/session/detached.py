@@ -32,7 +32,7 @@ from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
-from zmesh._wire.constraints import ENVIRONMENT, NODE, SPREAD, amounts_of
+from zmesh._wire.constraints import NODE, OWNER_ENVIRONMENT, SPREAD, amounts_of
 from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
 from zmesh._wire.messages import PENDING, STORED, Shape
 from zmesh._wire.messages.actors import NAME_FIND, Outlive
@@ -299,6 +299,7 @@ class Detached:
         spec_fields = {
             name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")
         }
+        spec_fields["options"] = spec.options | session.environments.package_for_detached(spec.options.get("env") or {})
         # Owners and supervisors of other releases read these keys, so they must not be renamed.
         order = {
             "spec": spec_fields | {"shape": shape, "fallbacks": fallbacks},
@@ -377,7 +378,7 @@ class Detached:
         """Start an actor that owns detached actors. The caller owns one reference to the returned handle."""
         # Workers are shared only between tasks with the same runtime environment. Naming an environment that no task
         # uses therefore gives the owner a fresh process, which has run none of the job's tasks.
-        shape = _constraint_for(node) | {f"{ENVIRONMENT}{NAME}": 1}
+        shape = _constraint_for(node) | {OWNER_ENVIRONMENT: 1}
         plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
         options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
         spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh import _system
 from zmesh._base.log import warn
 from zmesh._options.limits import is_text
+from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from zmesh._options.environments import Package
     from zmesh._runtime.files.sent import SentDirectories
     from zmesh._runtime.session.interface import SessionInterface
+    from zmesh._runtime.share.settings import Share
 
 # Packages are kept until exit. Once they take this much space, new actors get the files of their class's first one.
 PACKAGES_BYTES_MAX = 256 << 20
@@ -52,6 +54,9 @@ class Environments:
         self._for_workers: Any = None  # the same runtime_env in wire format; see `envs.describe`
         self._program: dict[str, Any] = {}  # in a worker: the driver's `program_package()`
         self._sends_program = True
+        self.share: Share | None = None  # in a driver
+        self._shared_excludes: dict[str, Sequence[str]] = {}  # the `excludes` of each `working_dir` that is shared
+        self._sent_to_detached: SentDirectories | None = None
         self.sent: SentDirectories | None = None  # in a driver, once it has sent files to other hosts
         self._inherited_context: Any = None  # in a worker: the driver's `task_context()` for the running task
         # In a driver: the last result of `_state()`, and what `task_context()` returned for it. The context is
@@ -77,7 +82,8 @@ class Environments:
         from zmesh._options import job_directories
 
         self._for_workers = self.of_task(runtime_env)
-        if (directory := runtime_env.get("working_dir")) and directory == job_directories.of_this_job():
+        is_copied = "job_directory" not in (self._for_workers or ())
+        if is_copied and (directory := runtime_env.get("working_dir")) and directory == job_directories.of_this_job():
             # Workers on this host share the job's directory with the driver, instead of using a copy.
             shared = [self._for_workers["working_dir"][0], _system.file_view_id(), directory]
             self._for_workers = envs.describe(self._for_workers, {"job_directory": shared})
@@ -114,8 +120,22 @@ class Environments:
         if not runtime_env:
             return self._for_workers
         from zmesh._options import environments as envs
+        from zmesh._options.ignore_files import literal_pattern
 
-        return envs.describe(self._for_workers, self.packed(runtime_env))
+        directory = runtime_env.get("working_dir")
+        if not (self.share and isinstance(directory, str)) or "py_executable" in {**self.here, **runtime_env}:
+            return envs.describe(self._for_workers, self.packed(runtime_env))  # such a command installs into its copy
+        excludes = runtime_env.get("excludes", ())
+        if self.share.contains(directory):
+            with _packing:
+                package = self._packed(envs.SHARED_VIEW, [])
+        elif names := self.share.named_in(directory):
+            package = self._package(directory, [*excludes, *map(literal_pattern, names)], module=False)
+        else:
+            return envs.describe(self._for_workers, self.packed(runtime_env))
+        self._shared_excludes[directory] = excludes
+        original = {"job_directory": [package.digest, envs.SHARED_VIEW, directory]}
+        return envs.describe(self._for_workers, self.packed({**runtime_env, "working_dir": package}) | original)
 
     def packed(self, runtime_env: Mapping[str, Any]) -> dict[str, Any]:
         """Return a runtime_env with its local paths replaced by zip packages, so that other hosts can use it."""
@@ -209,8 +229,26 @@ class Environments:
                 )
             if not (os.path.isdir(root) and is_text(root)):
                 return options
-            self.sent = self.sent or SentDirectories()
+            if self.share and self.share.contains(root) and self.share.contains(current_directory()):
+                return options
+            self.sent = self.sent or SentDirectories(self.share)
             return options | self.sent.options(root, self._packed)
+
+    def package_for_detached(self, description: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the options that give a detached actor a whole copy, in place of the program's shared directories."""
+        from zmesh._options import environments as envs
+        from zmesh._runtime.files.sent import SentDirectories
+
+        digest, _, directory = description.get("job_directory", ("", "", ""))
+        if directory in self._shared_excludes and digest == description["working_dir"][0]:
+            package = self._package(directory, self._shared_excludes[directory], module=False)
+            return {"env": envs.describe(description, {"working_dir": package, "job_directory": ["", "", ""]})}
+        root = program_root()
+        if not (self.share and self.may_use_other_hosts and os.path.isdir(root) and is_text(root)):
+            return {}
+        with _packing:
+            self._sent_to_detached = self._sent_to_detached or SentDirectories()
+            return self._sent_to_detached.options(root, self._packed)
 
     def newer_package(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return `program_package()` if the program's files have changed since it gave these options, or else {}."""

@@ -26,6 +26,7 @@ from zmesh._core.tasks.execution import Running
 from zmesh._runtime.files import missing
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.object_ref import ActorExit
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import task_errors
 from zmesh._runtime.worker.checkpoints import Checkpoints
@@ -185,6 +186,7 @@ class ActorProcess:
         try:
             with contextlib.nullcontext() if self.loop is None else self.loop.constructing():
                 self.instance = cls(*args, **kwargs)
+            shared.finish_task()
             if checkpoint_plan is not None:
                 self.checkpoints = self._new_checkpoints(*checkpoint_plan)
                 self.checkpoints.restore(is_restart=self.restarts > 0)

@@ -28,6 +28,7 @@ from zmesh._runtime.reactor.reactor import POLL_INTERVAL_S
 from zmesh._runtime.reactor.waiter import IDLE_S, Waiter
 from zmesh._runtime.session.futures import settle
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker.actor import LEAVE, Outcome, Selector, set_current_call, stream_ended
 from zmesh._runtime.worker.group_loops import SharedLoop, run_until, start_loop
 from zmesh._runtime.worker.init_loop import as_if_running
@@ -376,6 +377,7 @@ class ActorLoop:
             if call.stopped is not None:
                 await values.aclose()
                 break
+        shared.finish_task()
         return stream_ended(call)
 
     @contextlib.contextmanager

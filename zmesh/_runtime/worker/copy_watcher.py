@@ -42,6 +42,7 @@ class CopyWatcher:
         self.roots: dict[str, str] = {}
         self.omitted_directories: list[str] = []
         self.foreign: set[str] = set()
+        self.shared_links: set[str] = set()  # the links in copies that lead to shared directories
         self.shared_root = ""
         self._read: dict[str, set[str]] = {}  # the names that have been reported, for each copy with a root
         self._send = send

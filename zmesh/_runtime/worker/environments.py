@@ -28,6 +28,8 @@ from zmesh._runtime.files.copies import WORK
 from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import outdated_files, package_versions, ray_mode
 from zmesh._runtime.program.files import ProgramFiles, is_below
+from zmesh._runtime.share import settings as share_settings
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker import virtual_environments as venvs
 from zmesh._runtime.worker.copy_watcher import CopyWatcher
 from zmesh._wire.messages import CopyEvent, CopyReport
@@ -92,7 +94,9 @@ class Environment:
         self._serves_driver = config.get("driver") == job_id
         self._is_detached = "driver" in config and not self._serves_driver
         self.driver = config.get("driver", b"")
+        shared.join(share_settings.of_job(config, job_id), is_detached=self._is_detached)
         self._apply_config()
+        shared.take_errors()  # those of checking the import path
         missing.place = missing.Place() if self.program.elsewhere else None
         if self.program.elsewhere and self.driver and self.accesses is None:
             self._watch_accesses(config)
@@ -103,7 +107,8 @@ class Environment:
 
         callers.own_modules.update(config.get("own_modules", ()))
         accesses = self.accesses = file_accesses.FileAccesses(self.watcher)
-        accesses.install()
+        if shared.share is None or shared.view.moved:
+            accesses.install()
         shell_variables.watch(
             config.get("variables", {}), lambda name: accesses.report_soon(CopyEvent.VARIABLE_READ, name)
         )
@@ -181,7 +186,7 @@ class Environment:
         variables = dict(description.get("env_vars", {}))
         packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
         if "working_dir" in description:
-            packages[0] = _job_directory(description) or self._working_copy(packages[0])
+            packages[0] = _job_directory(description) or self._working_copy(packages[0], _shared_links(description))
         effective: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
         if "py_executable" in description:
             effective["py_executable"] = description["py_executable"]
@@ -239,8 +244,12 @@ class Environment:
         cwd = os.fsdecode(self._config.get("cwd", root))
         if self._entered_program == (digest, root, encoded_layout, cwd):
             return
+        if self.accesses is not None:
+            self.accesses.install()  # the program's directory is not among the shared ones
         layout = layouts.decode(encoded_layout if self.program.elsewhere else None)
-        if self.program.lacks(root):
+        if shared.contains(shared.locate(root)):
+            pass
+        elif self.program.lacks(root):
             try:
                 self._use_copy(digest, self._unpacked(digest, oid), root, encoded_layout, link=False)
             except RuntimeEnvError as error:  # the task may not need these files
@@ -264,8 +273,9 @@ class Environment:
         """Run tasks in an empty copy of the driver's working directory, so that what they write there comes back."""
         key = archives.digest_of(os.fsencode(f"cwd {cwd}"))
         name = f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}"
+        links = shared.links_in(cwd)
         try:
-            copy = self._projects.get(name, lambda path: copies.create_empty(path, cwd))
+            copy = self._projects.get(name, lambda path: copies.create_empty(path, cwd, links))
         except RuntimeEnvError as error:  # the task may not use files
             warn(
                 "files.no_copy",
@@ -274,20 +284,21 @@ class Environment:
             )
             return
         self.program.substitutes[cwd] = copy
+        self.watcher.shared_links |= {f"{copy}/{name}" for name in links}
         self.program.restore_directory()
         if self._serves_driver or self._is_detached:
             self.watcher.watch(copy, cwd)
 
     def _watch_own_directories(self, root: str, layout: layouts.Layout) -> None:
         """Watch the directories of this host in which tasks may write files that the program does not see."""
-        if not layout.is_shared(root):
+        if not (shared.contains(shared.locate(root)) or layout.is_shared(root)):
             self.watcher.watch_own(root)
         else:
             self.watcher.use_shared(root)
         # Outside the program's directory, tasks run at the same path if this host has it.
         wanted = os.fsdecode(self._config["cwd"])
         is_outside = not (is_below(wanted, root) or wanted in self.program.substitutes)
-        if is_outside and (cwd := current_directory()) and not layout.is_shared(cwd):
+        if is_outside and (cwd := current_directory()) and not (shared.contains(cwd) or layout.is_shared(cwd)):
             self.watcher.watch_own(cwd)
 
     def _replace_outdated(
@@ -316,6 +327,7 @@ class Environment:
             link: Whether this host has a directory of its own at `root`.
         """
         layout, host = layouts.decode(encoded_layout), socket.gethostname()
+        layout = layout._replace(links={name: shared.locate(target) for name, target in layout.links.items()})
         # What the package lacks, but this host has, is linked into the copy as a whole.
         own = [name for name in layout.incomplete if link and _has_own(root, name)]
         directories = [name for name in layout.directories if not any(is_below(name, top) for top in own)]
@@ -347,6 +359,7 @@ class Environment:
         if link and layout.omitted is not None:
             extra = [name for name in copies.links(copy) if not archives.why_omitted(name, layout.omitted)[1]]
             self.watcher.foreign = {os.path.join(copy, name) for name in extra}
+        self.watcher.shared_links |= {f"{copy}/{name}" for name, to in layout.links.items() if os.path.isabs(to)}
         self.program.use_copy(root, copy)
         missing.place = missing.Place(root, copy, layout.omitted)
         if self._serves_driver or self._is_detached:
@@ -360,10 +373,19 @@ class Environment:
         package = self._unpacked(digest, oid)
         return self._cache.get(f"{WORK}{digest}-launcher", lambda path: copy_tree(package, path))
 
-    def _working_copy(self, package: str) -> str:
+    def _working_copy(self, package: str, links: dict[str, str]) -> str:
         """Return this job's own copy of an unpacked package, so that jobs do not see each other's files."""
         name = f"{WORK}{os.path.basename(package).removeprefix('files-')}-{self._job_id.hex()}"
-        return self._cache.get(name, lambda path: copy_tree(package, path))
+
+        def build(path: str) -> None:
+            copy_tree(package, path)
+            for link, target in links.items():
+                os.makedirs(os.path.dirname(f"{path}/{link}"), exist_ok=True)
+                os.symlink(target, f"{path}/{link}")
+
+        copy = self._cache.get(name, build)
+        self.watcher.shared_links |= {f"{copy}/{link}" for link in links}
+        return copy
 
     def _unpacked(self, digest: str, oid: bytes) -> str:
         def unpack(path: str) -> None:
@@ -381,10 +403,21 @@ def _has_own(root: str, name: str) -> bool:
 
 
 def _job_directory(description: Mapping[str, Any]) -> str:
-    """Return the submitted job's directory, if it is on this host and is the `working_dir`, or else an empty string."""
+    """Return the original of the `working_dir` if it is shared, or is a submitted job's on this host. Otherwise ""."""
     digest, file_view, path = description.get("job_directory", ("", "", ""))
+    if digest == description["working_dir"][0] and file_view == envs.SHARED_VIEW:
+        if shared.share is None:
+            raise RuntimeEnvError(
+                f"the working_dir {path} is shared, so only the program itself can create detached actors"
+            )
+        return shared.locate(path) if shared.share.contains(path) else ""
     is_same = digest == description["working_dir"][0] and file_view == _system.file_view_id()
     return path if is_same and job_directories.hold(path) else ""
+
+
+def _shared_links(description: Mapping[str, Any]) -> dict[str, str]:
+    digest, file_view, path = description.get("job_directory", ("", "", ""))
+    return shared.links_in(path) if (digest, file_view) == (description["working_dir"][0], envs.SHARED_VIEW) else {}
 
 
 def _set_variables(variables: dict[str, str]) -> None:

@@ -30,6 +30,7 @@ from zmesh._runtime.files.lookups import Lookups, is_named
 from zmesh._runtime.files.observed_calls import observe
 from zmesh._runtime.files.originals import with_ancestors
 from zmesh._runtime.program.files import is_below
+from zmesh._runtime.share import worker as shares
 from zmesh._runtime.worker import shell_variables
 from zmesh._runtime.worker.copy_watcher import ENTRIES_MAX, CopyWatcher, written_file
 from zmesh._wire.messages import CopyEvent
@@ -82,11 +83,15 @@ class FileAccesses(Lookups):
         self._sent: dict[str, tuple[int, dict[str, int]]] = {}  # {copy: (the time of its record, {path: its time})}
         self._used: set[tuple[CopyEvent, str]] = set()  # the paths in copies that tasks have read or appended to
         self._unreported: deque[tuple[CopyEvent, str, str]] = deque()  # some of those, as (event, copy, name)
+        self._is_installed = False
         self._removals = 0  # how many deleted paths have been checked
         self._write_checks = 0  # how often the end of a task has looked for the first write in a copy
 
     def install(self) -> None:
         """Also wrap the functions that create, rename and delete."""
+        if self._is_installed:
+            return
+        self._is_installed = True
         super().install()
         observe(os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self._written(frame, path))
         for name in ("rename", "replace"):
@@ -126,7 +131,7 @@ class FileAccesses(Lookups):
         """Make the last check, when the worker exits."""
         formats = [names for names, modules in _NATIVE_FORMATS.items() if sys.modules.keys() & modules.split()]
         suffixes = tuple(f".{name}" for names in formats for name in names.split())
-        for directory in _common_directories() if suffixes else ():
+        for directory in _common_directories() if suffixes and self._is_installed else ():
             with contextlib.suppress(OSError), os.scandir(directory) as entries:
                 for _, entry in zip(range(ENTRIES_MAX), entries, strict=False):
                     if entry.name.endswith(suffixes) and entry.stat().st_uid == os.getuid():
@@ -168,7 +173,13 @@ class FileAccesses(Lookups):
             self._looked_up.discard(path)
             self._note_missing(frame, path)
 
+    def _is_live(self, path: str) -> bool:
+        """Return whether a path is in a shared directory, perhaps through the link to it in a copy."""
+        return shares.shared.contains(path) or any(is_below(path, link) for link in self._watcher.shared_links)
+
     def _copy_of(self, path: str) -> str:
+        if self._is_live(path):
+            return ""
         return next((copy for copy, root in self._watcher.roots.items() if root and is_below(path, copy)), "")
 
     def _use(self, event: CopyEvent, copy: str, path: str) -> None:
@@ -227,7 +238,7 @@ class FileAccesses(Lookups):
         if is_below(path, cache := cache_root()):  # only a path such as ../../x leads out of the copies
             return not path.startswith((f"{copies.PROJECTS}/", copies.WORK, "unlocked/"), len(cache) + 1)
         known = (self._watcher.shared_root, *announced)
-        is_known = any(directory and is_below(path, directory) for directory in known)
+        is_known = shares.shared.contains(path) or any(directory and is_below(path, directory) for directory in known)
         return not (is_known or f"{os.sep}." in path or path.startswith(_system.KERNEL_DIRECTORIES))
 
     def _expect(self, path: str, since_ns: int) -> None:
@@ -332,6 +343,8 @@ class FileAccesses(Lookups):
             cwd = self._original_of(os.getcwd())
             return cwd and os.path.normpath(os.path.join(cwd, path))
         path, home = os.path.normpath(path), os.path.expanduser("~")
+        if self._is_live(path):
+            return ""
         for copy, root in self._watcher.roots.items():
             if is_below(path, copy):
                 return root and root + path[len(copy) :]

@@ -19,7 +19,7 @@ import socket
 import sys
 import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Any, NoReturn
 
@@ -54,6 +54,7 @@ class WorkerStart:
     slot: int
     boxes: BlackBoxes
     variables: dict[str, str] | None = None  # environment variables that take effect only in a new interpreter
+    view: Sequence[Any] | None = None  # the fields of the View of its job's shared directories
 
 
 @dataclass(slots=True)
@@ -155,7 +156,9 @@ class ForkServer:
         ours.setblocking(False)
         return ForkServer(ours, 0)
 
-    def spawn(self, peer: PeerID, slot: int, variables: dict[str, str] | None = None) -> tuple[int, int]:
+    def spawn(
+        self, peer: PeerID, slot: int, variables: dict[str, str] | None = None, view: Sequence[Any] | None = None
+    ) -> tuple[int, int]:
         """Request a worker. Return the non-blocking read ends of its stdout and stderr."""
         out_read, out_write = os.pipe()
         try:
@@ -164,7 +167,7 @@ class ForkServer:
             os.close(out_read)
             os.close(out_write)
             raise
-        self._send(("spawn", peer, slot, variables), [out_write, err_write])
+        self._send(("spawn", peer, slot, variables, view), [out_write, err_write])
         os.set_blocking(out_read, False)
         os.set_blocking(err_read, False)
         return out_read, err_read
@@ -303,8 +306,8 @@ class _Server:
         if not data:
             return False
         match msgpack.unpackb(data):
-            case ["spawn", peer, slot, variables]:
-                self._spawn(WorkerStart(peer, slot, self._boxes, variables), fds)
+            case ["spawn", peer, slot, variables, view]:
+                self._spawn(WorkerStart(peer, slot, self._boxes, variables, view), fds)
                 for fd in fds:
                     os.close(fd)
             case ["branch", _, settings]:

@@ -19,6 +19,8 @@ from zmesh._options.environments import LAUNCHER, Launcher
 from zmesh._runtime.host import stacks
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.program.files import is_trusted
+from zmesh._runtime.share.settings import View
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart, run_and_exit
@@ -37,6 +39,8 @@ _IMPORT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.worker.interp
 
 def run(worker: Worker, start: WorkerStart) -> None:
     """Run a newly forked worker. Switch to a new interpreter first if necessary."""
+    if start.view:
+        shared.enter(View(*start.view))
     if start.variables:
         worker.environment.start_error = (_launch if LAUNCHER in start.variables else _exec)(worker, start)
     worker.run(start)
@@ -111,12 +115,13 @@ def _prepare_exec(worker: Worker, start: WorkerStart) -> str:
     for fd in start.boxes.descriptors:
         os.set_inheritable(fd, True)
     state = [worker.core.node.hex(), worker.directory, start.peer.hex(), start.slot, start.boxes.slots, os.getppid()]
-    return json.dumps([*state, start.boxes.descriptors])
+    return json.dumps([*state, start.boxes.descriptors, *shared.view])
 
 
 def main(*, is_launched: bool = False) -> None:
     """Run the worker after exec, with the settings that `_prepare_exec` put on the command line."""
-    node, directory, peer, slot, slots, parent, descriptors = json.loads(sys.argv.pop())
+    node, directory, peer, slot, slots, parent, descriptors, *view = json.loads(sys.argv.pop())
+    shared.enter(View(*view))
     # Request the parent-death signal again, because not every system preserves it across exec.
     _system.die_with_parent(os.getppid() if is_launched else parent)
     for fd in descriptors:

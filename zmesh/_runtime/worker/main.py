@@ -52,6 +52,7 @@ from zmesh._runtime.reactor.warning_routes import WorkerRoute
 from zmesh._runtime.session import session
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
+from zmesh._runtime.share.worker import shared
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, task_errors
@@ -187,6 +188,7 @@ class Worker:
     def run(self, start: WorkerStart) -> None:
         """Connect to the node and run tasks until the node stops this worker. Called in the new process."""
         generators.reseed()
+        shared.open()
         self.begin(start)
         self.sockets.open(start.peer)
         self._main_thread = get_ident()
@@ -350,6 +352,7 @@ class Worker:
         """Serialize a task's return value, and return (status, data, IDs of nested refs, size in bytes)."""
         if self._checks_host:
             self._check_host()
+            shared.finish_task()
         if spec.num_returns == 1:
             plain = calls.pack_plain_value(value)
             if plain is not None:
@@ -390,6 +393,7 @@ class Worker:
         config, description, program = map(spec.options.get, ("place", "env", "program"))
         if "working_dir" in (description or {}):
             program = None
+        shared.check()
         self.environment.follow(config)
         modules = spec.options.get("modules")
         if (
@@ -513,12 +517,14 @@ class Worker:
                 if hasattr(values, "close"):
                     values.close()  # raises GeneratorExit at the generator's current `yield`
                 break
+        shared.finish_task()
         return stream_ended(running)
 
     def send_item(self, running: Running, value: Any) -> None:
         """Serialize an item that a generator task has yielded, and send it to the task's owner."""
         if self._checks_host:
             self._check_host()
+            shared.finish_task()
         status, packed, nested_refs, _ = self.session.values.pack(value, f"item of {running.spec.name}")
         oids = self._hold_refs(running, nested_refs)
         with self.reactor.turn(poll=False) as now:

@@ -6,6 +6,7 @@ forkserver forks the workers, which then import the modules themselves. The main
 after imports is unsafe: see `may_preload`.
 """
 
+import contextlib
 import sys
 from collections.abc import Callable, Sequence
 from time import monotonic
@@ -111,6 +112,11 @@ class Templates:
     def prepare(self, template: fx.Template) -> None:
         """Start a child forkserver that preloads a job's modules. The child is kept until the job ends."""
         self._branch_for(template, kept=True)
+
+    def warm_up(self, template: fx.Template) -> None:
+        """Start to preload modules for a worker that will be requested soon."""
+        with contextlib.suppress(OSError):  # `spawn` tries again
+            self._branch_for(template)
 
     def spawn(self, effect: fx.Spawn, fork: Fork) -> None:
         """Choose the forkserver for a new worker, and pass that forkserver to `fork` as soon as it is ready."""

@@ -23,6 +23,7 @@ from zmesh._wire.messages.nodes import *
 from zmesh._wire.messages.objects import *
 from zmesh._wire.messages.output import *
 from zmesh._wire.messages.pools import *
+from zmesh._wire.messages.shares import *
 from zmesh._wire.messages.store import *
 from zmesh._wire.messages.tasks import *
 from zmesh._wire.messages.waiting import *

@@ -54,6 +54,6 @@ class HostFolder:
             "tune.files_on_host",
             f"files that trials write to their directories, such as {names[0]}, stay in {self.path} on the host "
             f"{socket.gethostname()}. To get them, put them in a checkpoint, or choose a storage_path that all hosts "
-            "share",
+            "share, as with ZMESH_SHARE",
             key=f"{socket.gethostname()} {self.path}",
         )

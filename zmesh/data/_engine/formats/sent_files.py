@@ -53,6 +53,8 @@ class Original(NamedTuple):
 
     def has_local_copy(self) -> bool:
         """Return whether the file at this path on this host can be read in place of the program's."""
+        if internal.locate(self.path) != self.path:
+            return False
         try:
             local, original = os.stat(self.path), self.status
         except OSError:
@@ -76,19 +78,21 @@ class Original(NamedTuple):
             )
         return True
 
-    def fetch(self) -> pa.BufferReader:
+    def fetch(self) -> pa.NativeFile:
         """Open the stored contents.
 
         Raises:
             ConfigError: They were not stored. Unlike an OSError, that is never skipped as a corrupt file.
         """
+        if (mounted := internal.locate(self.path)) != self.path:
+            return pa.OSFile(mounted)
         if self.content is not None:
             return pa.BufferReader(api.get(self.content))
         problem = "has another size" if os.path.exists(self.path) else "is missing"
         raise ConfigError(
             f"{self.path} {problem} on the host {socket.gethostname()}. Local files are sent to other hosts only up to "
             f"{SENT_BYTES_MAX >> 20} MiB in {SENT_FILES_MAX:,} files: use object storage, or a directory that all "
-            "hosts share"
+            "hosts share, as with ZMESH_SHARE"
         )
 
 
@@ -132,6 +136,7 @@ def capture_file(path: str, *, is_source_small: bool) -> Original | None:
 
 
 def _capture(path: str, status: os.stat_result, has_contents: bool) -> Original | None:
+    has_contents = has_contents and not internal.is_shared(path)
     try:
         return Original(path, status, *_store(path, status)) if has_contents else Original(path, status)
     except OSError:

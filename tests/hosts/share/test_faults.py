@@ -1,0 +1,146 @@
+"""Links fail, disks fill and processes are killed while tasks use shared files."""
+
+import os
+import signal
+import time
+
+import pytest
+
+from tests.hosts.share.machines import FULL, Machines, finish
+from tests.until import HANGS_S, until
+
+pytestmark = pytest.mark.slow
+
+# Each attempt numbers its own records, and notes on its host which of them it has closed.
+APPENDER = """
+    @zmesh.remote(resources={"h1": 1})
+    def append():
+        with open(Path.home() / f"closed-{Path.cwd().name}", "a", 1) as closed:
+            n = 0
+            while os.path.exists("main.py") and not os.path.exists("stop"):
+                with open("log", "a") as file:
+                    fcntl.flock(file, fcntl.LOCK_EX)
+                    print(os.getpid(), n := n + 1, file=file)
+                print(os.getpid(), n, file=closed)
+        return read("stop")
+    zmesh.get(append.remote())
+"""
+
+
+def records(process):
+    log = process.directory / "log"
+    return log.read_text().splitlines() if log.exists() else []
+
+
+def await_progress(process):
+    before = len(records(process))
+    until(lambda: len(records(process)) > before + 20)
+    return int(records(process)[-2].split()[0])
+
+
+def check_records(lab, process):
+    closed = lab.path(1, f"/home/me/closed-{process.directory.name}").read_text().splitlines()
+    assert len(records(process)) == len({*records(process)})
+    assert {*closed} <= {*records(process)}
+
+
+@pytest.mark.parametrize("victim", ["worker", "mount", "helper", "export"])
+def test_a_task_is_retried_after_a_kill(lab, victim):
+    until(lambda: not lab.agents(1))
+    process = lab.program(APPENDER)
+    worker = await_progress(process)
+    os.kill(
+        {"worker": worker, "mount": lab.agents(1)[0], "helper": lab.agents(1)[1], "export": lab.agents(0)[0]}[victim],
+        signal.SIGKILL,
+    )
+    until(lambda: await_progress(process) != worker)
+    (process.directory / "stop").touch()
+    errors = process.communicate(timeout=HANGS_S)[1]
+    assert process.returncode == 0, errors
+    check_records(lab, process)
+
+
+@pytest.mark.parametrize("victim", ["program", "laptop's node", "host's node"])
+def test_nothing_remains_after_a_kill(victim):
+    with Machines(FULL) as lab:
+        process = lab.program(APPENDER)
+        worker = await_progress(process)
+        node = min(lab.processes(victim == "host's node", "node.start"))
+        os.kill(process.pid if victim == "program" else node, signal.SIGKILL)
+        until(lambda: not lab.agents(1) and worker not in lab.pids())
+        process.kill()
+        until(lambda: not lab.agents(0))
+        check_records(lab, process)
+        assert not lab.path(1, "/home/me/work").exists()
+
+
+def test_operations_wait_for_the_laptop_and_tasks_stay_killable(lab):
+    process = lab.program(APPENDER)
+    worker = await_progress(process)
+    for seconds, is_killed in (40, False), (2, True):
+        lab.link_down(0)
+        try:
+            time.sleep(seconds)
+            if is_killed:
+                os.kill(worker, signal.SIGKILL)
+                until(lambda: worker not in lab.pids())
+        finally:
+            lab.link_up(0)
+        assert (await_progress(process) != worker) == is_killed
+    (process.directory / "stop").touch()
+    process.communicate(timeout=HANGS_S)
+    assert process.returncode == 0
+    check_records(lab, process)
+
+
+def test_nothing_is_stuck_if_the_mount_is_killed_while_it_writes_back_a_mapping(lab):
+    until(lambda: not lab.agents(1))
+    process = lab.program(
+        """
+        import mmap
+        def fill():
+            sys.memory = mmap.mmap(os.open("file", os.O_RDWR), 0)
+            sys.memory[:] = b"x" * len(sys.memory)
+        error_on(1, fill)
+    """,
+        before="truncate -s 30M file",
+    )
+    until(lambda: lab.agents(1) and (process.directory / "file").stat().st_blocks)
+    os.kill((agents := lab.agents(1))[0], signal.SIGKILL)
+    until(lambda: not {*agents} & {*lab.pids()})
+    finish(process)
+
+
+def test_a_failed_write_fails_the_task_even_if_it_is_ignored(lab):
+    lab.as_root(0, "mkdir -p /mnt/small; mount -t tmpfs -o size=64k none /mnt/small")
+    program = """
+        from zmesh.util.multiprocessing import Pool
+        ignore = lambda _=None: os.system("head -c 70000 /dev/zero >/mnt/small/file 2>/dev/null")
+        assert "No space left" in error_on(1, write, "/mnt/small/file", "x" * 70000)
+        assert "/mnt/small/file has failed: No space left" in error_on(1, ignore)
+        with Pool(1) as pool:
+            assert "No space left" in error_on(0, pool.map, ignore, [0])
+            pool.apply(write, ("/mnt/small/file", "fits"))
+    """
+    finish(lab.program(program, share=".:/mnt/small"))
+
+
+def test_a_block_comes_from_the_laptop_if_its_holder_has_lost_it_or_hangs(lab):
+    process = lab.program("""
+        texts = {name: os.urandom(300_000).hex() for name in "ab"}
+        for name in texts:
+            write(name, texts[name]), time.sleep(0.1), on(1, read, name)
+        on(1, os.system, "find ~/.cache/zmesh/unlocked -type f -exec truncate -s 999 {} +")
+        assert on(2, read, "a") == texts["a"]
+        write("ready", ""), wait_for("go")
+        assert on(2, read, "b") == texts["b"]
+        write("done", "")
+    """)
+    until((process.directory / "ready").exists)
+    os.kill(agent := lab.agents(1)[-2], signal.SIGSTOP)
+    try:
+        (process.directory / "go").touch()
+        until((process.directory / "done").exists)
+    finally:
+        os.kill(agent, signal.SIGCONT)
+    finish(process)

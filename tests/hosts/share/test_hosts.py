@@ -1,0 +1,141 @@
+"""Hosts differ in what they can mount, and in what they have themselves."""
+
+import sys
+import sysconfig
+
+import pytest
+
+from tests.hosts.share.machines import FULL, HOME, NO_FUSE, NO_NAMESPACES, UID, Machines, finish
+from tests.releases.history import extract_release
+from tests.until import HANGS_S, until
+
+pytestmark = pytest.mark.slow
+
+USE_ALL = """
+    from zmesh.util import placement_group
+    from zmesh.util.multiprocessing import Pool
+    def work(n):
+        time.sleep(0.1), read("main.py")
+        return socket.gethostname()
+    with Pool() as pool:
+        hosts = {*pool.map(work, range(8))}
+    task = zmesh.remote(scheduling_strategy="SPREAD")(work)
+    spread = lambda: zmesh.get([task.remote(n) for n in range(8)])
+    hosts |= {*spread(), *zmesh.get(call.remote(spread))}
+    group = placement_group([{"CPU": 1}] * 2, strategy="SPREAD")
+    for n in 0, 1:
+        hosts.add(zmesh.get(call.options(placement_group=group, placement_group_bundle_index=n).remote(work, 0)))
+    print(*sorted(hosts))
+"""
+
+
+def outcome(process):
+    output, errors = process.communicate(timeout=2 * HANGS_S)
+    return process.returncode, output.strip(), errors.splitlines()
+
+
+def test_hosts_that_cannot_mount_are_left_out_unless_they_share_the_directory():
+    with Machines(NO_FUSE, FULL, FULL, start=False) as lab:
+        lab.up(1)
+        status, _, errors = outcome(lab.program(USE_ALL))
+        assert status == 1
+        assert "no host can see the shared directories. On host-1, this account may not open /dev/fuse" in errors[-1]
+        extract_release("0682cdef", lab.path(3, "/mnt/old"))
+        lab.up(2), lab.up(3, PYTHONPATH="/mnt/old")
+        status, hosts, errors = outcome(lab.program(USE_ALL))
+        assert (status, hosts, len(errors)) == (0, "host-2", 2), errors
+        assert "/dev/fuse" in min(errors)
+        assert "before zmesh 0.5" in max(errors)
+        assert "cannot see the shared" in outcome(lab.program("error_on(1, read, 'main.py')"))[1]
+        report = lab.check(0, "zmesh doctor || true")
+        assert all(text in report for text in ("host-1: cannot mount", "host-2: can mount", "host-3: cannot mount"))
+        for machine in 0, 1:
+            lab.as_root(machine, f"mkdir /mnt/nfs; mount --bind {lab.config_home} /mnt/nfs; chown me /mnt/nfs")
+        lab.check(0, f"cp {lab.project(USE_ALL)}/main.py /mnt/nfs")
+        status, hosts, errors = outcome(lab.start(0, "python main.py", "/mnt/nfs", ZMESH_SHARE="."))
+        assert (status, hosts, len(errors)) == (0, "host-1 host-2", 1), errors
+
+
+def test_without_namespaces_relative_paths_work():
+    program = """
+        import helper
+        for host in 1, 2:
+            assert on(host, lambda: (helper.X, read("../data/in"), read("link"))) == (1, "x", "x")
+            on(host, write, "out", str(host))
+            assert read("out") == str(host)
+        assert "only relative paths" in error_on(1, read, os.path.abspath("absent"))
+        import zmesh.data
+        assert zmesh.get(zmesh.remote(memo="memo")(lambda: 1).remote()) == 1
+        assert zmesh.data.read_text("../data/in").map(dict).take_all() == [{"text": "x"}]
+        write("ready", ""), wait_for("go")
+    """
+    before = "echo X = 1 >helper.py; mkdir ../data; printf x >../data/in; ln -s ~/work/data/in link"
+    with Machines(NO_NAMESPACES, NO_NAMESPACES) as lab:
+        process = lab.program(program, before=before, share=".:../data")
+        until(lambda: (process.directory / "ready").exists() or process.poll() is not None)
+        assert "fuse.zmesh" in lab.check(1, "cat /proc/mounts"), outcome(process)
+        place = lab.check(1, f"echo /tmp/zmesh-{UID}/@share-*").strip()
+        assert lab.check(1, f"ls {place} {HOME}/.cache/zmesh 2>&1 | grep -c denied", user=UID + 1) == "2\n"
+        lab.as_root(1, f"kill -9 {lab.agents(1)[0]} {lab.processes(2, 'node.start')[0]}")
+        for host in 1, 2:
+            until(lambda host=host: "fuse.zmesh" not in lab.check(host, "cat /proc/mounts"))
+        (process.directory / "go").touch()
+        status, _, errors = outcome(process)
+        assert status == 0, errors
+        assert ["sudo sysctl" in line for line in errors].count(True) == 1, errors
+        script = "echo x >in; zmesh map --share . 'cp {} out; hostname' ::: in 2>/dev/null; cat out"
+        assert lab.check(0, script, lab.project()).split() == ["host-1", "x"]
+
+
+def test_installed_packages_are_the_hosts_and_all_else_is_the_laptops():
+    with Machines(FULL, FULL, start=False) as lab:
+        directory = lab.project("""
+            import helper
+            def look():
+                import marker
+                child = subprocess.check_output([sys.executable, "-c", "import marker; print(marker.X)"])
+                return helper.X, marker.X, int(child)
+            zmesh.init(preload=["helper"])
+            assert everywhere(lambda host: look()) == [(0, 0, 0), (0, 1, 1), (0, 2, 2)]
+        """)
+        for machine, venv in enumerate([f"{directory}/.venv", f"{directory}/.venv", f"{HOME}/venv"]):
+            script = f"""
+                python -m venv --without-pip {venv}; mkdir -p {directory}; echo X = {machine} >{directory}/helper.py
+                cd {venv}/lib/*/site-packages; echo X = {machine} >marker.py
+                echo 'import site; site.addsitedir("{sysconfig.get_path("purelib")}")' >outer.pth
+                sed '1c#!{venv}/bin/python' {sys.prefix}/bin/zmesh >{venv}/bin/zmesh; chmod +x {venv}/bin/zmesh
+            """
+            lab.check(machine, script)
+            if machine:
+                lab.up(machine, PATH=f"{venv}/bin:/usr/bin:/bin")
+        lab.check(0, ".venv/bin/python main.py", directory, ZMESH_SHARE="~/work")
+
+
+def test_a_laptop_with_macos(lab):
+    directory = lab.project("""
+        assert not hasattr(os, "eventfd")
+        def work(host):
+            os.mkdir(f"{host}.new"), shutil.copy2(__file__, f"{host}.new"), os.rename(f"{host}.new", str(host))
+            sqlite3.connect("db", timeout=100).executescript(f"create table t{host} (x)")
+            return os.listdir(str(host))
+        assert everywhere(work) == [["main.py"]] * 3
+    """)
+    root = __file__.rpartition("/tests/")[0]
+    lab.check(0, "python -m tests.portable.emulation python main.py", directory, ZMESH_SHARE=".", PYTHONPATH=root)
+
+
+def test_hidden_files_and_links_that_leave(lab):
+    program = """
+        assert sorted(on(1, os.listdir)) == [".gitignore", ".zmeshignore", "main.py", "outside"]
+        assert ".zmeshignore lists it" in error_on(1, read, ".env")
+        assert "Add /etc to ZMESH_SHARE" in error_on(1, read, "outside/passwd")
+        assert "Add /etc to ZMESH_SHARE" in error_on(1, glob.glob, "outside/*")
+        cached = zmesh.remote(memo="memo")(lambda: os.path.exists("outside"))
+        assert all("Add /etc" in error_on(0, zmesh.get, cached.remote()) for _ in range(2))
+        os.symlink("/mnt/unplugged/data", "dangling")
+        assert "Add /mnt/unplugged" in error_on(1, os.path.exists, "dangling")
+        with zmesh.Executor(1) as executor:
+            assert "Add /etc to ZMESH_SHARE" in str(executor.submit(os.path.exists, "outside").exception())
+            assert executor.submit(os.path.exists, "main.py").result()
+    """
+    finish(lab.program(program, before="touch .env; echo .env >.zmeshignore; echo '*' >.gitignore; ln -s /etc outside"))

@@ -1,0 +1,49 @@
+"""The parts without I/O against models that work byte by byte, and the bound of the cache."""
+
+import random
+
+from zmesh._runtime.share.export import patches
+from zmesh._runtime.share.export.locks import Lock, LockTable
+from zmesh._runtime.share.mount import cache
+from zmesh._runtime.share.protocol import EXCLUSIVE_LOCK, UNLOCK
+
+
+def test_record_locks():
+    rng, table, model = random.Random(0), LockTable(), [{} for _ in range(12)]
+    for _ in range(5000):
+        owner, kind = (rng.choice([b"a", b"b"]), rng.randrange(2)), rng.choice([0, 1, UNLOCK, UNLOCK])
+        start, end = sorted(rng.sample(range(13), 2))
+        others = [held for byte in model[start:end] for other, held in byte.items() if other != owner]
+        is_refused = kind != UNLOCK and bool(others) and EXCLUSIVE_LOCK in (kind, *others)
+        lock = Lock(*owner, 0, kind, start, end)
+        assert bool(table.conflict(lock)) == is_refused
+        if not is_refused:
+            table.apply(lock)
+            for byte in model[start:end]:
+                byte.pop(owner, None) if kind == UNLOCK else byte.update({owner: kind})
+        assert [n for gap in table.gaps(start, end) for n in range(*gap)] == [
+            n for n in range(start, end) if not model[n]
+        ]
+
+
+def test_a_patch_keeps_the_changes_of_both_sides_or_is_refused():
+    rng = random.Random(0)
+    for _ in range(2000):
+        base = bytes(rng.choices([0, 0, 1, 255], k=40))
+        ours, theirs = (bytes(rng.randrange(3) if rng.random() < 0.15 else byte for byte in base) for _ in range(2))
+        triples, runs = [*zip(base, ours, theirs, strict=True)], patches.merge(base.rstrip(b"\0"), ours, theirs)
+        assert (runs is None) == any(old not in both for old, *both in triples)
+        merged = bytearray(theirs)
+        for start, run in runs or ():
+            merged[start : start + len(run)] = run
+        assert runs is None or merged == bytes(other if own == old else own for old, own, other in triples)
+
+
+def test_the_cache_stays_near_its_bound_and_keeps_what_is_used(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "FREE_BYTES_MIN", 0)
+    rng, blocks, favourite = random.Random(0), cache.BlockCache(str(tmp_path), cache.SHARDS << 21), bytes(16)
+    blocks.put(favourite, b"kept")
+    for _ in range(600):
+        blocks.put(b"\0" + rng.randbytes(15), bytes(10_000))
+        assert blocks.get(favourite) == b"kept"
+    assert 1 << 20 < sum(path.stat().st_size for path in tmp_path.glob("*/*")) < 1 << 21

@@ -1,0 +1,140 @@
+"""The export serves only the shared directories, whatever it is asked. ZMESH_SEEDS lengthens the generated tests."""
+
+import itertools
+import os
+import random
+import signal
+import threading
+
+import msgpack
+import pytest
+
+from zmesh._runtime.share import protocol, settings
+from zmesh._runtime.share.export.holders import HolderFile
+from zmesh._runtime.share.export.server import Server
+from zmesh._runtime.share.export.tree import Tree
+from zmesh.exceptions import ConfigError
+
+SEEDS = range(int(os.environ.get("ZMESH_SEEDS", "3")))
+NODE, SECRET = b"12345678", b"the secret"
+PROTECTED = ("outside/file", "shared-too/file", "shared/.env", "shared/d/private", "shared/config/key")
+
+
+class Export:
+    def __init__(self, top):
+        self.top, self.root, self.frames = top, os.fsencode(top / "shared"), []
+        for name in (*PROTECTED, "shared/file", "shared/d/file"):
+            (top / name).parent.mkdir(parents=True, exist_ok=True)
+            (top / name).write_bytes(SECRET if name in PROTECTED else b"public")
+        (top / "shared/.zmeshignore").write_text(".env\n/d/private\n")
+        (top / "shared/link").symlink_to("../outside")
+        (top / "shared/twin").hardlink_to(top / "shared/config/key")
+        tree = Tree(settings.describe([top / "shared"]), [str(top / "shared/config/key")])
+        self.server = Server(tree, "laptop", HolderFile(""), lambda node, frame: self.frames.append(frame))
+        self.ask(["begin", 0])
+
+    def send(self, frame):
+        self.frames.clear()
+        self.server.receive(NODE, frame, 0.0)
+        self.server.poll(0.0)
+        assert not any(SECRET in frame for frame in self.frames)
+        return [message for frame in self.frames if frame for message in protocol.decode(frame, protocol.TO_MOUNT)]
+
+    def ask(self, *requests):
+        return self.send(protocol.encode(requests))
+
+    def read(self, path):
+        replies = self.ask(["open", 1, 9, path, protocol.READ, 0, None], ["read", 2, 9, 0, False], ["close", 0, 9])
+        return replies[1][2][1] if replies[1][0] == "reply" else replies[0][2]
+
+    def protected(self):
+        paths = [self.top / name for name in (*PROTECTED, "outside", "shared/.zmeshignore", ".")]
+        return [(path.stat().st_ctime_ns, path.stat().st_mode, path.is_file() and path.read_bytes()) for path in paths]
+
+
+@pytest.fixture
+def export(tmp_path):
+    previous = signal.signal(signal.SIGIO, signal.SIG_IGN)
+    export = Export(tmp_path)
+    before = export.protected()
+    yield export
+    export.send(b"")
+    signal.signal(signal.SIGIO, previous)
+    assert export.protected() == before
+
+
+def paths_of(export):
+    names = "file d d/file d/private e e/private e/key new link link/file ../outside/file d/../../outside/file . .. "
+    names += ".env .zmeshignore d/.zmeshignore config config/key twin /file file/ a\0b"
+    outside = [export.root + b"-too/file", *(os.fsencode(export.top / name) for name in ("outside", "outside/file"))]
+    return [export.root, *outside, b"", *(export.root + b"/" + name for name in names.encode().split(b" "))]
+
+
+def test_only_public_files_can_be_read(export):
+    readable = [path for path in paths_of(export) if isinstance(export.read(path), bytes)]
+    assert readable == [export.root + name for name in (b"/file", b"/d/file", b"/.zmeshignore")]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_sequence_of_requests_reaches_anything_else(export, seed):
+    rng, paths = random.Random(seed), paths_of(export)
+    numbers = [0, 1, 1, 2, 3, 11, 43, -1, 2**63 - 1, 2**64 - 1]
+    choices = {int: numbers, bytes: paths, bool: [True, False], str: ["now", "x"], type(None): [None]}
+    for _ in range(1500):
+        name = rng.choice([*protocol.TO_EXPORT, *["open", "rename"] * 4])
+        request = [name, *(rng.choice(choices[rng.choice(types)]) for types in protocol.TO_EXPORT[name])]
+        if name == "change":
+            request[4] = rng.choice([None, 0o6777])  # an ordinary account must still reach the files afterwards
+        export.ask(request)
+        export.read(rng.choice(paths))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_damaged_frame_ends_at_most_its_session(export, seed):
+    rng = random.Random(seed)
+    valid = protocol.encode([["stat", 1, export.root + b"/file"], ["read", 2, 1, 0, True], ["lock", 3, 1, 1, 1, 0, 9]])
+    odd = [None, {}, {1: 2}, [], [[]], "stat", "end", "file", 1.5, b"", -1, msgpack.ExtType(1, b"")]
+    for _ in range(1000):
+        start = rng.randrange(len(valid))
+        export.send(valid[:start] + rng.randbytes(rng.randrange(4)) + valid[start + rng.randrange(4) :])
+        export.send(msgpack.packb([rng.choices(odd, k=rng.randrange(4))]))
+        export.ask(["begin", 0], ["open", 1, 1, export.root + b"/file", 3, 0, None])
+    assert export.read(export.root + b"/file") == b"public"
+
+
+def test_a_directory_that_turns_into_a_link_during_requests_leads_nowhere(export):
+    shared, stop, outcomes = export.top / "shared", threading.Event(), set()
+    (shared / "plain").mkdir()
+    (shared / "plain/file").write_bytes(b"public")
+
+    def swap():
+        for name in itertools.takewhile(lambda _: not stop.is_set(), itertools.cycle(["plain", "link"])):
+            (shared / name).rename(shared / "x").rename(shared / name)
+
+    thread = threading.Thread(target=swap)
+    thread.start()
+    try:
+        while not outcomes >= {b"public", "ESTALE"}:
+            outcomes.update(export.read(export.root + b"/x/file") for _ in range(1000))
+    finally:
+        stop.set()
+        thread.join()
+
+
+@pytest.mark.parametrize("given", ["~", "~/..", "/", "~/link", "~/absent", "~/file", "", [1], 5, b"."])
+def test_bad_directories_are_refused(given, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "link").symlink_to(".")
+    (tmp_path / "file").touch()
+    with pytest.raises(ConfigError, match="share"):
+        settings.describe(given)
+
+
+def test_the_variable_may_repeat_nest_and_link_directories(tmp_path, monkeypatch):
+    (tmp_path / "a/b").mkdir(parents=True)
+    (tmp_path / "link").symlink_to("a/b")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("ZMESH_SHARE", "~/a/b::~/a/:~/link:~/a")
+    share = settings.describe(None)
+    assert ([*share.roots], share.aliases) == ([f"{tmp_path}/a"], {f"{tmp_path}/link": f"{tmp_path}/a/b"})
+    assert settings.describe([]) is None

@@ -1,0 +1,95 @@
+"""The event loop of an agent. It never uses a mount itself, so it cannot wait for its own reply."""
+
+import contextlib
+import json
+import os
+import select
+import signal
+import socket
+import stat
+import sys
+from collections.abc import Callable
+from time import monotonic
+from typing import Protocol
+
+from zmesh._runtime.host import descriptors
+from zmesh._runtime.share.channel import CONTROL, Channel
+from zmesh._runtime.share.settings import Order, Share
+
+Readers = dict[int, Callable[[], None]]
+
+
+class Role(Protocol):
+    """The export or a mount."""
+
+    def receive(self, node: bytes, frame: bytes, now: float) -> None:
+        """Handle a frame."""
+
+    def poll(self, now: float) -> float | None:
+        """Do what is due, and return the seconds until more is."""
+
+
+def main() -> None:
+    """Serve until the node closes standard input, which is the channel."""
+    signal.signal(signal.SIGIO, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit())
+    descriptors.raise_limit()
+    try:
+        with contextlib.ExitStack() as cleanup:
+            _serve(Channel(socket.socket(fileno=0)), socket.socket(fileno=int(sys.argv[1])), cleanup)
+    except Exception:
+        sys.excepthook(*sys.exc_info())
+    finally:
+        os._exit(0)
+
+
+def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStack) -> None:
+    role: Role | None = None
+    readers: Readers = {}
+    link = channel.link.fileno()
+    while not channel.is_closed:
+        timeout_s = role.poll(monotonic()) if role else None
+        readable, writable, _ = select.select([link, *readers], [link] * bool(channel.unsent), [], timeout_s)
+        if writable:
+            channel.flush()
+        for node, frame in channel.receive() if link in readable else ():
+            if role is not None:
+                role.receive(node, frame, monotonic())
+            elif node == CONTROL:
+                role = _role(Order(*json.loads(frame)), channel, keeper, readers, cleanup)
+        for fd in readable:
+            if fd in readers:
+                readers[fd]()
+
+
+def _role(
+    order: Order, channel: Channel, keeper: socket.socket, readers: Readers, cleanup: contextlib.ExitStack
+) -> Role:
+    cache = _cache_directory(order.cache_root)
+    if order.origin:
+        from zmesh._runtime.share.mounter import Mounter
+
+        return Mounter(bytes.fromhex(order.origin), cache, channel, keeper, readers, cleanup)
+    from zmesh._runtime.share.export.holders import HolderFile
+    from zmesh._runtime.share.export.server import Server
+    from zmesh._runtime.share.export.tree import Tree
+
+    if order.share is None:
+        sys.exit()
+    share = Share(*order.share)
+    os.umask(0)  # the other host's kernel has applied the task's
+    return Server(Tree(share, order.secrets), share.machine, HolderFile(cache), channel.send)
+
+
+def _cache_directory(root: str) -> str:
+    """Return a directory that only this account can use, or "". All releases leave alone what is in `unlocked`."""
+    paths = root, f"{root}/unlocked", f"{root}/unlocked/shared-blocks"
+    try:
+        for path, forbidden in zip(paths, (0o022, 0o022, 0o077), strict=True):
+            os.makedirs(path, 0o700, exist_ok=True)
+            status = os.lstat(path)
+            if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & forbidden:
+                return ""
+    except OSError:
+        return ""
+    return paths[-1]

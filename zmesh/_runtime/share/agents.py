@@ -1,0 +1,203 @@
+"""A node's agents: one process for each job that shares directories, which exports them or mounts them."""
+
+import contextlib
+import json
+import os
+import socket
+import sys
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+import zmesh.exceptions
+from zmesh import _system
+from zmesh._core.timers import Timers
+from zmesh._runtime.host.poller import Poller
+from zmesh._runtime.share import settings
+from zmesh._runtime.share.channel import CONTROL, Channel
+from zmesh._runtime.share.settings import Order, View
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+
+FLUSH_RETRY_S = 0.002
+REAP_RETRY_S = 0.1
+_ENDED = View(problem="the process that mounts them has ended; see the node's log")
+_BOOT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.share.agent import main; main()"
+
+
+class _Agent:
+    def __init__(self) -> None:
+        import subprocess
+
+        # The agent sends the descriptors of its mount over `keeper`, which is never read. So the mount outlives the
+        # agent until its workers have been killed, and no task can mistake an error for a missing file.
+        (link, its_link), (self.keeper, its_keeper) = socket.socketpair(), socket.socketpair()
+        path = [*sys.path, os.path.dirname(os.path.dirname(zmesh.exceptions.__file__))]
+        with its_link, its_keeper:
+            command = [sys.executable, "-P", "-c", _BOOT.format(path=path), str(its_keeper.fileno())]
+            self.process = subprocess.Popen(
+                command, stdin=its_link.fileno(), pass_fds=[its_keeper.fileno()], cwd="/", start_new_session=True
+            )
+        self.channel = Channel(link)
+        self.peers: set[NodeID] = set()  # the nodes with which it has exchanged frames
+        self.view: View | None = None
+        self.waiting: list[Callable[[View], None]] = []
+        self.flush_timer = 0
+
+
+class Agents:
+    """Starts and stops the agents of one node, and passes on their frames. Event loop thread only.
+
+    Args:
+        run_directory, cache_root: Those of the node.
+        config_of: Returns the configuration of a job.
+        send: Sends a job's frame to another node, and returns whether that is a member.
+        kill_workers: Kills the workers that use a job's mount, at once.
+    """
+
+    def __init__(
+        self,
+        node: NodeID,
+        poller: Poller,
+        timers: Timers,
+        *,
+        run_directory: str,
+        cache_root: str,
+        config_of: Callable[[PeerID], dict[str, Any]],
+        send: Callable[[PeerID, NodeID, bytes], bool],
+        kill_workers: Callable[[PeerID], None],
+    ) -> None:
+        self._node = node
+        self._poller = poller
+        self._timers = timers
+        self._run_directory = run_directory
+        self.secrets = [run_directory]  # the paths that are never exported
+        self._cache_root = cache_root
+        self._config_of = config_of
+        self._send = send
+        self._kill_workers = kill_workers
+        self._agents: dict[PeerID, _Agent] = {}
+
+    def mount(self, job: PeerID, config: dict[str, Any], then: Callable[[View], None]) -> None:
+        """Call `then` as soon as workers can see a job's directories, or cannot."""
+
+        def retry(view: View) -> None:
+            if view is _ENDED:
+                self._mount(job, self._config_of(job), then)
+            else:
+                then(view)
+
+        self._mount(job, config, retry)
+
+    def _mount(self, job: PeerID, config: dict[str, Any], then: Callable[[View], None]) -> None:
+        if settings.of_job(config, job) is None:  # the job has ended
+            then(_ENDED)
+            return
+        if job[:NODE_ID_BYTES] == self._node or config.get("files") == _system.file_view_id():
+            then(View())
+            return
+        try:
+            agent = self._agent(job)
+        except OSError as error:
+            then(View(problem=f"a process cannot be started: {error}"))
+            return
+        if agent.view is not None:
+            then(agent.view)
+            return
+        if not agent.waiting:
+            self._write(agent, CONTROL, self._order(job, config))
+            agent.peers.add(job[:NODE_ID_BYTES])
+            self._send(job, job[:NODE_ID_BYTES], b"\x90")  # no messages: the export starts meanwhile
+        agent.waiting.append(then)
+
+    def deliver(self, job: PeerID, node: NodeID, frame: bytes) -> None:
+        """Handle a frame from another node. Without workers here, the agent only serves this host's cache."""
+        if not frame and job not in self._agents:
+            return
+        try:
+            agent = self._agent(job)
+        except OSError:
+            self._send(job, node, b"")
+            return
+        agent.peers.add(node)
+        self._write(agent, node, frame)
+
+    def peer_gone(self, node: NodeID) -> None:
+        """Handle the end of the link to a node."""
+        for agent in self._agents.values():
+            if node in agent.peers:
+                agent.peers.remove(node)
+                self._write(agent, node, b"")
+
+    def stop(self, job: PeerID) -> None:
+        """Stop a job's agent, if it has one, and the workers that depend on it."""
+        agent = self._agents.pop(job, None)
+        if agent is None:
+            return
+        self._kill_workers(job)
+        agent.keeper.close()
+        with contextlib.suppress(OSError):
+            agent.channel.link.shutdown(socket.SHUT_WR)
+        for node in agent.peers:
+            self._send(job, node, b"")
+        self._timers.set(0.0, lambda now: self._publish(agent, _ENDED))  # the core may be the caller
+
+    def _agent(self, job: PeerID) -> _Agent:
+        if job not in self._agents:
+            agent = self._agents[job] = _Agent()
+            self._poller.add(agent.channel.link.fileno(), lambda fd: self._read(job, agent))
+            is_export = job[:NODE_ID_BYTES] == self._node
+            self._write(agent, CONTROL, self._order(job, self._config_of(job) if is_export else {}))
+        return self._agents[job]
+
+    def _order(self, job: PeerID, config: dict[str, Any]) -> bytes:
+        paths = {os.fsdecode(path): owner for path, owner in config.get("owners", {}).items()}
+        origin = job[:NODE_ID_BYTES]
+        order = Order(
+            origin.hex() * (origin != self._node),
+            settings.of_job(config, job),
+            paths,
+            self._run_directory,
+            self._cache_root,
+            self.secrets,
+        )
+        return json.dumps(order).encode()
+
+    def _write(self, agent: _Agent, node: NodeID, frame: bytes) -> None:
+        agent.channel.send(node, frame)
+        self._flush_later(agent)
+
+    def _flush_later(self, agent: _Agent) -> None:
+        def flush(now: float) -> None:
+            agent.flush_timer = 0
+            agent.channel.flush()
+            self._flush_later(agent)
+
+        if agent.channel.unsent and not agent.flush_timer:
+            agent.flush_timer = self._timers.set(monotonic() + FLUSH_RETRY_S, flush)
+
+    def _read(self, job: PeerID, agent: _Agent) -> None:
+        for node, frame in agent.channel.receive():
+            if self._agents.get(job) is not agent:
+                continue
+            if node == CONTROL:
+                self._publish(agent, View(*json.loads(frame)))
+            elif self._send(job, node, frame):
+                agent.peers.add(node)
+            elif frame:
+                self._write(agent, node, b"")
+        if agent.channel.is_closed:
+            if self._agents.get(job) is agent:
+                self.stop(job)
+            self._poller.remove(agent.channel.link.fileno())
+            agent.channel.link.close()
+            self._reap(agent)
+
+    def _reap(self, agent: _Agent) -> None:
+        if agent.process.poll() is None:
+            self._timers.set(monotonic() + REAP_RETRY_S, lambda now: self._reap(agent))
+
+    @staticmethod
+    def _publish(agent: _Agent, view: View) -> None:
+        agent.view = view
+        while agent.waiting:
+            agent.waiting.pop(0)(view)

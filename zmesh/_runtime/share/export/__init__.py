@@ -1,0 +1,1 @@
+"""The side of the program's machine, which carries out the file operations of other hosts."""

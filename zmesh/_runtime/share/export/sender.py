@@ -1,0 +1,92 @@
+"""Decides who sends a block to a host, and when. The link of the program's machine is the scarce one."""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+from zmesh._runtime.share.protocol import ACKNOWLEDGED_BYTES_MIN, error_message
+from zmesh._runtime.share.window import Window
+
+UNACKNOWLEDGED_S = 3.0  # after this time, a block for a host that has stalled no longer holds up the others
+AVOID_S = 60.0  # a host that has not responded to another is not asked for blocks for this long
+
+
+class Holders(Protocol):
+    """Remembers which host last got each block."""
+
+    def replace(self, key: bytes, node: bytes) -> bytes:
+        """Record the new holder of a block, and return the previous one, or b""."""
+
+
+class Read(NamedTuple):
+    """A request for one block."""
+
+    node: bytes
+    number: int
+    may_forward: bool
+    key: bytes  # empty if the block must not be cached
+    load: Callable[[], tuple[bytes, bytes]]  # returns the key as it is now, and the data
+
+
+class Sender:
+    """Replies to reads with (key, data, b""), or with (key, None, node) if another host will send the data."""
+
+    def __init__(self, holders: Holders, send: Callable[[bytes, list[Any]], None]) -> None:
+        self._holders = holders
+        self._send = send
+        self._window = Window()
+        self._queue: deque[Read] = deque()
+        self._in_flight: dict[tuple[bytes, int], tuple[int, float]] = {}  # {(node, request): (bytes, when sent)}
+        self._avoided_until_s: dict[bytes, float] = {}
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether `poll` must be called again."""
+        return bool(self._queue)
+
+    def read(self, request: Read, nbytes: int, now: float) -> None:
+        """Serve a small block now, and queue any other."""
+        if nbytes < ACKNOWLEDGED_BYTES_MIN:
+            self._serve(request, now)
+        else:
+            self._queue.append(request)
+
+    def received(self, node: bytes, number: int, now: float) -> None:
+        """Handle the acknowledgement of a block."""
+        if (node, number) in self._in_flight:
+            nbytes, sent_s = self._in_flight.pop((node, number))
+            self._window.acknowledge(nbytes, now - sent_s)
+
+    def avoid(self, node: bytes, now: float) -> None:
+        """Stop asking a host for blocks for a while."""
+        self._avoided_until_s = {other: until_s for other, until_s in self._avoided_until_s.items() if until_s > now}
+        self._avoided_until_s[node] = now + AVOID_S
+
+    def poll(self, now: float) -> None:
+        """Serve as many reads as the window allows."""
+        while self._queue:
+            if self._window.is_open:
+                self._serve(self._queue.popleft(), now)
+                continue
+            oldest, (nbytes, sent_s) = next(iter(self._in_flight.items()))
+            if now < sent_s + UNACKNOWLEDGED_S:
+                return
+            del self._in_flight[oldest]
+            self._window.in_flight -= nbytes
+
+    def _serve(self, request: Read, now: float) -> None:
+        node, number, key = request.node, request.number, request.key
+        holder = key and self._holders.replace(key, node)
+        if request.may_forward and holder not in (b"", node) and self._avoided_until_s.get(holder, 0.0) <= now:
+            self._send(node, ["reply", number, [key, None, holder]])
+            self._send(holder, ["forward", key, node])
+            return
+        try:
+            key, data = request.load()
+        except OSError as error:
+            self._send(node, error_message(number, error))
+            return
+        self._send(node, ["reply", number, [key, data, b""]])
+        if len(data) >= ACKNOWLEDGED_BYTES_MIN and (node, number) not in self._in_flight:
+            self._in_flight[node, number] = len(data), now
+            self._window.in_flight += len(data)

@@ -1,0 +1,257 @@
+"""The file operations of one host. Each public method is a request of protocol.py."""
+
+import contextlib
+import errno
+import fcntl
+import itertools
+import os
+import stat
+import time
+from collections.abc import Generator
+
+from zmesh._runtime.share import protocol
+from zmesh._runtime.share.export import patches
+from zmesh._runtime.share.export.files import LOCK_OPERATIONS, File, Files
+from zmesh._runtime.share.export.locks import Lock
+from zmesh._runtime.share.export.tree import Tree
+from zmesh._runtime.share.protocol import NOW, Attributes, ExplainedError, error_of
+from zmesh._system import exports
+
+PAGE_ENTRIES = 4096  # of a listing
+_ACCESS = {protocol.READ: os.O_RDONLY, protocol.WRITE: os.O_WRONLY, protocol.READ | protocol.WRITE: os.O_RDWR}
+_FLAGS = {protocol.APPEND: os.O_APPEND, protocol.CREATE: os.O_CREAT, protocol.EXCLUSIVE: os.O_EXCL}
+_FILE_MODES, _DIRECTORY_MODES = 0o1777, 0o3777  # no host can create a setuid or setgid program
+
+Entry = tuple[bytes, int, int]  # (name, inode, file type)
+Time = int | str | None
+
+
+class Session:
+    """The open files and listings of one mount. The mount chooses their handles."""
+
+    def __init__(self, node: bytes, tree: Tree, files: Files) -> None:
+        self._node = node
+        self._tree = tree
+        self._files = files
+        self._open: dict[int, File] = {}
+        self._listings: dict[int, Generator[Entry, None, None]] = {}
+
+    def end(self) -> None:
+        """Close everything."""
+        for handle in [*self._open, *self._listings]:
+            with contextlib.suppress(OSError):
+                self.close(handle)
+
+    def file(self, handle: int) -> File:
+        """Return an open file."""
+        if handle not in self._open:
+            raise error_of(errno.EBADF)
+        return self._open[handle]
+
+    # Names and attributes.
+
+    def stat(self, target: int | bytes) -> Attributes:
+        """Return the status of an open file or a path."""
+        return self.file(target).attributes() if isinstance(target, int) else self._files.look_up(target)
+
+    def access(self, path: bytes, mode: int) -> None:
+        """Check permissions, as `os.access` does."""
+        with self._tree.parent(path) as (parent, name):
+            os.lstat(name, dir_fd=parent)
+            if not os.access(name, mode, dir_fd=parent, follow_symlinks=False):
+                raise error_of(errno.EACCES)
+
+    def change(self, target: int | bytes, size: int | None, mode: int | None, *times: Time) -> Attributes:
+        """Set those of the size, the mode, and the times of access and modification that are not None."""
+        if size is not None:
+            self._truncate(target, size)
+        before = self.stat(target)
+        if mode is not None:
+            self._chmod(target, mode & (_DIRECTORY_MODES if stat.S_ISDIR(before.mode) else _FILE_MODES))
+        if times != (None, None):
+            defaults = before.accessed_ns, before.modified_ns
+            accessed_ns, modified_ns = (
+                old if new is None else time.time_ns() if new == NOW else int(new)
+                for new, old in zip(times, defaults, strict=True)
+            )
+            explicit = {} if times == (NOW, NOW) else {"ns": (accessed_ns, modified_ns)}  # this needs ownership
+            if isinstance(target, int):
+                os.utime(self.file(target).fd, None, dir_fd=None, follow_symlinks=True, **explicit)
+            else:
+                with self._tree.parent(target, changes=True) as (parent, name):
+                    os.utime(name, None, dir_fd=parent, follow_symlinks=False, **explicit)
+        return self.stat(target)
+
+    def _truncate(self, target: int | bytes, size: int) -> None:
+        if isinstance(target, int):
+            os.ftruncate(self.file(target).fd, size)
+            return
+        file = self._files.open(target, os.O_WRONLY)
+        try:
+            os.ftruncate(file.fd, size)
+        finally:
+            self._files.close(file)
+
+    def _chmod(self, target: int | bytes, mode: int) -> None:
+        if isinstance(target, int):
+            os.fchmod(self.file(target).fd, mode)
+        else:
+            with self._tree.parent(target, changes=True) as (parent, name):
+                exports.chmod_entry(parent, name, mode)
+
+    def entries(self, handle: int, path: bytes, restart: bool) -> tuple[list[Entry], bool]:
+        """Return the next entries of a directory, and whether they are the last."""
+        if restart:
+            self.close(handle)
+            self._listings[handle] = self._scan(path)
+        if handle not in self._listings:
+            raise error_of(errno.EBADF)
+        listing = self._listings.pop(handle)
+        page = list(itertools.islice(listing, PAGE_ENTRIES))
+        if len(page) == PAGE_ENTRIES:
+            self._listings[handle] = listing
+        return page, handle not in self._listings
+
+    def _scan(self, path: bytes) -> Generator[Entry, None, None]:
+        fd = self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            yield from ((name, os.fstat(fd).st_ino, stat.S_IFDIR) for name in (b".", b".."))
+            with os.scandir(fd) as entries:
+                for entry in entries:
+                    name, kind = os.fsencode(entry.name), _type_of(entry)
+                    if not self._tree.why_hidden(path + b"/" + name, kind == stat.S_IFDIR):
+                        yield name, entry.inode(), kind
+        finally:
+            os.close(fd)
+
+    def mkdir(self, path: bytes, mode: int) -> Attributes:
+        """Create a directory."""
+        with self._tree.parent(path, changes=True, is_directory=True) as (parent, name):
+            os.mkdir(name, mode & _DIRECTORY_MODES, dir_fd=parent)
+            return Attributes.of(os.lstat(name, dir_fd=parent))
+
+    def symlink(self, path: bytes, target: bytes) -> Attributes:
+        """Create a symbolic link."""
+        self._tree.refuse_roots(path)
+        with self._tree.parent(path, changes=True) as (parent, name):
+            os.symlink(target, name, dir_fd=parent)
+            self._tree.link_created(target)
+            return Attributes.of(os.lstat(name, dir_fd=parent))
+
+    def readlink(self, path: bytes) -> bytes:
+        """Return the target of a symbolic link."""
+        with self._tree.parent(path) as (parent, name):
+            return self._tree.link_target(path, os.readlink(name, dir_fd=parent))
+
+    def link(self, old: bytes, new: bytes) -> Attributes:
+        """Create a hard link."""
+        self._tree.refuse_roots(new)
+        with self._tree.parent(old, changes=True) as (source, name), self._tree.parent(new, changes=True) as (to, as_):
+            os.link(name, as_, src_dir_fd=source, dst_dir_fd=to, follow_symlinks=False)
+            return Attributes.of(os.lstat(as_, dir_fd=to))
+
+    def rename(self, old: bytes, new: bytes) -> None:
+        """Rename a file or directory, replacing the destination."""
+        self._tree.refuse_roots(old, new)
+        with self._tree.parent(old, changes=True) as (source, old_name):
+            is_directory = stat.S_ISDIR(os.lstat(old_name, dir_fd=source).st_mode)
+            with self._tree.parent(new, changes=True, is_directory=is_directory) as (destination, new_name):
+                if is_directory:
+                    self._tree.check_move(old, new)
+                os.rename(old_name, new_name, src_dir_fd=source, dst_dir_fd=destination)
+
+    def remove(self, path: bytes, is_directory: bool) -> None:
+        """Delete a file or an empty directory."""
+        self._tree.refuse_roots(path)
+        with self._tree.parent(path, changes=True) as (parent, name):
+            (os.rmdir if is_directory else os.unlink)(name, dir_fd=parent)
+
+    def space(self, directory: bytes) -> list[int]:
+        """Return a file system's block size, its total, free and available blocks, and its total and free files."""
+        fd = self._tree.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            space = os.fstatvfs(fd)
+        finally:
+            os.close(fd)
+        counts = space.f_frsize, space.f_blocks, space.f_bfree, space.f_bavail, space.f_files, space.f_ffree
+        return [max(0, count) for count in counts]
+
+    # Open files. Reading is in sender.py.
+
+    def open(self, handle: int, path: bytes, flags: int, mode: int, inode: int | None) -> tuple[Attributes, bool]:
+        """Open or create a file, and return what `refresh` does."""
+        self._tree.refuse_roots(path)
+        self.close(handle)
+        native = _ACCESS[flags & (protocol.READ | protocol.WRITE)] | sum(_FLAGS[bit] for bit in _FLAGS if flags & bit)
+        file = self._open[handle] = self._files.open(path, native, mode & _FILE_MODES, inode)
+        if flags & protocol.TRUNCATE and (inode is not None or file.attributes().size):
+            self._truncate(handle if flags & protocol.WRITE else path, 0)
+        return file.refresh()
+
+    def refresh(self, handle: int) -> tuple[Attributes, bool]:
+        """Return the status of an open file, and whether its contents may be cached."""
+        return self.file(handle).refresh()
+
+    def write(self, handle: int, offset: int, data: bytes) -> Attributes:
+        """Write or append."""
+        file = self.file(handle)
+        file.write(offset, data)
+        return file.attributes()
+
+    def patch(self, handle: int, offset: int, data: bytes, original: bytes) -> Attributes:
+        """Write those bytes of mapped pages that differ from what the host had read."""
+        file = self.file(handle)
+        runs = patches.merge(original, data, os.pread(file.fd, len(data), offset))
+        if runs is None:
+            note = (
+                "it is mapped into memory, and another machine has changed the same bytes. Give each task its own part"
+            )
+            raise ExplainedError(errno.EIO, note)
+        for start, run in runs:
+            file.write(offset + start, run)
+        return file.attributes()
+
+    def flush(self, handle: int) -> None:
+        """See `Files.flush`."""
+        self._files.flush(self.file(handle))
+
+    def fsync(self, target: int | bytes) -> None:
+        """Flush an open file or a directory to the disk."""
+        if isinstance(target, int):
+            exports.write_through(self.file(target).fd)
+            return
+        fd = self._tree.open(target, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+
+    def close(self, handle: int) -> None:
+        """Close a file or listing, if it is open."""
+        if handle in self._listings:
+            self._listings.pop(handle).close()
+        if handle in self._open:
+            self._files.close(self._open.pop(handle), self._node, handle)
+
+    def flock(self, handle: int, kind: int) -> None:
+        """Lock or unlock a whole file, without waiting."""
+        fcntl.flock(self.file(handle).fd, LOCK_OPERATIONS[kind] | fcntl.LOCK_NB)
+
+    def lock(self, handle: int, owner: int, kind: int, start: int, end: int) -> bool:
+        """See `Files.lock`."""
+        return self._files.lock(self.file(handle), self._lock_of(handle, owner, kind, start, end))
+
+    def test_lock(self, handle: int, owner: int, kind: int, start: int, end: int) -> tuple[int, int, int] | None:
+        """See `Files.conflict`."""
+        return self._files.conflict(self.file(handle), self._lock_of(handle, owner, kind, start, end))
+
+    def _lock_of(self, handle: int, owner: int, kind: int, start: int, end: int) -> Lock:
+        if not (0 <= kind <= protocol.UNLOCK and 0 <= start < end <= protocol.END):
+            raise error_of(errno.EINVAL)
+        return Lock(self._node, owner, handle, kind, start, end)
+
+
+def _type_of(entry: os.DirEntry[str]) -> int:
+    if entry.is_symlink():
+        return stat.S_IFLNK
+    return stat.S_IFDIR if entry.is_dir() else stat.S_IFREG if entry.is_file() else 0

@@ -1,0 +1,183 @@
+"""Confines paths to the shared directories.
+
+A path is walked name by name from a directory descriptor, without following links. The other host's kernel resolves
+those, so a link that appears during a request cannot lead outside either.
+"""
+
+import contextlib
+import errno
+import os
+import stat
+import sys
+from collections.abc import Iterable, Iterator
+from time import monotonic
+
+from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
+from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._runtime.share.protocol import ExplainedError, error_of, is_below, shown
+from zmesh._runtime.share.settings import Share
+from zmesh._system import exports
+from zmesh.exceptions import ConfigError
+
+RULES_S = 1.0  # ignore files are read again after this time
+OWN_TARGETS_MAX = 10_000
+_IGNORE_FILE = IGNORE_FILES[0]
+_WALK = exports.SEARCH | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+class Tree:
+    """The shared directories of one program.
+
+    Args:
+        secrets: The paths of files and directories that are never exported.
+    """
+
+    def __init__(self, share: Share, secrets: Iterable[str]) -> None:
+        self._share = share
+        self._roots = [*map(os.fsencode, share.roots)]
+        self._own_targets: dict[bytes, None] = {}  # of the latest links that tasks have created
+        self._withheld = {os.fsencode(os.path.realpath(path)): "it holds the keys of zmesh" for path in secrets}
+        for path in share.installed:
+            self._withheld[os.fsencode(path)] = "each host uses its own installed packages"
+        self._identities: dict[tuple[int, int], str] = {}  # of those, which may have further names
+        self._rules: dict[bytes, Exclusions] = {}
+        self._expiry_s = 0.0
+
+    @contextlib.contextmanager
+    def parent(self, path: bytes, *, changes: bool = False, is_directory: bool = False) -> Iterator[tuple[int, bytes]]:
+        """Yield a descriptor of the directory that contains a path, and its last name.
+
+        Args:
+            changes: Whether the caller will create, change or remove it.
+            is_directory: Whether it will be a directory if it does not exist yet.
+        """
+        root = self._root_of(path)
+        walked = root.rpartition(b"/")[0]
+        *folders, name = names = path[len(walked) + 1 :].split(b"/")
+        if any(name in (b"", b".", b"..") for name in names):
+            raise error_of(errno.EINVAL)
+        if changes and os.fsdecode(name).casefold() == _IGNORE_FILE:
+            raise ExplainedError(errno.EACCES, f"Tasks on other hosts cannot change {shown(path)}")
+        fd = os.open(walked or b"/", _WALK)  # each time, since the program may replace any directory
+        try:
+            for folder in folders:
+                walked += b"/" + folder
+                fd, above = _enter(folder, fd), fd
+                os.close(above)
+                self._check(walked, os.fstat(fd), True, errno.ENOENT)
+            status = None
+            with contextlib.suppress(FileNotFoundError):
+                status = os.lstat(name, dir_fd=fd)
+                is_directory = stat.S_ISDIR(status.st_mode)
+            if status is not None or changes:
+                self._check(path, status, is_directory, errno.EACCES if changes else errno.ENOENT)
+            yield fd, name
+        finally:
+            os.close(fd)
+
+    def open(self, path: bytes, flags: int, mode: int = 0) -> int:
+        """Open a regular file or a directory."""
+        with self.parent(path, changes=bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT))) as (parent, name):
+            try:
+                fd = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, mode, dir_fd=parent)
+            except OSError as error:
+                raise _stale_if_replaced(error) from None
+        if stat.S_IFMT(os.fstat(fd).st_mode) != (stat.S_IFDIR if flags & os.O_DIRECTORY else stat.S_IFREG):
+            os.close(fd)
+            raise error_of(errno.ESTALE)
+        return fd
+
+    def refuse_roots(self, *paths: bytes) -> None:
+        """Raise an error for a shared directory itself, whose entry belongs to a directory that is not shared."""
+        if any(path in self._roots for path in paths):
+            raise error_of(errno.EBUSY)
+
+    def why_hidden(self, path: bytes, is_directory: bool) -> str:
+        """Return why a path is not exported, or "". The directories above it are not checked."""
+        if monotonic() >= self._expiry_s:
+            self._reload()
+        root = self._root_of(path)
+        if path == root:
+            return next((reason for top, reason in self._withheld.items() if is_below(path, top)), "")
+        try:
+            is_ignored = self._rules[root].matches(os.fsdecode(path[1:]), is_directory=is_directory)
+        except (OSError, ConfigError) as error:
+            problem = str(error).removeprefix("runtime_env: ")
+            raise ExplainedError(errno.EIO, f"{shown(path)} cannot be shared: {problem}", fails_task=True) from None
+        return f"{_IGNORE_FILE} lists it" if is_ignored else self._withheld.get(path, "")
+
+    def check_move(self, old: bytes, new: bytes) -> None:
+        """Refuse to rename a directory if that would reveal hidden files in it."""
+        for folder, folders, files in os.walk(old):
+            for names, is_directory in ((folders, True), (files, False)):
+                for path in [os.path.join(folder, name) for name in names]:
+                    if reason := self.why_hidden(path, is_directory):
+                        names.remove(os.path.basename(path))
+                        if not self.why_hidden(new + path[len(old) :], is_directory):
+                            note = f"Renaming {shown(old)} would reveal {shown(path)}, which is hidden because {reason}"
+                            raise ExplainedError(errno.EACCES, note)
+        self._expiry_s = 0.0  # ignore files move with it
+
+    def link_created(self, target: bytes) -> None:
+        """Note that a task has created a link. If that leaves the shared directories, it means the host's own file."""
+        self._own_targets[target] = None
+        if len(self._own_targets) > OWN_TARGETS_MAX:
+            del self._own_targets[next(iter(self._own_targets))]
+
+    def link_target(self, path: bytes, target: bytes) -> bytes:
+        """Return the target with which a symbolic link leads to the same file on other hosts."""
+        joined = os.path.join(os.path.dirname(path), target)
+        if self._share.contains(os.fsdecode(plain := os.path.normpath(joined))):
+            aliased = map(os.fsencode, self._share.aliases.values())  # hosts have other directories above an alias
+            return plain if any(is_below(path, top) and not is_below(plain, top) for top in aliased) else target
+        real = os.path.realpath(joined)
+        if self._share.contains(os.fsdecode(real)):
+            return real
+        if target in self._own_targets or os.path.dirname(plain) == b"/dev":
+            return target
+        directory = real if os.path.isdir(real) else os.path.dirname(real)
+        note = f"The link {shown(path)} leaves the shared directories. Add {shown(directory)} to {SHARE_VARIABLE}"
+        raise ExplainedError(errno.EACCES, f"{note}, or list the link in {_IGNORE_FILE}", fails_task=True)
+
+    def _root_of(self, path: bytes) -> bytes:
+        for root in self._roots:
+            if is_below(path, root):
+                return root
+        raise error_of(errno.EACCES)
+
+    def _check(self, path: bytes, status: os.stat_result | None, is_directory: bool, number: int) -> None:
+        reason = self.why_hidden(path, is_directory)
+        if reason := reason or (status and self._identities.get((status.st_dev, status.st_ino))) or "":
+            raise ExplainedError(number, f"{shown(path)} is hidden from other hosts, because {reason}")
+
+    def _reload(self) -> None:
+        self._expiry_s = monotonic() + RULES_S
+        self._rules = {
+            root: Exclusions(os.sep, rayignore=False, gitignore=False, ignore_case=_ignores_case(root))
+            for root in self._roots
+        }
+        self._identities = {}
+        for path, reason in self._withheld.items():
+            with contextlib.suppress(OSError):
+                status = os.stat(path)
+                self._identities[status.st_dev, status.st_ino] = reason
+
+
+def _ignores_case(path: bytes) -> bool:
+    parent, name = os.path.split(path)
+    with contextlib.suppress(OSError):
+        if name != name.swapcase() and os.path.samefile(path, os.path.join(parent, name.swapcase())):
+            return True
+    return sys.platform == "darwin"
+
+
+def _enter(name: bytes, parent: int) -> int:
+    try:
+        return os.open(name, _WALK, dir_fd=parent)
+    except OSError as error:
+        raise _stale_if_replaced(error) from None
+
+
+def _stale_if_replaced(error: OSError) -> OSError:
+    """ESTALE makes the other host's kernel resolve the whole path again."""
+    return error_of(errno.ESTALE) if error.errno in (errno.ELOOP, errno.ENOTDIR) else error

@@ -1,0 +1,120 @@
+"""The blocks of shared files on a host's disk, which all programs of one account use.
+
+Each block is a file that ends with a checksum, so a crash or a concurrent writer causes only a miss. The key selects
+one of SHARDS directories, and each is limited separately, so no index is needed.
+"""
+
+import contextlib
+import errno
+import os
+import zlib
+
+from zmesh._runtime.share.protocol import KEY_BYTES, ExplainedError
+
+BYTES_MAX = 10 << 30
+FREE_BYTES_MIN = 1 << 30  # nothing is stored on a disk with less room
+SHARDS = 256
+_TRIMS = 32  # how often a shard is trimmed, on average, while its contents are replaced once
+_TRIMMED_FRACTION = 0.9
+_CHECKED_BYTES = 16 << 20  # a smaller twin is exempt from the limits
+_PAGE_BYTES = 4096
+
+
+class BlockCache:
+    """See `host.Cache`. Without a directory, it stores nothing."""
+
+    def __init__(self, directory: str, bytes_max: int = BYTES_MAX) -> None:
+        self._directory = directory
+        self._shard_bytes = bytes_max // SHARDS
+
+    def _path(self, key: bytes) -> str:
+        return f"{self._directory}/{key[0]:02x}/{key.hex()}" if self._directory and len(key) == KEY_BYTES else ""
+
+    def __contains__(self, key: bytes) -> bool:
+        return os.access(self._path(key), os.F_OK)
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return a block, and mark it as recently used."""
+        with contextlib.suppress(OSError), open(self._path(key), "rb", 0) as file:
+            stored = file.readall()
+            if stored[-4:] == _checksum(key, data := stored[:-4]):
+                os.utime(file.fileno())
+                return data
+        return None
+
+    def put(self, key: bytes, data: bytes) -> None:
+        """Store a block if there is room."""
+        path = self._path(key)
+        shard = os.path.dirname(path)
+        with contextlib.suppress(OSError):
+            if not os.path.isdir(shard):
+                os.mkdir(shard, 0o700)
+            space = os.statvfs(shard)
+            if space.f_bavail * space.f_frsize >= FREE_BYTES_MIN:
+                with open(path, "wb", 0) as file:
+                    file.write(data + _checksum(key, data))
+            if int.from_bytes(key[1:]) % self._shard_bytes < _TRIMS * (len(data) + _PAGE_BYTES):
+                self._trim(shard)
+
+    def _trim(self, shard: str) -> None:
+        with os.scandir(shard) as entries:
+            blocks = [(entry.stat().st_mtime_ns, entry.stat().st_size, entry.path) for entry in entries]
+        room = self._shard_bytes * _TRIMMED_FRACTION
+        for _, nbytes, path in sorted(blocks, reverse=True):
+            room -= nbytes + _PAGE_BYTES
+            if room < 0:
+                os.unlink(path)
+
+    def new_twin(self) -> "TwinFile":
+        """Return an empty twin."""
+        return TwinFile(self._directory)
+
+
+def _checksum(key: bytes, data: bytes) -> bytes:
+    return zlib.crc32(data, zlib.crc32(key)).to_bytes(4)
+
+
+class TwinFile:
+    """See `host.Twin`. It is a sparse file without a name. Most files are never mapped, so failures wait for `read`."""
+
+    def __init__(self, directory: str) -> None:
+        import tempfile
+
+        self._fd, self._problem = -1, ""
+        try:
+            with tempfile.TemporaryFile(dir=directory or None) as file:
+                self._fd = os.dup(file.fileno())
+        except OSError as error:
+            self._problem = str(error)
+
+    def write(self, offset: int, data: bytes) -> None:
+        """Record contents."""
+        try:
+            while data and not self._problem:
+                written = os.pwrite(self._fd, data, offset)
+                offset, data = offset + written, data[written:]
+            if not self._problem and offset > _CHECKED_BYTES:
+                space = os.fstatvfs(self._fd)
+                if space.f_bavail * space.f_frsize < FREE_BYTES_MIN or os.fstat(self._fd).st_blocks * 512 > BYTES_MAX:
+                    raise OSError(f"that exceeds {BYTES_MAX >> 30} GiB, or would fill its disk")
+        except OSError as error:
+            self._problem = str(error)
+            self.close()
+
+    def truncate(self, size: int) -> None:
+        """Forget the contents beyond a size."""
+        with contextlib.suppress(OSError):
+            os.ftruncate(self._fd, size)
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return the recorded contents."""
+        if self._problem:
+            note = f"it is mapped into memory, and this host cannot keep a copy of the part in use: {self._problem}"
+            raise ExplainedError(errno.ENOSPC, note)
+        return os.pread(self._fd, size, offset)
+
+    def close(self) -> None:
+        """Free the file."""
+        if self._fd >= 0:
+            os.close(self._fd)
+        self._fd = -1

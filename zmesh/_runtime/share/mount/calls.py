@@ -1,0 +1,140 @@
+"""Requests to the export, and the coroutines that wait for them.
+
+A coroutine continues as soon as its reply is handled, before the next one is. State therefore changes in the order in
+which the export has replied, which asyncio would not guarantee.
+"""
+
+import contextlib
+import errno
+import itertools
+from collections.abc import Callable, Coroutine, Generator
+from math import inf
+from typing import Any
+
+from zmesh._core.timers import Timers
+from zmesh._runtime.share import protocol
+
+LINGER_S = 0.002  # how long a request that nobody waits for may wait for company
+
+
+class Future:
+    """A value or an error that will be known later."""
+
+    __slots__ = ("_callbacks", "error", "is_done", "value")
+
+    def __init__(self) -> None:
+        self.is_done = False
+        self.value: Any = None
+        self.error: OSError | None = None
+        self._callbacks: list[Callable[[], None]] = []
+
+    def __await__(self) -> Generator["Future", None, Any]:
+        if not self.is_done:
+            yield self
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+    def then(self, callback: Callable[[], None]) -> None:
+        """Call a function when this is done."""
+        if self.is_done:
+            callback()
+        else:
+            self._callbacks.append(callback)
+
+    def resolve(self, value: Any = None, error: OSError | None = None) -> None:
+        """Set the outcome, unless there is one."""
+        if not self.is_done:
+            self.is_done, self.value, self.error = True, value, error
+            callbacks, self._callbacks = self._callbacks, []
+            for callback in callbacks:
+                callback()
+
+
+def start(coroutine: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine up to its next wait, and arrange for it to continue."""
+    with contextlib.suppress(StopIteration):
+        coroutine.send(None).then(lambda: start(coroutine))
+
+
+class Calls:
+    """One mount's connection to the export.
+
+    Args:
+        first_number: Differs between mounts, so that one ignores the replies to its predecessor.
+
+    Attributes:
+        now: The time, which the event loop keeps current.
+    """
+
+    def __init__(self, send: Callable[[bytes], None], first_number: int) -> None:
+        self.now = 0.0
+        self.timers = Timers()
+        self._send = send
+        self._numbers = itertools.count(first_number)
+        self._pending: dict[int, Future] = {}
+        self._outbox: list[list[Any]] = [["begin", 0]]
+        self._outbox_bytes = 0
+        self._due_s = inf
+
+    def call(self, name: str, *arguments: Any) -> Future:
+        """Send a request at the end of this iteration of the event loop."""
+        self.hurry()
+        return self.post(name, *arguments)
+
+    def post(self, name: str, *arguments: Any, nbytes: int = 0) -> Future:
+        """Send a request soon, in one frame with others."""
+        number, future = next(self._numbers), Future()
+        self._pending[number] = future
+        self._queue([name, number, *arguments], nbytes)
+        return future
+
+    def notify(self, name: str, *arguments: Any) -> None:
+        """Like `post`, for a request that gets no reply."""
+        self._queue([name, 0, *arguments], 0)
+
+    def hurry(self) -> None:
+        """Stop waiting for further requests."""
+        self._due_s = 0.0
+
+    def sleep(self, seconds: float) -> Future:
+        """Return a future that is done after some time."""
+        future = Future()
+        self.timers.set(self.now + seconds, future.resolve)
+        return future
+
+    def _queue(self, request: list[Any], nbytes: int) -> None:
+        self._outbox.append(request)
+        self._outbox_bytes += nbytes
+        self._due_s = min(self._due_s, self.now + LINGER_S)
+        if self._outbox_bytes >= protocol.BLOCK_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._outbox:
+            self._send(protocol.encode(self._outbox))
+        self._outbox, self._outbox_bytes, self._due_s = [], 0, inf
+
+    def poll(self) -> float | None:
+        """Run timers and send what is due. Return the seconds after which to call this again, or None."""
+        self.timers.tick(self.now)
+        if self._due_s <= self.now:
+            self._flush()
+        due_s = min(self._due_s, self.timers.next_deadline() or inf)
+        return None if due_s == inf else max(0.0, due_s - self.now)
+
+    def on_reply(self, number: int, value: Any) -> None:
+        """Handle the reply to a request."""
+        match value:
+            case [bytes(), bytes(block), bytes()] if len(block) >= protocol.ACKNOWLEDGED_BYTES_MIN:
+                self.notify("received", number)
+        if number in self._pending:
+            self._pending.pop(number).resolve(value)
+
+    def on_error(self, number: int, name: str, note: str, fails_task: bool) -> None:
+        """Handle the failure of a request."""
+        # ENOSYS would make the kernel stop sending requests of that kind, and pretend that some succeed.
+        code = getattr(errno, name, errno.EIO) if name.isupper() and name != "ENOSYS" else errno.EIO
+        error = protocol.ExplainedError(code, note, fails_task=fails_task) if note else protocol.error_of(code)
+        if number in self._pending:
+            self._pending.pop(number).resolve(error=error)

@@ -1,0 +1,340 @@
+"""The kernel's requests about open files. Each public coroutine handles the request of that name.
+
+A write returns before the export has confirmed it. Closing, `fsync` and the end of a task wait for the confirmation.
+"""
+
+import contextlib
+import errno
+import itertools
+import os
+import struct
+from collections import deque
+
+from zmesh._base.dataclass import dataclass, field
+from zmesh._runtime.share import protocol
+from zmesh._runtime.share.mount import fuse
+from zmesh._runtime.share.mount.blocks import Blocks
+from zmesh._runtime.share.mount.calls import Calls, Future
+from zmesh._runtime.share.mount.fuse import Request
+from zmesh._runtime.share.mount.host import Cache, Kernel
+from zmesh._runtime.share.mount.nodes import Node, Nodes
+from zmesh._runtime.share.mount.workers import Worker, Workers
+from zmesh._runtime.share.protocol import APPEND, BLOCK_BYTES, END, READ, UNLOCK, WRITE, Attributes, ExplainedError
+from zmesh._runtime.share.window import Window
+
+AHEAD_MIN, AHEAD_MAX = 8, 48  # the blocks that are requested ahead of a sequential reader
+LOCK_RETRY_S, LOCK_RETRY_MAX_S = 0.005, 0.1
+_REQUEST_BYTES = 256  # what a write counts in the window, beyond its data
+_FLAGS = {
+    os.O_APPEND: APPEND,
+    os.O_CREAT: protocol.CREATE,
+    os.O_EXCL: protocol.EXCLUSIVE,
+    os.O_TRUNC: protocol.TRUNCATE,
+}
+
+
+@dataclass(slots=True)
+class File:
+    """One open file description."""
+
+    handle: int
+    node: Node
+    flags: int
+    worker: Worker
+    contents: object  # of the node when it was opened
+    last_write: Future | None = None
+    error: OSError | None = None  # of a write
+    has_locked: bool = False
+    lock_owners: set[int] = field(default_factory=set)
+    position: int = 0  # the block that was read last
+    ahead: int = 0
+    requested: int = 0  # the last block that was requested ahead
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether it bypasses the page cache, which would split an appended record at the end of a page."""
+        return bool(self.flags & APPEND)
+
+    @property
+    def is_mappable(self) -> bool:
+        """Whether a process can write to it through a mapping."""
+        return self.flags & (READ | WRITE | APPEND) == READ | WRITE
+
+
+class Files:
+    """The open files of one mount."""
+
+    def __init__(self, calls: Calls, kernel: Kernel, cache: Cache, blocks: Blocks, nodes: Nodes) -> None:
+        self._calls = calls
+        self._kernel = kernel
+        self._cache = cache
+        self._blocks = blocks
+        self._nodes = nodes
+        self.workers = Workers(calls, kernel)
+        self.handles = itertools.count(1)
+        self._files: dict[int, File] = {}
+        self._window = Window()
+        self._blocked_writers: deque[Future] = deque()
+
+    # Opening and closing.
+
+    async def open(self, node: Node, request: Request) -> bytes:
+        """Open a file. Its first block is requested in the same round trip."""
+        flags, handle = _portable(*request.fields("=I")), next(self.handles)
+        if node is self._nodes.status:
+            self.workers.add(handle, request.thread)
+            return fuse.open_body(handle, fuse.DIRECT_IO)
+        known, writes = node.attributes, node.writes
+        opening = self._calls.call("open", handle, node.path(), flags, 0, known.inode)
+        needs_data = flags == READ and known.size and not self._blocks.has(known.version + node.path(), 0)
+        first_block = self._blocks.fetch(handle, 0) if needs_data else None
+        self._refreshed(node, *await opening)
+        if first_block is not None and node.writes == writes:
+            self._blocks.remember(node.contents, 0, first_block)
+        return self._add(handle, node, flags, request)
+
+    async def create(self, parent: Node, name: bytes, flags: int, mode: int, request: Request) -> tuple[Node, bytes]:
+        """Create and open a file. Return its node, and the reply for its handle."""
+        flags, handle = _portable(flags | os.O_CREAT), next(self.handles)
+        fields, is_settled = await self._calls.call("open", handle, parent.path(name), flags, mode, None)
+        node = self._nodes.found(parent, name, Attributes(*fields), self._calls.now)
+        self._refreshed(node, fields, is_settled)
+        return node, self._add(handle, node, flags, request)
+
+    def _refreshed(self, node: Node, fields: list[int], is_settled: bool) -> None:
+        node.update(Attributes(*fields), self._calls.now)
+        is_cacheable = is_settled and node.writes == node.confirmed_writes
+        node.contents = node.attributes.version + node.path() if is_cacheable else object()
+
+    def _add(self, handle: int, node: Node, flags: int, request: Request) -> bytes:
+        file = self._files[handle] = File(handle, node, flags, self.workers.of(request.thread), node.contents)
+        node.handles.append(handle)
+        if flags & protocol.TRUNCATE and node.twin is not None:
+            node.twin.truncate(0)
+        if file.is_mappable:  # its pages are dropped, so that the twin sees all that the kernel has
+            node.twin = node.twin or self._cache.new_twin()
+            file.worker.mappable[handle] = node
+        keeps_pages = node.paged == node.contents and not file.is_mappable
+        return fuse.open_body(handle, fuse.DIRECT_IO if file.is_direct else fuse.KEEP_CACHE * keeps_pages)
+
+    async def flush(self, node: Node, request: Request) -> None:
+        """Close one descriptor, which releases its process's record locks on the file."""
+        handle, owner = request.fields("=Q8xQ")
+        if node is self._nodes.status:
+            return
+        file = self._files[handle]
+        if lockers := [other for other in map(self._files.__getitem__, node.handles) if owner in other.lock_owners]:
+            for other in lockers:
+                other.lock_owners.remove(owner)
+            await self._calls.call("lock", handle, owner, UNLOCK, 0, END)
+        await self._confirm(file)
+
+    async def fsync(self, node: Node, request: Request) -> None:
+        """Write a file to the disk of the program's machine."""
+        file = self._files[request.fields("=Q")[0]]
+        await self._calls.call("fsync", file.handle)
+        await self._confirm(file)
+
+    async def release(self, node: Node, request: Request) -> None:
+        """Close the last descriptor or mapping. The kernel does not wait for this."""
+        self.close(node, *request.fields("=Q"))
+
+    def close(self, node: Node, handle: int) -> None:
+        """Forget a handle."""
+        if node is self._nodes.status:
+            self.workers.remove(handle)
+            return
+        file = self._files.pop(handle)
+        file.node.handles.remove(handle)
+        file.worker.mappable.pop(handle, None)
+        if file.node.twin is not None and not any(self._files[other].is_mappable for other in file.node.handles):
+            file.node.twin.close()
+            file.node.twin = None
+        # A program cannot be run while it is open for writing.
+        if file.has_locked or (file.flags & WRITE and file.node.attributes.mode & 0o111):
+            file.worker.last_request = self._calls.call("close", handle)
+        else:
+            self._calls.notify("close", handle)
+
+    # Reading and writing.
+
+    async def read(self, node: Node, request: Request) -> bytes:
+        """Read a range. It is short only at the end of the file."""
+        handle, offset, size = request.fields("=QQI")
+        if node is self._nodes.status:
+            return b"%d" % self._nodes.created if offset else await self.workers.status(handle)
+        file = self._files[handle]
+        if not file.has_locked:
+            return await self._read(file, offset, size)
+        file.worker.locked_reads.add(done := Future())
+        try:
+            return await self._read(file, offset, size)
+        finally:
+            file.worker.locked_reads.remove(done)
+            done.resolve()
+
+    async def _read(self, file: File, offset: int, size: int) -> bytes:
+        node, handle, parts = file.node, file.handle, []
+        if file.is_direct:  # the kernel does not check whether such a file has grown
+            node.contents = object()
+        elif file.contents == node.contents:  # `open` has returned, so the kernel has dropped any older pages
+            node.paged = node.contents
+        for index in range(offset // BLOCK_BYTES, (offset + size - 1) // BLOCK_BYTES + 1):
+            self._read_ahead(file, index)
+            block, start = await self._blocks.get(node.contents, handle, index), offset - index * BLOCK_BYTES
+            parts.append(block[max(0, start) : start + size])
+            if len(block) < BLOCK_BYTES:
+                break
+        data = b"".join(parts)
+        if node.twin is not None and not file.is_direct:
+            node.twin.write(offset, data.ljust(size, b"\0"))
+        return data
+
+    def _read_ahead(self, file: File, index: int) -> None:
+        node, previous, file.position = file.node, file.position, index
+        if index == previous:
+            return
+        if index != previous + 1 or file.contents != node.contents:
+            file.ahead = file.requested = 0
+        else:
+            file.ahead = min(max(2 * file.ahead, AHEAD_MIN), AHEAD_MAX)
+        last = min(index + file.ahead, (node.attributes.size - 1) // BLOCK_BYTES)
+        for wanted in range(max(index, file.requested + 1), last + 1):
+            if not self._blocks.prefetch(node.contents, file.handle, wanted):
+                break
+            file.requested = wanted
+
+    async def write(self, node: Node, request: Request) -> bytes:
+        """Write a range, append a record, or write back mapped pages."""
+        handle, offset, size, flags = request.fields("=QQII")
+        file, data = self._files[handle], request.body[len(request.body) - size :]
+        is_mapped = bool(flags & fuse.FROM_MAPPING)
+        if file.error is not None and not is_mapped:
+            raise file.error
+        step = max(1, size) if file.is_direct else BLOCK_BYTES
+        for start in range(0, size, step):
+            if self._blocked_writers or not self._window.is_open:
+                self._blocked_writers.append(Future())
+                await self._blocked_writers[-1]
+            self._send(file, offset + start, data[start : start + step], is_mapped=is_mapped)
+        if file.is_direct and not all(self._files[other].is_direct for other in node.handles):
+            await self._kernel.drop_pages(node.number)  # or a reader would find zeros in the last page
+        return struct.pack("=I4x", size)
+
+    def _send(self, file: File, offset: int, data: bytes, *, is_mapped: bool) -> None:
+        node, nbytes, sent_s = file.node, len(data) + _REQUEST_BYTES, self._calls.now
+        if is_mapped:
+            original = self._original(file, offset, len(data))
+            nbytes += len(original)
+            reply = self._calls.post("patch", file.handle, offset, data, original, nbytes=nbytes)
+        else:
+            reply = self._calls.post("write", file.handle, offset, data, nbytes=nbytes)
+        if node.twin is not None and not file.is_direct:
+            node.twin.write(offset, data)
+        node.writes += 1
+        node.contents = object()
+        self._window.in_flight += nbytes
+        writers = self._mappers(node) if is_mapped else [file]  # the kernel writes back through any of them
+        for writer in writers:
+            writer.last_write = writer.worker.last_request = reply
+
+        def confirmed() -> None:
+            node.confirmed_writes += 1
+            if reply.error is None:
+                node.update(Attributes(*reply.value), self._calls.now)
+            else:
+                _fail(writers, reply.error)
+            self._window.acknowledge(nbytes, self._calls.now - sent_s)
+            while self._blocked_writers and self._window.is_open:
+                self._blocked_writers.popleft().resolve()
+
+        reply.then(confirmed)
+
+    def _mappers(self, node: Node) -> list[File]:
+        return [file for file in map(self._files.__getitem__, node.handles) if file.is_mappable]
+
+    def _original(self, file: File, offset: int, size: int) -> bytes:
+        try:
+            assert file.node.twin is not None
+            return file.node.twin.read(offset, size).rstrip(b"\0")
+        except OSError as error:
+            _fail(self._mappers(file.node), error)
+            raise
+
+    async def _confirm(self, file: File) -> None:
+        if (last_write := file.last_write) is not None:
+            try:
+                await self._calls.call("flush", file.handle)
+            except OSError as error:
+                _fail([file], error)
+            if file.last_write is last_write:
+                file.last_write = None
+        if file.error is not None:
+            raise file.error
+
+    # Locks.
+
+    async def getlk(self, node: Node, request: Request) -> bytes:
+        """Find a record lock that conflicts with the given one."""
+        handle, owner, start, last, kind = request.fields("=4QI")
+        conflict = await self._calls.call("test_lock", handle, owner, kind, start, min(last + 1, END))
+        if conflict and node.name.endswith(protocol.WAL_INDEX):
+            database = protocol.shown(node.path().removesuffix(protocol.WAL_INDEX))
+            note = f"{database} is in WAL mode, so it can be open on one machine at a time. Use journal_mode=DELETE"
+            self._files[handle].worker.note(ExplainedError(errno.EBUSY, note))
+        kind, start, end = conflict or (UNLOCK, 0, END)
+        return struct.pack("=QQI4x", start, END if end == END else end - 1, kind)
+
+    async def setlk(self, node: Node, request: Request) -> None:
+        """Take or release a lock. As in NFS, taking one makes the file's contents current."""
+        handle, owner, start, last, kind, flags = request.fields("=4QI4xI")
+        file, is_index = self._files[handle], node.name.endswith(protocol.WAL_INDEX)
+        file.has_locked = True
+        if node.twin is not None and not is_index:
+            await self._kernel.drop_pages(node.number)
+        if flags & fuse.IS_FLOCK:
+            locking = self._calls.call("flock", handle, kind)
+        else:
+            file.lock_owners.add(owner)
+            locking = self._calls.call("lock", handle, owner, kind, start, min(last + 1, END))
+        if kind == UNLOCK:
+            await locking
+        elif not is_index:
+            await self._refresh(node, handle, locking)
+        elif await locking and node.parent is not None:  # it is now this host's turn with the database
+            for suffix in (protocol.WAL_INDEX, b"-wal", b""):
+                part = node.parent.children.get(node.name.removesuffix(protocol.WAL_INDEX) + suffix)
+                if part is not None and part.handles:
+                    await self._refresh(part, part.handles[0], locking)
+
+    async def _refresh(self, node: Node, handle: int, locking: Future) -> None:
+        refreshing = self._calls.call("refresh", handle)
+        await locking
+        self._refreshed(node, *await refreshing)
+        if node.paged != (contents := node.contents):
+            await self._kernel.drop_pages(node.number)
+            node.paged = contents
+
+    async def setlkw(self, node: Node, request: Request) -> None:
+        """Wait for a lock, until a signal arrives."""
+        pause_s = LOCK_RETRY_S
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                return await self.setlk(node, request)
+            await self._calls.sleep(pause_s)
+            if request.is_interrupted:
+                raise protocol.error_of(errno.EINTR)
+            pause_s = min(2 * pause_s, LOCK_RETRY_MAX_S)
+
+
+def _portable(flags: int) -> int:
+    access = {os.O_RDONLY: READ, os.O_WRONLY: WRITE}.get(flags & os.O_ACCMODE, READ | WRITE)
+    return access | sum(portable for native, portable in _FLAGS.items() if flags & native)
+
+
+def _fail(files: list[File], error: OSError) -> None:
+    number = error.errno or errno.EIO
+    for file in files:
+        file.error = protocol.error_of(number)
+        note = f"A write to the shared file {protocol.shown(file.node.path())} has failed: {error.strerror}"
+        file.worker.note(ExplainedError(number, note, fails_task=True))

@@ -1,0 +1,112 @@
+"""Dispatches the kernel's requests, and lets processes die while their requests wait."""
+
+import errno
+import struct
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from zmesh._runtime.share.mount import fuse
+from zmesh._runtime.share.mount.calls import Calls, start
+from zmesh._runtime.share.mount.files import Files
+from zmesh._runtime.share.mount.fuse import Request
+from zmesh._runtime.share.mount.host import Kernel
+from zmesh._runtime.share.mount.names import Names
+from zmesh._runtime.share.mount.nodes import Node, Nodes
+from zmesh._runtime.share.protocol import ExplainedError
+
+DEATH_CHECK_S = 0.25
+_ADD_NAMES = (fuse.CREATE, fuse.MKDIR, fuse.SYMLINK, fuse.LINK, fuse.RENAME)
+_GIVE_HANDLES = (fuse.OPEN, fuse.CREATE)
+
+Handler = Callable[[Node, Request], Coroutine[Any, Any, bytes | None]]
+
+
+class FileSystem:
+    """One mount."""
+
+    def __init__(self, calls: Calls, kernel: Kernel, nodes: Nodes, names: Names, files: Files) -> None:
+        self._calls = calls
+        self._kernel = kernel
+        self._nodes = nodes
+        self._files = files
+        self._waiting: dict[int, Request] = {}
+        self._timer = 0
+        self._handlers: dict[int, Handler] = {
+            fuse.LOOKUP: names.lookup,
+            fuse.GETATTR: names.getattr,
+            fuse.SETATTR: names.setattr,
+            fuse.ACCESS: names.access,
+            fuse.STATFS: names.statfs,
+            fuse.READLINK: names.readlink,
+            fuse.SYMLINK: names.symlink,
+            fuse.MKDIR: names.mkdir,
+            fuse.MKNOD: names.mknod,
+            fuse.LINK: names.link,
+            fuse.CREATE: names.create,
+            fuse.UNLINK: names.remove,
+            fuse.RMDIR: names.remove,
+            fuse.RENAME: names.rename,
+            fuse.OPENDIR: names.opendir,
+            fuse.READDIR: names.readdir,
+            fuse.FSYNCDIR: names.fsyncdir,
+            fuse.RELEASEDIR: names.releasedir,
+            fuse.OPEN: files.open,
+            fuse.READ: files.read,
+            fuse.WRITE: files.write,
+            fuse.FLUSH: files.flush,
+            fuse.FSYNC: files.fsync,
+            fuse.RELEASE: files.release,
+            fuse.GETLK: files.getlk,
+            fuse.SETLK: files.setlk,
+            fuse.SETLKW: files.setlkw,
+        }
+
+    def handle(self, request: Request) -> None:
+        """Reply to a request, now or later."""
+        opcode = request.opcode
+        if opcode in self._handlers:
+            self._waiting[request.number] = request
+            start(self._serve(request))
+            self._watch_for_deaths()
+        elif opcode == fuse.FORGET:
+            self._nodes.forget(request.node, *request.fields("=Q"))
+        elif opcode == fuse.BATCH_FORGET:
+            for node, lookups in struct.iter_unpack("=QQ", request.body[8:]):
+                self._nodes.forget(node, lookups)
+        elif opcode == fuse.INTERRUPT:
+            if (interrupted := self._waiting.get(request.fields("=Q")[0])) is not None:
+                interrupted.is_interrupted = True
+        elif opcode == fuse.INIT:
+            self._kernel.reply(fuse.reply(request.number, fuse.init_body(*request.fields("=8xII"))))
+        else:
+            self._kernel.reply(fuse.reply(request.number, error=errno.ENOTTY if opcode == fuse.IOCTL else errno.ENOSYS))
+
+    async def _serve(self, request: Request) -> None:
+        body, number = b"", 0
+        try:
+            node = self._nodes[request.node]
+            body = await self._handlers[request.opcode](node, request) or b""
+            self._nodes.created += request.opcode in _ADD_NAMES
+        except OSError as error:
+            number = error.errno or errno.EIO
+            if isinstance(error, ExplainedError):
+                self._files.workers.of(request.thread).note(error)
+        if self._waiting.pop(request.number, None) is not None:
+            self._kernel.reply(fuse.reply(request.number, body, number))
+        elif body and request.opcode in _GIVE_HANDLES:
+            self._files.close(node, *struct.unpack("=Q8x", body[-16:]))
+
+    def _watch_for_deaths(self) -> None:
+        """Not even SIGKILL ends a wait for a reply. Other signals must not: no program expects EINTR from a disk."""
+        if self._waiting and not self._timer:
+            numbers = list(self._waiting)
+            self._timer = self._calls.timers.set(self._calls.now + DEATH_CHECK_S, lambda now: self._release(numbers))
+
+    def _release(self, numbers: list[int]) -> None:
+        self._timer = 0
+        for request in filter(None, map(self._waiting.get, numbers)):
+            if request.thread and self._kernel.is_dying(request.thread):
+                del self._waiting[request.number]
+                request.is_interrupted = True
+                self._kernel.reply(fuse.reply(request.number, error=errno.EINTR))
+        self._watch_for_deaths()

@@ -1,0 +1,147 @@
+"""The agent on another host than the program's: mounts what the host lacks, and connects that to the export."""
+
+import contextlib
+import json
+import os
+import socket
+import sys
+from collections.abc import Callable, Sequence
+from time import monotonic
+
+from zmesh import _system
+from zmesh._base import stamps
+from zmesh._runtime.share import namespace, protocol
+from zmesh._runtime.share.channel import CONTROL, Channel
+from zmesh._runtime.share.mount.blocks import Blocks
+from zmesh._runtime.share.mount.cache import BlockCache
+from zmesh._runtime.share.mount.calls import Calls, Future, start
+from zmesh._runtime.share.mount.device import Device
+from zmesh._runtime.share.mount.files import Files
+from zmesh._runtime.share.mount.filesystem import FileSystem
+from zmesh._runtime.share.mount.names import Names
+from zmesh._runtime.share.mount.nodes import STATUS_FILE, Nodes
+from zmesh._runtime.share.settings import Order, Share, View
+from zmesh._system import mounts
+
+_MOUNT_POINT = "@share"  # beside the run directories, whose names cannot contain "@"
+
+
+class Mounter:
+    """See `agent.Role`.
+
+    Args:
+        origin: The node of the program.
+        keeper: Keeps the descriptors that are sent over it open for as long as the node wants.
+        readers: The event loop's callbacks, by descriptor.
+    """
+
+    def __init__(
+        self,
+        origin: bytes,
+        cache: str,
+        channel: Channel,
+        keeper: socket.socket,
+        readers: dict[int, Callable[[], None]],
+        cleanup: contextlib.ExitStack,
+    ) -> None:
+        self._origin = origin
+        self._channel = channel
+        self._keeper = keeper
+        self._readers = readers
+        self._cleanup = cleanup
+        self._calls = Calls(lambda frame: channel.send(origin, frame), 1 + int.from_bytes(os.urandom(6)))
+        self._cache = BlockCache(cache)
+        self._blocks = Blocks(self._calls, self._cache, channel.send)
+
+    def poll(self, now: float) -> float | None:
+        """Run timers and send requests."""
+        self._calls.now = now
+        return self._calls.poll()
+
+    def receive(self, node: bytes, frame: bytes, now: float) -> None:
+        """Handle the node's order to mount, or a frame from the export or another host."""
+        self._calls.now = now
+        if node == CONTROL:
+            start(self._report(Order(*json.loads(frame))))
+        elif not frame and node == self._origin:  # its open files and locks are lost, so the workers must end too
+            sys.exit()
+        elif not frame:
+            self._blocks.on_gone(node)
+        else:
+            of_export: dict[str, Callable[..., None]] = {
+                "reply": self._calls.on_reply,
+                "error": self._calls.on_error,
+                "forward": self._blocks.on_forward,
+            }
+            for name, *fields in protocol.decode(frame, protocol.TO_MOUNT):
+                if name == "block":
+                    self._blocks.on_block(node, *fields)
+                elif node == self._origin:
+                    of_export[name](*fields)
+
+    async def _report(self, order: Order) -> None:
+        try:
+            view = await self._mount(order, Share(*order.share or ()))
+        except OSError as error:
+            view = View(problem=str(error))
+        self._channel.send(CONTROL, json.dumps(view).encode())
+
+    async def _mount(self, order: Order, share: Share) -> View:
+        self._blocks.machine = share.machine
+        roots = [root for root, stamp in share.roots.items() if not await self._is_same(root, stamp)]
+        targets = {root: root for root in roots} | {
+            alias: real for alias, real in share.aliases.items() if os.path.realpath(alias) != os.path.realpath(real)
+        }
+        if not targets:
+            return View()
+        if problem := mounts.why_no_device():
+            raise OSError(problem)
+        place = os.path.join(os.path.dirname(order.run_directory), _MOUNT_POINT)
+        plan = namespace.Plan(order, share, roots, targets, place)
+        if builder := namespace.start(plan, self._cleanup):
+            link, devices, namespaces = builder
+            self._serve(devices, roots, plan.mount_points, {})
+            self._readers[link.fileno()] = (finished := Future()).resolve
+            await finished
+            del self._readers[link.fileno()]
+            namespace.finish(link)
+            paths = [_system.descriptor_path(os.getpid(), fd) for fd in namespaces]
+            return View("", f"{place}/{STATUS_FILE.decode()}", paths, {}, plan.scaffolds, plan.trusted)
+        place += f"-{os.urandom(6).hex()}"
+        moved = {path: place + real if plan.is_mounted(real) else real for path, real in targets.items()}
+        try:
+            device, unmounter = mounts.fusermount(place)
+            self._serve([device, mounts.clone(device), unmounter], roots, [], moved)
+        except OSError as error:
+            raise OSError(f"user namespaces are denied, and {error}") from None
+        return View("", f"{place}/{STATUS_FILE.decode()}", moved=moved)
+
+    async def _is_same(self, path: str, stamp: Sequence[int]) -> bool:
+        """Return whether this host has the very directory of the program. Hosts from one image have equal inodes."""
+        inode, changed_ns, is_renewed = stamp
+        _, own_inode, own_ns = stamps.read(path)
+        if own_inode != inode or own_ns < changed_ns or not (is_renewed or mounts.is_on_network(path)):
+            return False
+        if own_ns == changed_ns:
+            return True
+        before = protocol.Attributes(*await self._calls.call("stat", os.fsencode(path)))
+        _, _, own_ns = stamps.read(path)
+        after = protocol.Attributes(*await self._calls.call("stat", os.fsencode(path)))
+        return before.changed_ns <= own_ns <= after.changed_ns
+
+    def _serve(self, fds: Sequence[int], roots: list[str], mount_points: list[str], moved: dict[str, str]) -> None:
+        """Serve a FUSE connection, to which the first two descriptors belong."""
+        socket.send_fds(self._keeper, [b"."], fds)
+        calls, device = self._calls, Device(fds[0], fds[1], self._keeper, self._cleanup)
+        nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points))
+        files = Files(calls, device, self._cache, self._blocks, nodes)
+        encoded = {os.fsencode(there): os.fsencode(here) for there, here in moved.items()}
+        names = Names(calls, nodes, files, (os.getuid(), os.getgid()), encoded)
+        file_system = FileSystem(calls, device, nodes, names, files)
+
+        def read() -> None:
+            calls.now = monotonic()
+            for request in device.requests():
+                file_system.handle(request)
+
+        self._readers |= {device.fd: read, device.helper.fileno(): device.finish_notification}

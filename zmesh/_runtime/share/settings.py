@@ -1,0 +1,157 @@
+"""Validates the directories that a program shares, and describes them to nodes, agents and workers."""
+
+import contextlib
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from zmesh._base import stamps
+from zmesh._options.limits import SHARE_VARIABLE, is_text
+from zmesh._wire.constraints import shares_directories
+from zmesh.exceptions import ConfigError
+
+PLACEHOLDER_MODE = 0o1700  # marks an empty directory on a host that exists only to be mounted on
+
+
+class Share(NamedTuple):
+    """What one program shares. All paths are absolute."""
+
+    # The (inode, ctime, whether the ctime was renewed) of each directory. None is in another, or has links in its path.
+    roots: Mapping[str, Sequence[int]]
+    aliases: Mapping[str, str]  # the real path of each directory that was named through a symbolic link
+    installed: Sequence[str]  # the program's Python environments, which hosts replace with their own
+    machine: str  # tells apart the files of different machines in a cache
+
+    def contains(self, path: str) -> bool:
+        """Return whether a path is in a shared directory."""
+        return any(is_below(path, top) for top in (*self.roots, *self.aliases))
+
+    def named_in(self, directory: str) -> dict[str, str]:
+        """Return {relative name: real path} of the shared directories below one. Needs no file system."""
+        paths = [path for path in (*self.roots, *self.aliases) if is_below(path, directory) and path != directory]
+        return {os.path.relpath(path, directory): self.aliases.get(path, path) for path in outermost(paths)}
+
+    def entries_in(self, directory: str) -> dict[str, str]:
+        """Like `named_in`, with the links at the top of an unshared directory that lead into shared ones."""
+        if self.contains(directory):
+            return {}
+        links = {}
+        with contextlib.suppress(OSError), os.scandir(directory) as entries:
+            links = {entry.name: os.path.realpath(entry) for entry in entries if entry.is_symlink()}
+        return self.named_in(directory) | {name: real for name, real in links.items() if self.contains(real)}
+
+
+class Order(NamedTuple):
+    """What a node tells an agent."""
+
+    origin: str  # the program's node in hexadecimal, or "" if it is this one
+    share: Sequence[Any] | None  # the fields of a Share; None while the agent only serves its host's cache
+    paths: Mapping[str, int]  # the program's working directory and import path, each with its owner there
+    run_directory: str
+    cache_root: str
+    secrets: Sequence[str]
+
+
+class View(NamedTuple):
+    """How the workers of one host reach a job's shared directories. By default they are simply there."""
+
+    problem: str = ""  # why they cannot
+    status_file: str = ""  # see mount/workers.py
+    namespaces: Sequence[str] = ()  # the paths of those to enter
+    moved: Mapping[str, str] = {}  # without namespaces: where each directory is mounted instead
+    scaffolds: Sequence[str] = ()  # see `namespace.Plan`
+    trusted: Sequence[str] = ()  # likewise
+
+
+def of_job(config: Mapping[str, Any], job: bytes) -> Share | None:
+    """Return what the program of a job shares, if anything."""
+    return Share(*config["share"][: len(Share._fields)]) if shares_directories(config, job) else None
+
+
+def describe(given: object) -> Share | None:
+    """Validate the argument `share` of `init`, or else the environment variable.
+
+    Raises:
+        ConfigError: A directory does not exist, or must not be shared.
+    """
+    setting = "share"
+    if given is None:
+        setting, given = SHARE_VARIABLE, [*filter(None, os.environ.get(SHARE_VARIABLE, "").split(os.pathsep))]
+    elif isinstance(given, str | os.PathLike):
+        given = [given]
+    if not isinstance(given, list | tuple) or not all(isinstance(path, str | os.PathLike) for path in given):
+        raise ConfigError(f"share must be a list of directories; got {given!r}")
+    if not given:
+        return None
+    real_paths = dict(_resolve(setting, os.fsdecode(path)) for path in given)
+    tops = outermost([*real_paths.values()])
+    aliases = {path: real_paths[path] for path in outermost([*tops, *real_paths]) if path not in tops}
+    machine = f"{os.uname().nodename!a} {os.getuid()}"
+    in_use = [*tops]
+    with contextlib.suppress(FileNotFoundError):
+        in_use.append(os.getcwd())
+    installed = environment_paths(os.path.realpath(sys.prefix), in_use)
+    installed += [os.path.realpath(path) for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
+    installed += [f"{path}/.venv" for path in in_use if os.path.isfile(f"{path}/.venv/pyvenv.cfg")]
+    installed = outermost([*filter(is_text, installed)])
+    return Share({top: _stamp(top) for top in tops}, aliases, installed, machine)
+
+
+def _resolve(setting: str, given: str) -> tuple[str, str]:
+    """Return the absolute path and the real path of a directory."""
+    import pwd
+
+    try:
+        real = os.path.realpath(os.path.expanduser(given), strict=True)
+        path, status = os.path.abspath(os.path.expanduser(given)), os.stat(given and f"{real}/.")
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", error)
+        raise ConfigError(f"{setting} names {given!r}, which is not a usable directory: {reason}") from None
+    if not is_text(path + real):
+        raise ConfigError(f"{setting} names {given!a}, whose path is not valid UTF-8: share the directory above it")
+    homes = [os.sep, os.path.expanduser("~")]
+    for user in (os.getuid(), status.st_uid):
+        with contextlib.suppress(KeyError):
+            homes.append(pwd.getpwuid(user).pw_dir)
+    if real in ("/home", "/Users") or any(_holds(status, home) for home in homes):
+        raise ConfigError(
+            f"{setting} names {real}, but a home directory and those above it are never shared, because they hold "
+            "keys and passwords. Name the directories that tasks need, such as ~/work"
+        )
+    return path if os.path.realpath(path) == real else real, real
+
+
+def _holds(directory: os.stat_result, path: str) -> bool:
+    """Return whether a directory is `path` or above it. Names would not tell on a file system that ignores case."""
+    names = os.path.realpath(path).split(os.sep)
+    ancestors = (os.sep.join(names[:count]) or os.sep for count in range(1, len(names) + 1))
+    return any(os.path.exists(ancestor) and os.path.samestat(directory, os.stat(ancestor)) for ancestor in ancestors)
+
+
+def environment_paths(prefix: str, in_use: Sequence[str]) -> list[str]:
+    """Return the directory of a Python environment, or only its own parts if it contains a path that is in use."""
+    is_mixed = any(is_below(path, prefix) for path in in_use)
+    return [os.path.join(prefix, name) for name in ("bin", "lib")] if is_mixed else [prefix]
+
+
+def is_placeholder(path: str) -> bool:
+    """Return whether a directory of this host exists only to be mounted on."""
+    with contextlib.suppress(OSError):
+        return os.lstat(path).st_mode & 0o1777 == PLACEHOLDER_MODE and not os.listdir(path)
+    return False
+
+
+def is_below(path: str, top: str) -> bool:
+    """Return whether an absolute path is `top` or is inside it."""
+    return f"{path}/".startswith(f"{top}/")
+
+
+def outermost(paths: Sequence[str]) -> list[str]:
+    """Return the paths that are not inside another."""
+    return [path for path in dict.fromkeys(paths) if not any(path.startswith(f"{other}/") for other in paths)]
+
+
+def _stamp(path: str) -> tuple[int, int, bool]:
+    before, after = stamps.read(path), stamps.stamp(path)
+    return *after[1:], before != after or os.access(path, os.W_OK)

@@ -1,0 +1,172 @@
+"""A worker's use of its job's shared directories."""
+
+import contextlib
+import errno
+import os
+import sys
+from importlib.machinery import FileFinder, ModuleSpec
+from types import ModuleType
+
+import msgpack
+
+from zmesh._base.log import warn
+from zmesh._options.limits import SHARE_VARIABLE
+from zmesh._runtime.share.settings import Share, View, is_below, is_placeholder
+from zmesh.exceptions import RuntimeEnvError
+
+_STATUS_BYTES = 16 << 10
+
+
+class Shared:
+    """The shared directories as this process sees them.
+
+    Attributes:
+        share: What the job shares, or None if nothing.
+        is_mounted: Whether `finish_task` has anything to do.
+    """
+
+    def __init__(self) -> None:
+        self.share: Share | None = None
+        self.view = View()
+        self.is_mounted = False
+        self._tasks = 0  # how many have finished
+        self.is_detached = False
+        self._has_view = False
+        self._status = -1
+
+    def enter(self, view: View) -> None:
+        """Join the mount's namespaces. The process must have only one thread."""
+        if view.namespaces:
+            from zmesh._system import mounts
+
+            try:
+                mounts.enter([*view.namespaces])
+            except OSError as error:
+                view = View(problem=f"a worker cannot enter their namespace: {error}")
+        self.view, self._has_view = view._replace(namespaces=()), True
+
+    def open(self) -> None:
+        """Register with the mount, if there is one. This follows `enter`, and any exec."""
+        if self.view.status_file:
+            self._status, self.is_mounted = os.open(self.view.status_file, os.O_RDONLY), True
+            sys.path_hooks.insert(0, self._finder)
+
+    def join(self, share: Share | None, *, is_detached: bool) -> None:
+        """Begin to work for a job."""
+        self.share = share if self._has_view else None
+        self.is_detached = is_detached
+        for path in [*sys.path_importer_cache] if self.is_mounted else ():
+            if self.contains(path):
+                del sys.path_importer_cache[path]
+
+    def check(self) -> None:
+        """Raise RuntimeEnvError if tasks would not find the shared directories, and warn if not at their own paths."""
+        host = os.uname().nodename
+        if self.view.problem:
+            raise RuntimeEnvError(f"the host {host} cannot see the shared directories: {self.view.problem}")
+        if self.view.moved:
+            from zmesh._system import mounts
+
+            text = (
+                f"the host {host} denies user namespaces, so its tasks reach the shared directories only by relative "
+                f"paths, not absolute ones. An administrator can run `{mounts.namespace_remedy()}` once on such hosts"
+            )
+            warn("share.relative_paths", text, key="")
+
+    def contains(self, path: str) -> bool:
+        """Return whether a path of this host is in a shared directory."""
+        if any(is_below(path, here) for here in self.view.moved.values()):
+            return True
+        return self.share is not None and self.share.contains(path) and self.locate(path) == path
+
+    def locate(self, path: str) -> str:
+        """Return where this host has a path of the program's machine."""
+        moved = self.view.moved.items()
+        return next((here + path[len(there) :] for there, here in moved if is_below(path, there)), path)
+
+    def is_scaffold(self, path: str) -> bool:
+        """Return whether a directory exists only as the way to a shared one."""
+        is_rebuilt = any(is_below(path, top) for top in self.view.scaffolds)
+        return (is_rebuilt or is_placeholder(path)) and not self.contains(path)
+
+    def links_in(self, directory: str) -> dict[str, str]:
+        """Return the links with which a copy of one of the program's directories reaches the shared ones in it."""
+        return {name: self.locate(real) for name, real in self.share.named_in(directory).items()} if self.share else {}
+
+    def epoch(self) -> tuple[int, bytes]:
+        """Return a value that changes with each task, and whenever this host adds a name to a shared directory."""
+        return self._tasks, os.pread(self._status, 32, 1)
+
+    def finish_task(self) -> None:
+        """Wait until this worker's writes have reached the program's machine.
+
+        Raises:
+            OSError: A write has failed, or a file could not be reached, even if the task has ignored that.
+        """
+        for number, note, fails_task in self.take_errors():
+            if fails_task:
+                raise OSError(number, note)
+
+    def explain(self, error: BaseException) -> None:
+        """Like `finish_task`, for a task that has failed anyway: add the causes of file errors to its exception."""
+        notes = [note for _, note, _ in self.take_errors()]
+        if isinstance(error, OSError) and self.view.status_file:
+            if error.errno == errno.EROFS and self.view.scaffolds:
+                notes.append(self.why_missing(str(error.filename or "The file")))
+            elif error.errno == errno.EXDEV:
+                notes.append(f"Each directory of {SHARE_VARIABLE} is a mount: use shutil.move, or share their parent")
+        with contextlib.suppress(AttributeError):  # its attributes are frozen
+            for note in notes:
+                error.add_note(note)
+
+    def why_missing(self, path: str) -> str:
+        """Return why this host lacks a file that is not in a shared directory here."""
+        if self.locate(path) != path:
+            return "That host denies user namespaces, so only relative paths reach the shared directories"
+        return f"{path} is not in a shared directory. If it is the program's, add its directory to {SHARE_VARIABLE}"
+
+    def take_errors(self) -> list[tuple[int, str, bool]]:
+        """Read the status file; see mount/workers.py."""
+        self._tasks += 1
+        status = os.pread(self._status, _STATUS_BYTES, 0) if self.is_mounted else b""
+        return list(msgpack.unpackb(status)) if status else []
+
+    def _finder(self, path: str) -> "_Finder":
+        if not self.contains(path) or os.path.splitext(path)[1] in (".zip", ".egg", ".whl"):
+            raise ImportError
+        return _Finder(path)
+
+
+class _Finder(FileFinder):
+    """Finds modules in a shared directory. Python would make a round trip to it for every import of any package."""
+
+    def __init__(self, path: str) -> None:
+        from importlib import machinery
+
+        super().__init__(
+            path,
+            (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
+            (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES),
+            (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+        )
+        self._names: set[str] = set()
+        self._listed_ns = 0
+        self._checked_in: object = None  # the epoch in which `_names` was last found to be current
+
+    def invalidate_caches(self) -> None:
+        """List the directory again at the next import."""
+        super().invalidate_caches()
+        self._checked_in, self._listed_ns = None, 0
+
+    def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Look for a module only if the directory had such a name at this epoch's first import."""
+        if self._checked_in != (epoch := shared.epoch()):
+            with contextlib.suppress(OSError):
+                if (changed_ns := os.stat(self.path).st_ctime_ns) != self._listed_ns:
+                    self._names = {name.partition(".")[0] for name in os.listdir(self.path)}
+                    self._listed_ns = changed_ns
+            self._checked_in = epoch
+        return super().find_spec(fullname, target) if fullname.rpartition(".")[2] in self._names else None
+
+
+shared = Shared()  # of this process
