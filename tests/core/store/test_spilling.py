@@ -342,7 +342,7 @@ def test_restored_segment_is_not_mapped_by_a_process_that_died_meanwhile(has_roo
     harness.store.process_gone(B, 0.0)
     if has_room:
         harness.store.restored(1, "", 0.0)
-        assert harness.store.reusable(1, B) is False
+        assert B not in harness.store.mappers(1)
     assert harness.store.state(1) == (RESIDENT if has_room else SPILLED)
     assert harness.replies == []
     harness.take_orders()
@@ -359,7 +359,9 @@ def test_opening_a_spilled_segment_waits_until_it_is_restored() -> None:
     harness.store.restored(1, "", 0.0)
     assert harness.replies == [(1, "", ""), (1, "", "")]
     assert harness.store.state(1) == RESIDENT
-    assert harness.store.reusable(1, B)
+    assert B in harness.store.mappers(1)
+    assert not harness.store.reusable(1, B), "its spill file would outlive the contents"
+    assert harness.store.reusable(3, A)
     assert harness.take_orders() == []
 
 

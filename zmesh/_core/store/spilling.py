@@ -304,9 +304,14 @@ class Spilling:
         return None if cell is None else cell.state
 
     def reusable(self, segment: int, peer: PeerID) -> bool:
-        """Return whether `peer` may overwrite a segment: it is in memory, mapped by `peer`, and not being spilled."""
+        """Return whether `peer` may overwrite a segment: it is in memory, mapped by `peer`, and not being spilled.
+
+        It must have no spill file either, because a later restore would bring back the old contents.
+        """
         cell = self._cells.get(segment)
-        return cell is not None and cell.state is RESIDENT and peer in cell.mappers and not cell.wanted
+        return (
+            cell is not None and cell.state is RESIDENT and peer in cell.mappers and not (cell.wanted or cell.on_disk)
+        )
 
     def hold(self, segment: int) -> None:
         """Pin a segment in memory until `unhold` is called."""

@@ -108,7 +108,10 @@ class FetchedCopies:
         is_retry = self._crowded.pop(effect.oid, False)
         size = segment_size(effect.nbytes, self._segments.accounting.capacity_bytes)
         segment = self._spares.take(size)
-        if segment:
+        # The transfer thread may have unmapped it since it became a spare, and then the store spills it without asking.
+        if segment and not self._segments.accounting.reusable(segment, self._me):
+            self._drop_segment(segment)
+        elif segment:
             self._fill(effect, segment, self._segments.reuse(segment))
             return
 
