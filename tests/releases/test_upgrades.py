@@ -257,6 +257,7 @@ assert zmesh.util.placement_group([{"CPU": 0.01}], lifetime="detached").wait(60)
 
 
 @pytest.mark.parametrize("commit", SHARE_A_MESH)
+@pytest.mark.expects_warnings("detached.cannot_move")
 def test_detached_actors_work_and_move_in_a_mixed_mesh(host, commit, tmp_path):
     def run(release, *arguments):
         done = host.python(release, "-c", DETACHED, *arguments)

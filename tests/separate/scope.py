@@ -177,6 +177,7 @@ WITH_LOCAL_INPUTS = tuple(
 # {warning: how the IDs of the tests begin that rightly get it, but only on separate hosts}
 EXPECTED_WARNINGS = {
     "files.conflict": ("tests/separate/test_programs.py::test_guide[docs/guides/integrations.md]",),
+    "data.skipped_rows": (f"{EXAMPLE}[data_images]",),  # it shows a corrupt file
     "map.files_left": (f"{PIPELINE}[zmesh map -k --pipe --header", f"{PIPELINE}[zmesh map -k --timeout"),
     "map.host_left_out": WITH_LOCAL_INPUTS,
     "map.running_here": WITH_LOCAL_INPUTS,

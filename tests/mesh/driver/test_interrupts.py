@@ -61,6 +61,7 @@ def alarm() -> Iterator[Callable[[float], Any]]:
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_ctrl_c_is_not_missed_if_it_arrives_just_before_get_blocks(
     alarm: Callable[[float], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

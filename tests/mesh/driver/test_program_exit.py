@@ -96,6 +96,7 @@ print(gzip.open("out.gz").read().split())
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_an_actor_that_hangs_at_exit_is_killed(tmp_path: pathlib.Path) -> None:
     """The driver waits for it only for a limited time."""
     done = run_program(

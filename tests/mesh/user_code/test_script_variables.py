@@ -732,6 +732,7 @@ def test_a_global_that_is_defined_after_the_first_call_is_sent(run):
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("session.dropped_work")
 def test_changes_to_tables_and_tensors_are_sent_to_workers(run):
     pytest.importorskip("pandas")
     pytest.importorskip("torch")
