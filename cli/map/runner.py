@@ -15,10 +15,12 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import zmesh
 from zmesh._api import growth
+from zmesh._api.failing_hosts import retry_elsewhere
 from zmesh._base.dataclass import dataclass
 from zmesh._base.log import warn
 from zmesh.exceptions import MeshError, NodeDiedError, ObjectLostError, TaskUnschedulableError, WorkerDiedError
@@ -59,6 +61,7 @@ class Job:
         "attempts_left",
         "command",
         "err",
+        "last_call",
         "number",
         "out",
         "outcome",
@@ -76,6 +79,7 @@ class Job:
         self.shown_tag = b""  # the prefix of each output line, with `{%}` replaced by the job slot number
         self.attempts_left = 1  # includes the current attempt; 0 or less means no limit
         self.outcome: Outcome | None = None
+        self.last_call: ObjectRefGenerator | None = None  # that of its last attempt, while it may get another
         # Writes the job's output line by line; None unless output is shown while the job runs.
         self.out: LineWriter | None = None
         self.err: LineWriter | None = None
@@ -250,7 +254,10 @@ class Runner:
             if options.verbose:
                 print(job.command, file=sys.stderr, flush=True)
         self._journal.clear(slot)
-        self._in_flight[self._submit(tasks)] = _Batch(slot, jobs)
+        if jobs[0].last_call is not None:
+            retry_elsewhere(jobs[0].last_call, jobs[0].attempts_left if jobs[0].attempts_left > 0 else inf)
+        call = jobs[0].last_call = self._submit(tasks)
+        self._in_flight[call] = _Batch(slot, jobs)
         if options.delay:
             time.sleep(options.delay)
 
@@ -321,6 +328,8 @@ class Runner:
             for outcome in report:
                 batch.finished += 1
                 job = batch.jobs.popleft()
+                if self._mesh is not None:
+                    self._mesh.pinned.finished(batch.slot, job.number, outcome)
                 try:
                     _write_files(job, outcome, self._returned)
                     self._finish(job, self._fetched(outcome))
@@ -377,7 +386,7 @@ class Runner:
             job.attempts_left -= 1
             self._pending.appendleft(job)
             return
-        job.outcome = outcome
+        job.outcome, job.last_call = outcome, None
         self._record_duration(outcome.seconds)
         if self._options.keep_order:
             self._held_bytes += outcome.written

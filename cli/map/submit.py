@@ -27,6 +27,7 @@ from .arguments.inputs import source_files, split_command_line
 from .jobs import process, worker
 from .jobs.inherited import InheritedState
 from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
+from .pinned_jobs import PinnedJobs
 from .selection import Selection
 from .settings import Settings
 
@@ -51,6 +52,7 @@ class Submitter:
         self.journal = BatchJournal()
         self._dead: set[str] = set()  # the IDs of nodes that have died while jobs were pinned to them
         self._job_cpus = 1.0
+        self.pinned = PinnedJobs()
         self.slots = 0  # the number of jobs that run concurrently, once `select` has been called
         # Limit how far a job's live output may run ahead of the reader, except with -k. Output is then read in job
         # order, so each job would block until all earlier jobs had finished.
@@ -152,14 +154,20 @@ class Submitter:
             return lambda tasks: function.remote(tasks)
         from .hosts import pinned
 
-        targets = [(node["NodeID"], pinned(function, node["NodeID"])) for node in nodes]
+        ids = [node["NodeID"] for node in nodes]
+        targets = {node: pinned(function, node) for node in ids}
+
+        def submit_to(preferred: str, tasks: Sequence[Task]) -> Any:
+            living = [node for node in ids if node not in self._dead]
+            return targets[self.pinned.choose(tasks[0], preferred, living)].remote(tasks)
+
         if on:
-            turns = itertools.cycle(targets)
-            return lambda tasks: next(target for node, target in turns if node not in self._dead).remote(tasks)
+            turns = itertools.cycle(ids)
+            return lambda tasks: submit_to(next(node for node in turns if node not in self._dead), tasks)
         # Each job slot belongs to one node, and each node has slots in proportion to its CPUs.
         cpus = [max(1, int(node["Resources"]["CPU"])) for node in nodes]
         order = sorted(((turn + 0.5) / count, index) for index, count in enumerate(cpus) for turn in range(count))
-        return lambda tasks: targets[order[(tasks[0].slot - 1) % len(order)][1]][1].remote(tasks)
+        return lambda tasks: submit_to(ids[order[(tasks[0].slot - 1) % len(order)][1]], tasks)
 
     def finish(self, *, has_failed: bool) -> None:
         """Tell the user about files that jobs have missed or left on other hosts."""

@@ -20,11 +20,12 @@ from functools import partial
 from itertools import chain, islice
 from queue import SimpleQueue
 from threading import Lock, Semaphore
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, ParamSpec, TypeVar
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._api.failing_hosts import HostHealth
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
@@ -44,6 +45,7 @@ from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, TaskCancell
 P = ParamSpec("P")
 R = TypeVar("R")
 
+RESTING_POLL_S = 0.1  # how often the thread of a worker on a failing host checks whether it may go on
 _NO_KEYWORDS: dict[str, Any] = {}
 
 
@@ -117,6 +119,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._idle: list[WorkerProxy] = []
         self._active: list[WorkerProxy] = []  # workers that a thread is serving
         self._assignments = Assignments()
+        self._health = _health_of(self._idle, self._active)
         self._busy = 0  # number of threads that serve a worker
         self._broken: Any = ""  # why no worker can start
         self._closed = False
@@ -189,7 +192,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             workers = sorted((*self._idle, *self._active), key=lambda worker: worker.rank, reverse=True)
             for worker in workers[: max(0, min(gained, len(workers) - int(sum(before.values()))))]:
                 worker.retire()
-            self._idle = [worker for worker in self._idle if worker.batch_size]
+            self._idle[:] = [worker for worker in self._idle if worker.batch_size]
         with contextlib.suppress(RuntimeError):  # the program ends
             for _ in range(min(len(self._calls), self._max_workers - self._busy)):
                 self._add_thread()
@@ -319,19 +322,40 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 if not count:
                     self._release_worker(worker)
                     return
-                inputs = self._assignments.inputs_of(self._calls[0]) if len(self._cpus) > 1 else []
+                if self._health.is_suspect(worker.host):
+                    worker, count = self._healthy_worker(worker)
+                worker.is_running = bool(count)
+                inputs = self._assignments.inputs_of(self._calls[0]) if count and len(self._cpus) > 1 else []
                 count = 1 if inputs else count
                 calls = [self._calls.popleft() for _ in range(count)]
                 assignment = self._assignments.begin(calls[0], inputs, worker) if inputs else None
+            if not count:
+                sleep(RESTING_POLL_S)
+                continue
             if assignment is not None:
+                worker.is_running = False
                 worker = self._nearest_worker(assignment)
+                worker.is_running = True
                 del assignment  # it would keep the call's arguments alive
             is_alive = self._run_batch(worker, calls)
+            worker.is_running = False
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
                 with self._dispatch_lock:
                     self._active.remove(worker)
                 worker = None  # the actor exits when its handle is deleted
+
+    def _healthy_worker(self, worker: WorkerProxy) -> tuple[WorkerProxy, int]:
+        """Return the worker to use in place of one whose host has failures, and its number of calls, 0 or 1."""
+        avoided = self._health.avoided()
+        if worker.host not in avoided:
+            return worker, 1
+        if idle := next((other for other in self._idle if other.host not in avoided), None):
+            self._idle.remove(idle)
+            self._active.append(idle)
+            self._set_aside(worker)
+            return idle, 1
+        return worker, 0
 
     def _nearest_worker(self, assignment: Assignment) -> WorkerProxy:
         """Swap this thread's worker for one on the host of a call's inputs, if one is free soon enough."""
@@ -421,6 +445,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             with by_value.for_pool(self._destination):
                 refs = self._send(worker, calls, sent)
             if self._resolve_all(refs, sent):
+                worker.locate()
+                self._health.succeeded(worker.host, len(refs))
                 refs = []
                 worker.succeeded()
             else:
@@ -479,7 +505,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Resolve a call's future, or requeue the call if it did not run. Return whether the worker is alive."""
         try:
             call.future.set_result(api.get(ref))
+            self._health.succeeded(worker.host)
         except TaskError as error:
+            worker.locate()
+            self._health.failed(worker.host, error)
             call.future.set_exception(_original(error))
         except BaseException as error:  # to unpickle the result runs user code
             if isinstance(error.__cause__, RemoteTraceback):  # the call raised it
@@ -491,6 +520,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 if worker.has_replied and not getattr(error, "may_have_run", True):
                     self._requeue(call)
                 else:
+                    self._health.failed(worker.host, error)
                     self._fail_call(call, error)
                 return False
             else:
@@ -517,6 +547,14 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 broken = standard.BrokenProcessPool(self._broken or str(error))
                 broken.__cause__ = error
                 one.future.set_exception(broken)
+
+
+def _health_of(idle: list[WorkerProxy], active: list[WorkerProxy]) -> HostHealth:
+    return HostHealth(
+        "a pool's function",
+        lambda: [worker.current_host for worker in idle + active],
+        lambda: [worker.current_host for worker in active.copy() if worker.is_running and worker.is_up],
+    )
 
 
 def _original(error: TaskError) -> BaseException:

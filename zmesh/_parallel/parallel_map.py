@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._api.failing_hosts import report_caught, retry_elsewhere
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._options.tasks import TaskOptions, shape
@@ -55,6 +56,7 @@ def _run_chunk(function: Callable[..., Any], items: Sequence[Any]) -> tuple[floa
         from zmesh._runtime.values import task_errors
 
         missing.add_note(error)
+        report_caught(error)
         failed = task_errors.pack_error(error, _name_of(function), os.getpid()), reprlib.repr(items[len(results)])
         return perf_counter() - started, results, failed
     return perf_counter() - started, results, None
@@ -84,6 +86,21 @@ class _Retrying:
                 left -= 1
 
 
+class _Retry:
+    """Counts the retries of the items that the driver submits again, so that they go to another host."""
+
+    def __init__(self, classes: tuple[type[BaseException], ...], retries: int) -> None:
+        self.classes, self.retries = classes, retries
+        self._used: dict[int, int] = {}
+
+    def take(self, index: int, error: BaseException) -> float:
+        """Return the retries that an item has left after this error, and use one of them."""
+        if not any(isinstance(one, self.classes) for one in (error, getattr(error, "cause", None))):
+            return 0
+        used = self._used[index] = self._used.get(index, -1) + 1
+        return float("inf") if self.retries < 0 else self.retries - used
+
+
 class _ChunkSizer:
     """Chooses the size of the next chunk from the durations of recent chunks."""
 
@@ -111,13 +128,13 @@ class _ChunkSizer:
 
 def _prepare(
     function: Any, iterables: tuple[Iterable[Any], ...], chunksize: int | None
-) -> tuple[Any, Any, list[Iterator[Any]]]:
+) -> tuple[Any, Any, list[Iterator[Any]], _Retry]:
     if chunksize is not None:
         chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
     if not iterables:
         raise TypeError("map() requires at least one iterable, for example zmesh.map(function, items)")
     internal.check_module_variables(function)
-    runner, plain = remote(_run_chunk), function
+    runner, plain, retry = remote(_run_chunk), function, _Retry((), 0)
     if isinstance(function, RemoteFunction):
         options, plain, memo = function._options, function.function, function.memo()
         runner = RemoteFunction(_run_chunk, replace(options, retry_exceptions=False, num_returns=1, memo=None))
@@ -125,10 +142,12 @@ def _prepare(
             plain = memo.for_map()
         if options.retry_exceptions:
             named = options.retry_exceptions
-            plain = _Retrying(plain, (Exception,) if isinstance(named, bool) else tuple(named), options.max_retries)
+            retry = _Retry((Exception,) if isinstance(named, bool) else tuple(named), options.max_retries)
+            if sum(map(bool, internal.node_cpus().values())) < 2:  # there is no other host to try
+                plain, retry = _Retrying(plain, retry.classes, retry.retries), _Retry((), 0)
     if not runner._options.name:
         runner = runner.options(name=_name_of(plain))  # logs and errors name the user's function, not `_run_chunk`
-    return runner, plain if len(iterables) == 1 else _StarCall(plain), [iter(iterable) for iterable in iterables]
+    return runner, plain if len(iterables) == 1 else _StarCall(plain), [iter(iterable) for iterable in iterables], retry
 
 
 class _StarCall:
@@ -291,6 +310,7 @@ def _results(
     runner: Any,
     plain: Any,
     inputs: list[Iterator[Any]],
+    retry: _Retry,
     sizer: _ChunkSizer,
     buffersize: int | None,
     *,
@@ -342,8 +362,18 @@ def _results(
                 if failed is not None:
                     from zmesh._runtime.values import task_errors
 
-                    where = f"item {first + len(results):,} of the input: {failed[1]}"
-                    failure = _add_item_note(task_errors.unpack_error(failed[0]), where)
+                    index, rest, raised = (
+                        first + len(results),
+                        chunk[len(results) :],
+                        task_errors.unpack_error(failed[0]),
+                    )
+                    if retries_left := retry.take(index, raised):
+                        retry_elsewhere(ref, retries_left)
+                        in_flight = _submit(runner, function_ref, [rest[:1]], index)[0] | in_flight
+                        if len(rest) > 1:
+                            chunks.put_back(index + 1, rest[1:])
+                    else:
+                        failure = _add_item_note(raised, f"item {index:,} of the input: {failed[1]}")
             if failure is not before:  # the results of earlier items are still yielded
                 chunks.end_at(first)
                 in_flight = _before(first, in_flight)

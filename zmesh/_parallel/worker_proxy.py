@@ -8,6 +8,7 @@ from zmesh._api.internal import node_of_actor
 from zmesh._parallel.callables import Captured, Pickled
 from zmesh._parallel.chunks import AnyFuture
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh.actor import kill
 from zmesh.exceptions import MeshError
 
@@ -57,6 +58,8 @@ class WorkerProxy:
         self._start, self.node, self.rank = start, node, rank
         self.host, self.is_pinned = node, False
         self._actor: Any = None
+        self._record: Any = None  # the core's record of the actor
+        self.is_running = False  # whether it has been given calls that have not finished
         self._call: Callable[..., ObjectRef[Any]]  # of the actor
         self._call_with: Callable[..., ObjectRef[Any]]
         self._number = 0
@@ -77,6 +80,7 @@ class WorkerProxy:
         """Send a call, and return the ref of its result."""
         if self._actor is None:
             self._actor = self._start(self.node if self.is_pinned else "")
+            self._record = getattr(self._actor._entry, "actor", None)
             self._call, self._call_with = self._actor.call.remote, self._actor.call_with.remote
         if self._killed:
             kill(self._actor)
@@ -125,11 +129,25 @@ class WorkerProxy:
         """Have the worker replaced after its current batch. Thread-safe."""
         self._calls_left = self.batch_size = 0
 
-    def record_batch(self, calls: int, seconds: float) -> None:
-        """Adjust the batch size, given the size and duration of the last batch."""
+    @property
+    def is_up(self) -> bool:
+        """Whether the worker is ready for calls. Any thread may read this."""
+        return self._record is not None and bool(self._record.peer)
+
+    @property
+    def current_host(self) -> str:
+        """Like `host`, but accurate as soon as the worker is up. Any thread may read this."""
+        return str(self._record.peer[:NODE_ID_BYTES].hex()) if self.is_up else self.host
+
+    def locate(self) -> None:
+        """Update `host` after the worker's first reply."""
         if not self.has_replied and self.started:
             with contextlib.suppress(MeshError):  # zmesh was shut down
                 self.host = node_of_actor(self._actor)
+
+    def record_batch(self, calls: int, seconds: float) -> None:
+        """Adjust the batch size, given the size and duration of the last batch."""
+        self.locate()
         self.has_replied = True
         if self._limited:
             self._calls_left -= calls

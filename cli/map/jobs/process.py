@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zmesh import _system
+from zmesh._api.failing_hosts import report_caught
 
 from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobEnvironment, Outcome, Task, parts
 
@@ -158,6 +159,8 @@ class Process:
     ) -> Outcome:
         """Return the outcome of the finished command."""
         seconds = time.time() - self.began
+        if self._code or self._signal:
+            report_caught(f"signal {self._signal}" if self._signal else f"exit code {self._code}")
         host = ":" if self._on_origin else os.uname().nodename
         return Outcome(self._code, self._signal, host, self.began, seconds, written, out, err, files or {})
 

@@ -424,6 +424,8 @@ class ClientCore:
             return
         if type(task) is Creation:
             self.actors.starting(task, now)
+        if self.host_failures.successors:
+            front = self.host_failures.is_successor(task, now) or front
         if task.spec.round_robin is not None:
             if self.host_failures.overrides_spreading(task):
                 task.spec = task.spec.round_robin.base

@@ -16,6 +16,7 @@ from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tasks.queues import CLOSING, TaskQueue, Thief
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
+from zmesh._wire.errors import own_error
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, home_of
 from zmesh._wire.messages import (
     END,
@@ -124,7 +125,7 @@ class TaskLeases:
         leased = thief.leased
         victim.timed(self._specs, message.timings)
         victim.answered(thief, message, now)
-        if victim.host_filter is not None:
+        if victim.host_filter is not None or thief.failures:
             self._record_successes(thief, message, now)
         for result in message.results:
             seq, _, status, value = result[:RESULT_FIELDS]
@@ -162,17 +163,20 @@ class TaskLeases:
         for seq, _, status, _, _ in map(unpack_result, message.results):
             task = thief.leased.get(seq)
             if task is not None and (status in (INLINE, STORED, MANY, END) or (status, type(task)) == (ITEM, Creation)):
-                self._host_failures.succeeded(task, thief.peer[:NODE_ID_BYTES], now)
+                if thief.failures.pop(seq, None) is None:
+                    self._host_failures.succeeded(task, thief.peer[:NODE_ID_BYTES], now)
 
     def _host_failure(self, peer: PeerID, message: HostFailure, now: float) -> None:
         thief = self._victim.thieves.get(peer)
         if thief is not None and message.seq in thief.leased:
             thief.failures[message.seq] = message
+            if message.is_caught:
+                self._host_failures.caught(thief.leased[message.seq], thief.host, message.reason, now)
 
     def _raised(self, thief: Thief, task: Task, result: Result, now: float) -> None:
         """Handle a task's exception. A task that failed before starting may still load successfully on another host."""
         report, host = thief.failures.pop(task.seq, None), thief.peer[:NODE_ID_BYTES]
-        _, _, status, _, _ = unpack_result(result)
+        _, _, status, error, _ = unpack_result(result)
         is_retryable = status == RETRYABLE
         self._victim.returned(thief, task)
         is_old = thief.is_remote and not thief.fetches_functions  # remote workers set that since 0.4.0
@@ -186,6 +190,8 @@ class TaskLeases:
         elif report is not None or is_retryable:
             reason = "it raised an exception" if report is None else report.reason
             self._host_failures.failed(task, host, reason, self._tasks.retries_left(task) if is_retryable else 0, now)
+        elif len(self._victim.totals) > 1 and type(task) is Task and (reason := own_error(error)):
+            self._host_failures.raised(task, host, reason, now)
         self._tasks.outcome(task, result, now)
         self._nested.take(thief.peer, result)
 

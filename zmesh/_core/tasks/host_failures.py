@@ -8,24 +8,25 @@ the function without failures. Because of this condition, a function that fails 
 use.
 
 Neither level can block a task forever: both expire, and neither applies if it would leave no suitable host.
+
+An ordinary exception is weaker evidence, and there is no retry to compare it with. quick_failures.py weighs those.
 """
 
 from collections.abc import Collection
 from math import inf
 
 from zmesh._base.dataclass import dataclass, field
-from zmesh._core.effects import Effect, Send, Warn
-from zmesh._core.host_names import node_text
+from zmesh._core.effects import Effect, Send
 from zmesh._core.records import QUEUED, RESOLVED, Spec, Task
 from zmesh._core.scheduling.labels import provides
 from zmesh._core.shapes import ShapeKey, host_of, without_environment
+from zmesh._core.tasks.quick_failures import FAILURES_TO_AVOID, QuickFailures, failing_host_warning
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, node_peer
 from zmesh._wire.messages import Shape
 from zmesh._wire.messages.nodes import HostAvoided
 
-FAILURES_TO_AVOID = 3  # a host is avoided after consecutive failures of this many different tasks
 # A failing host is first avoided for AVOID_S seconds. The time doubles whenever the host fails again. AVOID_MAX_S
 # limits the doubling.
 AVOID_S, AVOID_MAX_S = 5.0, 300.0
@@ -41,6 +42,7 @@ TRIED_HOSTS_MAX = 5  # a task that has failed on this many hosts is assumed to b
 # faulty if the task's function keeps failing on that host while running on other hosts, or if any function keeps
 # failing on that host but has succeeded elsewhere.
 RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
+CAUGHT_MAX = 4096
 
 
 @dataclass(slots=True)
@@ -68,6 +70,7 @@ class History:
     # Hosts that did not provide a worker in time for a task's last retry. Other retries do not wait for these hosts.
     occupied: dict[NodeID, bool] = field(default_factory=dict)
     expiry_s: float = 0.0
+    errors: QuickFailures | None = None
 
 
 @dataclass(slots=True)
@@ -92,6 +95,8 @@ class HostFailures:
         # The cached results of `_suitable`; cleared when the members' resources change.
         self._suitable_hosts: dict[ShapeKey, list[NodeID]] = {}
         self._totals: list[Shape] | None = None
+        self._caught: dict[int, tuple[NodeID, str]] = {}  # the host and reason of recent `caught` errors, by seq
+        self.successors: dict[str, tuple[NodeID, str, float]] = {}  # by function; see `retry_elsewhere`
 
     # The HostFilter interface.
 
@@ -102,8 +107,9 @@ class HostFailures:
             return ()
         if retry is not None and retry.timer and (untried := self._untried(retry, history)):
             return [host for host in self._suitable(task.spec) if host not in untried]
-        if history.avoided and any(host not in history.avoided for host in self._suitable(task.spec)):
-            return history.avoided
+        avoided = [*history.avoided, *(history.errors.avoided() if history.errors else ())]
+        if avoided and any(host not in avoided for host in self._suitable(task.spec)):
+            return avoided
         return ()
 
     def is_failing(self, spec: Spec, host: NodeID) -> bool:
@@ -112,7 +118,9 @@ class HostFailures:
         If so, calls of the function are sent to that host one at a time.
         """
         history = self._histories.get(spec.function_name)
-        return history is not None and host in history.streaks
+        return history is not None and (
+            host in history.streaks or bool(history.errors and host in history.errors.suspects)
+        )
 
     def _untried(self, retry: Retry, history: History) -> dict[NodeID, bool]:
         """Return the candidate hosts for a task's retry. Hosts on which the task has failed are excluded."""
@@ -143,7 +151,9 @@ class HostFailures:
     def overrides_spreading(self, task: Task) -> bool:
         """Return whether a SPREAD task must skip round-robin placement to avoid being assigned to a failing host."""
         history = self._histories.get(task.spec.function_name)
-        return history is not None and (task.seq in self._retries or bool(history.avoided))
+        return history is not None and (
+            task.seq in self._retries or bool(history.avoided or (history.errors and history.errors.avoided()))
+        )
 
     # Outcomes.
 
@@ -171,11 +181,8 @@ class HostFailures:
         if len(self._suitable(spec)) < 2:
             return
         task.spec = spec
-        if not self._histories:
-            self._timers.set(now + MEMORY_S, self._forget_old)
-            self._victim.host_filter = self
-        history = self._histories.setdefault(spec.function_name, History())
-        history.failed_s[host], history.expiry_s = now, max(history.expiry_s, now + MEMORY_S)
+        history = self._history(spec, now)
+        history.failed_s[host] = now
         streak, retry = history.streaks.setdefault(host, Streak()), self._take_retry(task) or Retry(task)
         streak.tasks += blames_host and host not in retry.hosts
         streak.reason = reason
@@ -191,6 +198,56 @@ class HostFailures:
         elif streak.is_confirmed or (streak.has_lost_tasks and self._runs_elsewhere(spec, history, now)):
             self._avoid(spec, history, host, now)
 
+    def raised(self, task: Task, host: NodeID, reason: str, now: float) -> None:
+        """Record an exception that is not retried, and that does not point to the host."""
+        spec = task.spec if task.spec.round_robin is None else task.spec.round_robin.base
+        if len(self._suitable(spec)) < 2:
+            return
+        history = self._history(spec, now)
+        history.errors = history.errors or QuickFailures(
+            spec.name,
+            self._effects,
+            self._timers,
+            hosts=lambda: self._suitable(spec),
+            running=lambda: self._running(spec.function_name),
+            wake=self._victim.serve,
+        )
+        history.errors.failed(host, reason, now)
+
+    def caught(self, task: Task, host: NodeID, reason: str, now: float) -> None:
+        """Record an error that a task reports in its result, as a shell job does with its exit code."""
+        self._caught[task.seq] = host, reason
+        if len(self._caught) > CAUGHT_MAX:
+            del self._caught[next(iter(self._caught))]
+        self.raised(task, host, reason, now)
+
+    def retry_elsewhere(self, failed: Task, retries_left: float) -> None:
+        """Treat the next task of the same function as the retry of one whose error was `caught`."""
+        if failed.seq in self._caught:
+            self.successors[failed.spec.function_name] = *self._caught.pop(failed.seq), retries_left
+
+    def is_successor(self, task: Task, now: float) -> bool:
+        """Apply `retry_elsewhere` to a task that is about to be queued. Return whether it is such a retry."""
+        failure = self.successors.pop(task.spec.function_name, None)
+        if failure is not None:
+            self.failed(task, *failure, now)
+        return failure is not None
+
+    def _history(self, spec: Spec, now: float) -> History:
+        if not self._histories:
+            self._timers.set(now + MEMORY_S, self._forget_old)
+            self._victim.host_filter = self
+        history = self._histories.setdefault(spec.function_name, History())
+        history.expiry_s = max(history.expiry_s, now + MEMORY_S)
+        return history
+
+    def _running(self, function: str) -> dict[NodeID, bool]:
+        return {
+            thief.host: True
+            for thief in self._victim.thieves.values()
+            if any(task.spec.function_name == function for task in thief.leased.values())
+        }
+
     def succeeded(self, task: Task, host: NodeID, now: float) -> None:
         """Record that a task has succeeded on a host.
 
@@ -200,6 +257,8 @@ class HostFailures:
         history, retry = self._histories.get(task.spec.function_name), self._take_retry(task)
         if history is None:
             return
+        if history.errors is not None:
+            history.errors.succeeded(host, now)
         history.succeeded[host] = True
         history.occupied.pop(host, None)
         if host in history.streaks:
@@ -297,10 +356,7 @@ class HostFailures:
             self._effects.append(Send(node_peer(host), report))
             if not streak.is_reported:
                 streak.is_reported = True
-                text = f"{spec.name} keeps failing on {node_text(host)} but succeeds elsewhere: {streak.reason}"
-                self._effects.append(
-                    Warn("connect.failing_host", f"{text}. That node is avoided, and will be tried again later")
-                )
+                self._effects.append(failing_host_warning(spec.name, host, streak.reason))
 
     def _clear_host(self, history: History, host: NodeID) -> None:
         history.avoided.pop(host, None)
@@ -310,7 +366,11 @@ class HostFailures:
             self._effects.append(Send(node_peer(host), HostAvoided("", 0.0)))
 
     def _forget_old(self, now: float) -> None:
-        self._histories = {name: history for name, history in self._histories.items() if history.expiry_s > now}
+        self._histories = {
+            name: history
+            for name, history in self._histories.items()
+            if history.expiry_s > now or (history.errors and history.errors.suspects and self._running(name))
+        }
         for retry in list(self._retries.values()):
             if retry.task.state is RESOLVED or retry.task.spec.function_name not in self._histories:
                 self._take_retry(retry.task)

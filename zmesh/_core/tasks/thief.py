@@ -353,10 +353,10 @@ class Attachment:
             self.flush()
             self._leave()
 
-    def report_failure(self, reason: str, *, started: bool) -> None:
+    def report_failure(self, reason: str, *, started: bool, is_caught: bool = False) -> None:
         """Tell the owner that the running task is about to fail, possibly because of this host."""
         if self.running is not None and not self.victim_dead:
-            self._effects.append(Send(self.victim, HostFailure(self.running.seq, started, reason)))
+            self._effects.append(Send(self.victim, HostFailure(self.running.seq, started, reason, is_caught)))
 
     def item(self, status: int, value: Any, inside: list[bytes], now: float) -> None:
         """Send an item that the running stream has yielded, without buffering it."""

@@ -12,6 +12,7 @@ from typing import Any
 import msgpack
 
 import zmesh.exceptions
+from zmesh._base.escaping import escape_unprintable
 from zmesh._base.shortening import PART_BYTES_MAX
 from zmesh._base.tracebacks import without_notes
 from zmesh._runtime.values import serialization
@@ -42,7 +43,8 @@ def pack_error(error: BaseException, function: str, pid: int) -> bytes:
     cls = type(error)
     name = cls.__qualname__ if cls.__module__ in ("builtins", "__main__") else f"{cls.__module__}.{cls.__qualname__}"
     text = clip(text_of(error), ERROR_TEXT_BYTES_MAX)
-    head = [clip(name, 1024), text, clip(function, 1024), pid, _traceback_of(error), _arguments_of(error)]
+    trace = f"On the host {escape_unprintable(os.uname().nodename)}:\n{_traceback_of(error)}"
+    head = [clip(name, 1024), text, clip(function, 1024), pid, trace, _arguments_of(error)]
     return msgpack.packb([*head, _pickled_error(error)])  # type: ignore[no-any-return]  # msgpack has no types
 
 

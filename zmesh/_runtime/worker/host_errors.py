@@ -2,10 +2,9 @@
 
 import errno
 
-from zmesh._base.urls import redact
+from zmesh._wire.errors import error_line
 from zmesh.exceptions import SpillError, TaskError
 
-SUMMARY_CHARS_MAX = 200
 _HOST_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ESTALE)
 
 
@@ -19,7 +18,7 @@ def points_to_host(error: BaseException) -> bool:
 def summary(error: BaseException) -> str:
     """Return an exception's type and the first line of its message. This calls `__str__`, which may be user code."""
     try:
-        message = redact(str(error).partition("\n")[0][: 10 * SUMMARY_CHARS_MAX])
+        message = str(error)
     except Exception:
         message = ""
-    return "".join(filter(str.isprintable, f"{type(error).__name__}: {message}"))[:SUMMARY_CHARS_MAX].rstrip(": ")
+    return error_line(type(error).__name__, message)

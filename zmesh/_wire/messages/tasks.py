@@ -271,6 +271,7 @@ class HostFailure:
     seq: int
     started: bool
     reason: str
+    is_caught: bool = False  # the task will not fail, because it reports the error in its result
 
 
 @message(160)

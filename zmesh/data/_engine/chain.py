@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import allocators, blocks, kernels, missing_columns
 from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.batch_formats import with_structs
@@ -206,6 +207,8 @@ def run_chain(
                     error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
             raise
     assert last is not None
+    if diagnostics.skipped and not (outputs or len(last)):
+        report_caught("all rows of a block were skipped because of errors")
     outputs.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))
     seconds = time.perf_counter() - started_at
     return None if keeps else last, TaskResult(

@@ -15,6 +15,7 @@ from typing import Any
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._api.failing_hosts import HostHealth
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint, remove_folder
@@ -62,6 +63,7 @@ MAX_STARTUP_FAILURES = 5  # the number of actors that may die before running any
 SAVE_INTERVAL_S = 1.0  # reports of running trials are written this often
 MAX_BATCH_SIZE = 256  # the largest batch of trials per call; only short trials that need no decisions are batched
 BATCH_TARGET_S = 0.02  # target duration of a batch; finished trials are also saved within this time
+RETRY_WAIT_S = 10.0  # how long a failed trial waits for a slot on another host
 MAX_PENDING_SLOTS = 2  # the number of actors that may be pending at once, if resources depend on the config
 
 _UNSCHEDULABLE = TaskUnschedulableError, PlacementGroupUnschedulableError
@@ -175,6 +177,13 @@ class TuneController:
         self._step = 0
         self._has_ended = False
         self._startup_failures = 0
+        self._health = HostHealth(
+            "the trainable",
+            lambda: self._suitable,
+            lambda: [slot.node for slot in self._calls.copy().values() if slot.trials],
+        )
+        self._suitable: list[str] = []  # the nodes that have the resources for a trial
+        self._retries: list[tuple[Trial, str, float]] = []  # (trial, the node on which it failed, the end of its wait)
 
     def run(self) -> None:
         """Run until the study is finished.
@@ -253,6 +262,7 @@ class TuneController:
         if now - self._checked_at > POLL_INTERVAL_S:
             self._checked_at, self._capacity = now, self._measure_capacity()
         target = min(self._capacity, self._unfinished_count(), self._study.rules.concurrent or self._capacity)
+        target = min(self._capacity, target + sum(map(self._is_resting, self._idle)))
         while self._study.has_more and len(self._calls) + len(self._idle) < target:
             self._start_slot(self._extra_resources)
 
@@ -302,14 +312,36 @@ class TuneController:
         """Return the resources of each node, and refresh the cached node addresses."""
         nodes = cluster.nodes()
         self._addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in nodes}
+        self._suitable = [
+            node["NodeID"]
+            for node in nodes
+            if node["Alive"] and all(node["Resources"].get(name, 0) >= amount for name, amount in self._needs.items())
+        ]
         return [node["Resources"] for node in nodes]
+
+    def _is_resting(self, slot: SlotState) -> bool:
+        """Return whether a slot gets no trial for now, because trials fail on its host or a retry should leave it."""
+        now = time.monotonic()
+        self._retries = [
+            (trial, node, end) for trial, node, end in self._retries if trial.status == PENDING and now < end
+        ]
+        avoided = self._health.avoided()
+        unwanted = {*avoided, *(node for _, node, _ in self._retries)}
+        return slot.node in (avoided if unwanted.issuperset(self._suitable) else unwanted)
+
+    def _record_failure(self, slot: SlotState, trial: Trial, error: Exception) -> None:
+        self._health.failed(slot.node, error)
+        self._retries.append((trial, slot.node, time.monotonic() + RETRY_WAIT_S))
 
     def _assign_trials(self) -> None:
         """Assign trials to idle slots."""
         idle = self._idle
         self._idle = []
         for slot in idle:
-            size = slot.batch_size if self._can_batch else 1
+            if self._study.has_more and self._is_resting(slot):
+                self._idle.append(slot)
+                continue
+            size = slot.batch_size if self._can_batch and not self._health.is_suspect(slot.node) else 1
             if size > 1 and self._total is not None:  # smaller batches spread the last trials over all slots
                 size = min(size, ceil(self._unfinished_count() / (2 * len(idle) + 2 * len(self._calls))))
             trials: list[Trial] = []
@@ -498,12 +530,15 @@ class TuneController:
                     study.on_checkpoint_lost(trial, error)
                 else:
                     study.on_failed(trial, trial.error or error)
+                    self._record_failure(slot, trial, error)
         elif slot.decision == TrialScheduler.PAUSE and outcome == STOPPED:
             study.on_paused(trial)
         elif outcome == STOPPED:
             study.on_stopped(trial)
         else:
             study.on_finished(trial)
+        if outcome != FAILED:
+            self._health.succeeded(slot.node)
         slot.decision = TrialScheduler.CONTINUE
         self._notify_end(trial)
 
@@ -554,6 +589,7 @@ class TuneController:
                 self._study.on_host_lost(trial, error)
             else:
                 self._study.on_failed(trial, error)
+                self._record_failure(slot, trial, error)
             self._notify_end(trial)
         self._finished += [trial for trial in trials if trial.kept and trial.is_finished()]
         self._db.save(trials, self._study.goals)
