@@ -46,7 +46,8 @@ _SUBMIT_OPTIONS = (
     click.option(
         "--working-dir",
         metavar="DIR",
-        help="Upload DIR and run the job in it. Default: the current path, which must exist on the job's host.",
+        help="Upload DIR and run the job in it. Default: the current path. A machine without a node uploads that if "
+        "the job's host lacks it.",
     ),
     click.option(
         "--node",
@@ -77,7 +78,7 @@ def _jobs(name: str) -> "Jobs":
 
 
 def _submit(jobs: "Jobs", job_name: str, words: tuple[str, ...], **options: Any) -> str:
-    return jobs.submit(words[0] if len(words) == 1 else shlex.join(words), name=job_name, **options)
+    return jobs.submit(words[0] if len(words) == 1 else shlex.join(words), name=job_name, returns_files=True, **options)
 
 
 @click.group()
@@ -160,6 +161,44 @@ def wait(job_id: str, name: str, timeout: float | None) -> None:
     sys.exit(_exit_code(record) if record.is_finished else 124)
 
 
+@job.command(short_help="Copy the files that a job has written to this machine.")
+@_ID
+@NODE
+def fetch(job_id: str, name: str) -> None:
+    """Copy the files that a finished job has written into the directory that was uploaded for it.
+
+    This applies to jobs from a machine without a node. Files that you have changed since are never overwritten. If this
+    machine lacks that directory, the files go into the current one.
+    """
+    from zmesh._jobs.client import JobNotFoundError
+
+    try:
+        record = _jobs(name).find(job_id)
+    except JobNotFoundError:
+        if (is_complete := _fetch(job_id, None)) is None:  # files outlast their job's record
+            raise
+    else:
+        if not record.is_finished:
+            raise ConfigError(f"job {job_id} has not finished: wait for it with `zmesh job wait {job_id}`")
+        if (is_complete := _fetch(job_id, record.attempt)) is None:
+            raise MeshError(
+                f"no running host has files of job {job_id}: they were fetched already, its host is down, or it ran in "
+                "a directory of that host"
+            )
+    sys.exit(not is_complete)
+
+
+def _fetch(job_id: str, attempt: int | None) -> bool | None:
+    """Fetch a job's files. Return whether all have arrived, or None if no host has its directory."""
+    from zmesh._api import job_files
+    from zmesh._base.plural import plural
+
+    fetched = job_files.fetch(job_id, attempt)
+    if fetched is not None and fetched.files:
+        click.echo(f"zmesh: fetched {plural(fetched.files, 'file')} into {fetched.directory}", err=True)
+    return None if fetched is None else fetched.is_complete
+
+
 def _exit_code(record: "Record") -> int:
     """Return the exit code of a finished job. If it has none, print the reason and return 1."""
     if record.exit_code is None:
@@ -196,13 +235,14 @@ def delete(job_id: str, name: str) -> None:
 def run(name: str, detach: bool, **options: Any) -> None:
     """Run COMMAND as a job, stream its output, and exit with its exit code.
 
-    The job is stopped if this command is interrupted by Ctrl-C or terminated by anything other than SIGKILL.
+    The job is stopped if this command is interrupted by Ctrl-C or terminated by anything other than SIGKILL. On a
+    machine without a node, the files that it writes in an uploaded directory come back when it ends.
 
     \b
     zmesh run --num-cpus 4 --restarts 3 -- python train.py
     """
     from zmesh._jobs.client import JobNotFoundError, new_id
-    from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR
+    from zmesh._jobs.record import FOLLOWED, RETURNS_FILES, SEPARATE_STDERR
 
     jobs = _jobs(name)
     if detach:
@@ -218,7 +258,9 @@ def run(name: str, detach: bool, **options: Any) -> None:
         _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if has_separate_stderr else FOLLOWED: "1"}, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
         print_output(jobs, job_id, follow=True, consume=True)
-        exit_code = _exit_code(jobs.wait(job_id))
+        exit_code = _exit_code(record := jobs.wait(job_id))
+        if RETURNS_FILES in record.order.metadata and record.started_s and _fetch(job_id, record.attempt) is None:
+            click.echo("zmesh: any files that the job has written stay on its host", err=True)
     except NodeDiedError:
         text = (
             f"the node on this host died, but other hosts have a record of the job: run `zmesh job logs -f {job_id}` "

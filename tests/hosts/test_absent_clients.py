@@ -87,7 +87,7 @@ def site():
 def test_every_interface_loses_nothing_while_the_client_is_away(site, sleeps):
     commands = {name: [sys.executable, "main.py", name] for name in program.PYTHON}
     commands |= {
-        "jobs": [ZMESH, "run", "--working-dir", ".", "--", "sh", "-c", CALL],
+        "jobs": [ZMESH, "run", "--", "sh", "-c", CALL],
         "zmesh map": [ZMESH, "map", CALL + "; : {}", ":::", "true"],
     }
     assert list(commands) == [*program.PYTHON, *program.COMMANDS]

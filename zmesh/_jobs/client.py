@@ -4,6 +4,7 @@ No lookup service is needed to find a job: its record is on the first live hosts
 """
 
 import itertools
+import json
 import os
 import secrets
 import time
@@ -19,7 +20,7 @@ from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts
 from zmesh._jobs.manager import ensure_manager, find_manager
 from zmesh._jobs.peers import START_TIMEOUT_S
-from zmesh._jobs.record import COPIES, FOLLOWED, PENDING, Order, Record, merged, ranked
+from zmesh._jobs.record import COPIES, COPY_VARIABLE, FOLLOWED, PENDING, RETURNS_FILES, Order, Record, merged, ranked
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
@@ -57,6 +58,7 @@ class Jobs:
         excludes: Sequence[str] = (),
         runtime_env: Mapping[str, Any] | None = None,
         first_node: str = "",
+        returns_files: bool = False,
     ) -> str:
         """Submit a command, and return the job ID once it is recorded on three hosts (or on all, if there are fewer).
 
@@ -74,6 +76,8 @@ class Jobs:
             excludes: Patterns of files in `working_dir` to leave out.
             runtime_env: The validated environment from which `working_dir`, `excludes` and `environment` were taken.
             first_node: ID of the node for its first attempt. By default, any node with free resources is chosen.
+            returns_files: On a remote client, keep what the job writes for `job_files.fetch`, and upload the current
+                directory if a host lacks it.
 
         Raises:
             ConfigError: An argument is invalid, or the directory is unreadable or too large.
@@ -89,6 +93,9 @@ class Jobs:
         package = _pack(working_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
         if working_dir is None:
             environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
+        if returns_files and internal.node_info().relay and (upload := _for_return(command, working_dir, package)):
+            package, details = upload
+            environment, metadata = {**environment, COPY_VARIABLE: details}, {**metadata, RETURNS_FILES: "1"}
         job_id = check_id(job_id) if job_id else new_id()
         own_node = internal.node_info().id
         versions = cluster.python_versions()
@@ -276,19 +283,35 @@ class Jobs:
 
     def _call_manager(self, node: str, method: str, *args: Any, **kwargs: Any) -> Any:
         """Call a host's job manager. Return None if it has none, or _NO_REPLY if it timed out or has just died."""
-        try:
-            manager = find_manager(node)
-            return (
-                None
-                if manager is None
-                else api.get(getattr(manager, method).remote(*args, **kwargs), timeout=CALL_TIMEOUT_S)
-            )
-        except MeshError:
-            return _NO_REPLY
+        while True:
+            began_s = time.monotonic()
+            try:
+                manager = find_manager(node)
+                if manager is None:
+                    return None
+                return api.get(getattr(manager, method).remote(*args, **kwargs), timeout=CALL_TIMEOUT_S)
+            except MeshError as error:
+                if not (
+                    isinstance(error, TimeoutError) and api.auto_init().was_away(began_s, began_s + CALL_TIMEOUT_S)
+                ):
+                    return _NO_REPLY
 
     @staticmethod
     def _live_nodes() -> list[str]:
         return list(cluster.python_versions())
+
+
+def _for_return(command: str, working_dir: str | None, package: bytes) -> tuple[bytes, str] | None:
+    """Return a job's package and COPY_VARIABLE, or None if every host can run it at the current path."""
+    from zmesh._api import job_files
+
+    if working_dir is not None:
+        return package, json.dumps([os.path.abspath(working_dir), [], None])
+    root, (scripts, has_files) = os.getcwd(), job_files.needs_of(command)
+    if not job_files.is_lacked(root, scripts, has_files):
+        return None
+    selection = job_files.select(root, scripts)
+    return archives.pack(selection.files)[1], json.dumps([root, selection.directories, [scripts, has_files]])
 
 
 def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any], *, as_ray: bool) -> bytes:

@@ -309,7 +309,7 @@ class JobManager:
         self._node_name = self._node_name or next(
             node["NodeName"] for node in cluster.nodes() if node["NodeID"] == self._me
         )
-        start_ref = runner.start.remote(order, self._me, self._node_name, self._log_path(run))
+        start_ref = runner.start.remote(order, self._me, self._node_name, self._log_path(run), run.attempt)
         self._runs[run] = _LocalRun(runner, start_ref, self._log_path(run), time.time())
 
 

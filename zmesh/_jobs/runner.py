@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import json
 import os
 import select
 import signal
@@ -17,7 +18,7 @@ from zmesh._api.internal import node_variables, with_local_stand_in
 from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
-from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR, Order
+from zmesh._jobs.record import COPY_VARIABLE, FOLLOWED, SEPARATE_STDERR, Order
 from zmesh._options.job_directories import hold, suffix_for
 from zmesh._options.variables import GPUS, HOST_PATHS
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -50,7 +51,7 @@ class JobRunner:
         self._rotates = True
         self._pipes: list[int] = []  # its stdout, and its stderr if that is kept separate
 
-    def start(self, order: Order, node: str, name: str, log: str) -> int:
+    def start(self, order: Order, node: str, name: str, log: str, attempt: int = 0) -> int:
         """Start the command, and return its process ID.
 
         Args:
@@ -85,7 +86,13 @@ class JobRunner:
             environment |= {key: os.environ[key] for key in GPUS if key in os.environ}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
         directory = ""
-        if order.package:
+        if (details := environment.pop(COPY_VARIABLE, None)) and order.package:
+            from zmesh._api import job_files
+
+            root, directories, needs, *_ = json.loads(details)
+            if needs is None or job_files.lacks(root, *needs):
+                directory = job_files.create(order.job_id, attempt, order.package, root, directories)
+        elif order.package:
             recreate(os.path.dirname(log))
             # Backdate the files, so that any write changes their modification time even if the clock is coarse.
             uploaded_s = int(time.time()) - 1
@@ -96,6 +103,7 @@ class JobRunner:
                 for file in archive.infolist():
                     os.chmod(path := archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
                     os.utime(path, (uploaded_s, uploaded_s))
+        is_in_place = not directory
         directory = job_environment.enter(environment, directory, order)
         os.chdir(directory)
         environment["PWD"] = directory
@@ -104,7 +112,7 @@ class JobRunner:
         # The output of `zmesh run` must be complete, so the manager rotates its log as the client reads it.
         self._rotates = not order.metadata.keys() & {FOLLOWED, SEPARATE_STDERR}
         stdout, stderr = pipes[0][1], pipes[-1][1]
-        if order.home != node and not order.package:
+        if order.home != node and is_in_place:
             os.write(stderr, os.fsencode(outdated_scripts.warning(directory, scripts, order.submitted_s)))
         self._pid = os.posix_spawn(
             "/bin/sh",

@@ -18,6 +18,7 @@ from zmesh._options.limits import JOB_CONFIG_VARIABLE
 LOGS_PREFIX = "zmesh-job-logs-"  # of the directory that contains them, and the logs
 FILES_SUFFIX = "-files"
 KEPT_PREFIX = "zmesh-job-files-"  # of a directory with the written files of one job
+COPY_MARK = "-attempt-"  # in the name of a directory of _runtime/files/job_copies.py
 _REPRODUCIBLE = ("__pycache__", ".venv", "node_modules")
 
 _held: dict[str, int] = {}  # the descriptor of each locked directory
@@ -36,6 +37,11 @@ def hold(path: str) -> bool:
     # subdirectory in which a job's script has started one. Finding a marker file would slow down every worker.
     match = LOGS_PREFIX in path and re.match(rf".*/{LOGS_PREFIX}[^/]+/[^/]+{FILES_SUFFIX}(?=/|$)", path)
     if not match:
+        copy = COPY_MARK in path and re.match(rf".*/work-\w+{COPY_MARK}\d+-project(?=/|$)", path)
+        if copy and copy[0] not in _held:
+            with contextlib.suppress(OSError):  # it is on another host
+                _held[copy[0]] = os.open(f"{copy[0]}.lock", os.O_RDONLY | os.O_NONBLOCK)  # see _runtime/files/cache.py
+                fcntl.flock(_held[copy[0]], fcntl.LOCK_SH | fcntl.LOCK_NB)
         return False
     directory = match[0]
     with contextlib.suppress(OSError):  # it has been removed, or the disk has no locks

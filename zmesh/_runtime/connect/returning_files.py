@@ -35,7 +35,9 @@ ANNOUNCED_BYTES, ANNOUNCED_FILES = 32 << 20, 500  # a terminal shows why a large
 Part = tuple[Version, int, int]  # (file, offset, length)
 
 
-def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str) -> None:
+def fetch(
+    tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str, *, has_total_limit: bool = True
+) -> list[Copy]:
     """Fetch the files of these hosts, and report the outcome.
 
     Args:
@@ -51,7 +53,7 @@ def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str) -> 
                 version for copy in copies for version in order_against_program(tasks, copy, last_calls)
             ]
             missed["a task"] = missed_by_tasks(tasks, copies, hosts.values())
-            downloads.apply_limits()
+            downloads.apply_limits(has_total_limit=has_total_limit)
             try:
                 _download_all(tasks, copies)
             finally:  # Ctrl-C keeps the files that have arrived
@@ -66,6 +68,7 @@ def fetch(tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str) -> 
                 warn_read_too_early(reader, (one.change.name for one in news), (one.host for one in news))
         report_merge([version for copy in copies for version in copy.versions])
         _report_what_stays(copies)
+    return copies
 
 
 def abandon(hosts: Mapping[NodeID, Host]) -> None:

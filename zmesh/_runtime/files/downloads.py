@@ -91,13 +91,13 @@ class Downloads:
                     version.digest = copies.digest_of(version.staged)
         return version
 
-    def apply_limits(self) -> None:
+    def apply_limits(self, *, has_total_limit: bool = True) -> None:
         """Give a `problem` to the largest files, until the others fit within the total limit and the free space."""
         files = [version for version in self.versions if version.staged]
         total_bytes, free_bytes = 0, {root: _free_bytes(root) for root in self._staging}
         for version in sorted(files, key=lambda version: (version.precedes_deletion, version.change.metadata.size)):
             size = version.change.metadata.size
-            if total_bytes + size > TOTAL_BYTES_MAX:
+            if has_total_limit and total_bytes + size > TOTAL_BYTES_MAX:
                 version.problem = f"a program fetches at most {TOTAL_BYTES_MAX >> 30} GiB"
             elif total_bytes + size > max(free_bytes[version.root] - FREE_BYTES_MIN, free_bytes[version.root] / 2):
                 version.problem = "the disk here is too full"

@@ -7,7 +7,7 @@ file must not replace them.
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from time import time_ns
 
 from zmesh._options.archives import File
@@ -49,6 +49,15 @@ class Originals:
                 path = os.path.realpath(file.path)
                 digest = self._digests[file] = digest_of(path, file.nbytes)
                 self._written_ns.setdefault((path, digest), file.changed_ns)
+
+    def add_digests(self, root: str, digests: Mapping[str, str]) -> None:
+        """Record the files that an earlier process has sent, of which only the digests are known."""
+        for name, digest in digests.items():
+            path = os.path.join(root, name)
+            self._first[path] = File(name, path, -1, 0, 0)
+            if digest_of(os.path.realpath(path)) == digest:
+                status = os.stat(path)
+                self._first[path] = File(name, path, status.st_size, status.st_mtime_ns, status.st_mode)
 
     @contextlib.contextmanager
     def reading(self, outputs: Iterable[File]) -> Iterator[None]:

@@ -1,0 +1,56 @@
+"""The copy in which a remote client's job runs. It is in the host's cache, and stays there until its files are fetched.
+
+Clients of later releases call `lacks` and `find` by name, so keep their names, arguments and results.
+"""
+
+import glob
+import io
+import os
+import tempfile
+import zipfile
+from collections.abc import Sequence
+
+from zmesh._options import archives
+from zmesh._options.job_directories import COPY_MARK
+from zmesh._runtime.files import copies
+from zmesh._runtime.files.cache import Cache, cache_root
+from zmesh._runtime.files.layout import Layout
+
+
+def lacks(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
+    """Return whether a command cannot run at its submitter's path on this host.
+
+    Args:
+        scripts: Those in the submitter's directory that the command names.
+        has_files: Whether the submitter's directory has any. `zmesh map` may have created an empty one here.
+    """
+    if not os.access(directory, os.X_OK) or (has_files and not archives.has_entries(directory, counts_hidden=True)):
+        return True
+    return not all(os.path.exists(os.path.join(directory, name)) for name in scripts)
+
+
+def _prefix(job_id: str) -> str:
+    return f"{copies.WORK}{archives.digest_of(job_id.encode())}{COPY_MARK}"
+
+
+def create(job_id: str, attempt: int, package: bytes, root: str, directories: Sequence[str]) -> str:
+    """Unpack a job's files, and return their directory. It counts as in use while this process lives."""
+
+    def build(path: str) -> None:
+        with tempfile.TemporaryDirectory() as unpacked, zipfile.ZipFile(io.BytesIO(package)) as archive:
+            for file in archive.infolist():
+                os.chmod(archive.extract(file, unpacked), file.external_attr >> 16 & 0o777)
+            copies.update(path, unpacked, root, Layout(directories=directories))
+
+    cache = Cache(os.path.join(cache_root(), copies.PROJECTS))
+    return cache.get(f"{_prefix(job_id)}{attempt}{copies.AUTOMATIC}", build)
+
+
+def find(job_id: str) -> list[tuple[int, str, str, dict[str, str]]]:
+    """Return (attempt, path, the submitter's directory, {name: digest as sent}) of a job's copies on this host."""
+    top, found = glob.escape(os.path.join(cache_root(), copies.PROJECTS)), []
+    for folder in ("", "unlocked/*.*/"):
+        for path in glob.glob(f"{top}/{folder}{_prefix(job_id)}*{copies.AUTOMATIC}"):
+            record, attempt = copies.read_record(path), path.removesuffix(copies.AUTOMATIC).rpartition(COPY_MARK)[2]
+            found.append((int(attempt), path, record.root, {name: sent for name, (sent, _) in record.files.items()}))
+    return found
