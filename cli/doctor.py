@@ -136,7 +136,23 @@ def _check_packages(replies: list[tuple[dict[str, Any], dict[str, Any] | None]])
     if older := [host for host, reply in workers if "packages" not in reply]:
         notes.append(f"not listed by the earlier zmesh of {', '.join(older)}")
     checks = [_check("packages", "warning", "\n".join(differing), advice)] if differing else []
+    checks += _check_conda(workers)
     return checks + ([_check("packages", "ok", "\n".join(notes))] if notes else [])
+
+
+def _check_conda(workers: list[tuple[str, dict[str, Any]]]) -> list[Check]:
+    """Return a warning if hosts lack what conda has installed here. Often no index has it, so pip is no remedy."""
+    from zmesh._install.packages import from_conda
+
+    distributions, programs = from_conda()
+    lines = []
+    for host, reply in workers:
+        present = {*reply.get("packages", distributions), *reply.get("conda_packages", programs)}
+        if missing := [name for name in (*distributions, *programs) if name not in present]:
+            lines.append(f"{host} lacks {', '.join(missing)}")
+    advice = "install micromamba, mamba or conda there, and run `zmesh up --hosts HOSTS --install`. On another "
+    advice += "platform, create a conda environment with zmesh, and run `zmesh up` in it"
+    return [_check("conda", "warning", "\n".join(lines), advice)] if lines else []
 
 
 def _check_pool(pool: dict[str, Any]) -> list[Check]:

@@ -32,10 +32,11 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
     if foreground:
         raise ConfigError("--foreground cannot be used with --hosts: it applies only to a node on this host")
     errors: dict[str, str] = {}
+    lacking: dict[str, str] = {}
     if install is not None:
         from zmesh._install import rollout
 
-        errors = rollout.install(names, name, install, _print_progress, _print_warning)
+        errors = rollout.install(names, name, install, _print_progress, _print_warning, lacking.__setitem__)
     saved, given = _read_saved(name), _given_options("hosts", "name", "join", "install")
     options = _kept_options(names, saved, given, name) | given
     _, key_file = options.get("key_file", (None, None))
@@ -44,6 +45,8 @@ def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool, inst
     changed = [one.host for one in found if one.address and (install is not None or " is up" in one.text)]
     if updates := {host: saved.get(host, {}) | options for host in changed if install is not None or host in saved}:
         _write_saved(name, saved | updates)
+    for host, lack in lacking.items():
+        _print_warning(host, lack)
     up = [one for one in found if one.address]
     if up and install is not None:
         up.sort(key=lambda result: (result.host in errors, names.index(result.host)))

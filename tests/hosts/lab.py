@@ -47,6 +47,8 @@ class _Index(http.server.SimpleHTTPRequestHandler):
     def do_GET(self):
         if self.server.is_broken:
             self.send_error(500)
+        elif self.path.startswith("/conda/"):
+            super().do_GET()
         elif self.headers["Authorization"] != "Basic " + base64.b64encode(f"me:{PASSWORD}".encode()).decode():
             self.send_error(401)
         else:

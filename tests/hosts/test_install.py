@@ -92,7 +92,7 @@ def test_the_commands_of_the_page_work(make_lab):
     address = ",".join(f"{lab.hosts.address(host)}:27700" for host in (1, 2, 3))
     page = re.sub(r"192\.168\.1\.7:27700\S*", address, (recipes.DOCS / PAGE).read_text())
     blocks = re.findall(r"^```console\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    assert len(blocks) == 7
+    assert len(blocks) == 8
     for block in blocks:
         script = "\n".join(re.findall(r"^\w*\$ (.*)", block, re.MULTILINE))
         script = script.replace("zmesh key import", "export XDG_CONFIG_HOME=/tmp/colleague; zmesh key import")

@@ -99,8 +99,8 @@ def test_each_kind_of_package_has_its_sources(tmp_path, monkeypatch):
         "indexed": ["wheel", "archive"],
     }
     assert inventory.other_platform[1]["sources"][0]["location"] == "cloned @ git+https://git.invalid/x@abc"
+    assert inventory.conda_programs == ["samtools"]
     assert inventory.notes == [
-        "conda packages that cannot be reproduced: samtools",
         "gone cannot be reproduced: it is editable, and its project is gone",
     ]
 

@@ -15,6 +15,7 @@ from tests.hosts import recipes
 from tests.hosts.sshd import SSHD, ZMESH, servers
 from tests.until import until
 from zmesh import hosts, lifecycle, pools
+from zmesh._runtime.host.ssh import run_on_all
 from zmesh.exceptions import ConfigError
 
 
@@ -188,3 +189,13 @@ def test_hosts_with_an_installed_environment_keep_their_options(tmp_path, monkey
     calls, notes = start("g,h")
     assert "--num-cpus" not in calls
     assert notes.count("without its earlier --num-cpus") == 2 * is_installed
+
+
+def test_a_shared_virtual_environment_is_activated(tmp_path, monkeypatch):
+    install({"ssh": 'for last; do :; done; PATH=/usr/bin:/bin sh -c "$last"'}, tmp_path, monkeypatch)
+    (tmp_path / "venv/bin").mkdir(parents=True)
+    for name in ("pyvenv.cfg", "bin/zmesh", "bin/sort"):
+        (tmp_path / "venv" / name).touch(0o755)
+    monkeypatch.setattr("sys.executable", f"{tmp_path}/venv/bin/python")
+    (result,) = run_on_all(["h"], "command -v sort; echo $VIRTUAL_ENV", "", 60, "unused")
+    assert result.output.split() == [f"{tmp_path}/venv/bin/sort", f"{tmp_path}/venv"]

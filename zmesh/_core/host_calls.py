@@ -28,6 +28,7 @@ class HostCalls:
         announce: Called with (load, now, urgent) to gossip this node's load to all members.
         members: Returns a description of each member, for the node's status report.
         packages: Returns the version of each installed distribution, for the node's status report.
+        conda_packages: Returns the names of the conda packages, likewise.
         tables: Returns the size of each internal table, for the node's status report.
         guests: Returns, by node ID, the load of each guest node whose traffic this node relays. No other member
             receives those load reports.
@@ -59,6 +60,7 @@ class HostCalls:
     announce: Callable[[dict[str, Any], float, bool], None] = lambda load, now, urgent: None
     members: Callable[[], list[Any]] = list
     packages: Callable[[], dict[str, str]] = dict
+    conda_packages: Callable[[], list[str]] = list
     tables: Callable[[], dict[str, int]] = dict
     guests: Callable[[], dict[NodeID, dict[str, Any]]] = dict
     offline: Callable[[], list[dict[str, Any]]] = list

@@ -15,12 +15,14 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
 READY_FILE = "zmesh.json"  # in a verified environment: the reply of its build
 ARCHIVES = "archives"  # files that were sent to this host, kept so that the next build does not need them again
+CONDA_FAILED = "could not create the environment"
 VERIFY_TIMEOUT_S = 180.0
 _CHUNK_BYTES = 1 << 20
 _VERIFY = """
@@ -143,7 +145,14 @@ class _Builder:
     def build(self) -> dict[str, Any]:
         """Return either the archives that are needed first, or the versions that were installed."""
         shutil.rmtree(self._environment, ignore_errors=True)
-        if error := self._run_uv(["venv", "--python", sys.executable, str(self._environment)]):
+        first = [
+            source for package in self._packages for source in package["sources"][:1] if source["kind"] == "archive"
+        ]
+        if needed := [source["location"] for source in first if not Path(ARCHIVES, source["location"]).exists()]:
+            return {"needed": needed}  # before conda does its work, which would have to be repeated
+        if self._request.get("conda"):
+            self._create_with_conda(*self._request["conda"])
+        elif error := self._run_uv(["venv", "--python", sys.executable, str(self._environment)]):
             raise BuildError(error)
         for attempt in range(max(len(package["sources"]) for package in self._packages)):
             sources = {
@@ -174,6 +183,14 @@ class _Builder:
         (self._environment / "partial").write_text(json.dumps(reply))
         (self._environment / "partial").rename(self._environment / READY_FILE)
         return reply
+
+    def _create_with_conda(self, tool: str, urls: list[str]) -> None:
+        with tempfile.NamedTemporaryFile("w", suffix=".txt", dir=Path.cwd()) as file:  # URLs may hold credentials
+            print("@EXPLICIT", *urls, sep="\n", file=file, flush=True)
+            command = [tool, "create", "--yes", "--quiet", "--prefix", str(self._environment), "--file", file.name]
+            process = subprocess.run(command, input="", capture_output=True, text=True, errors="replace", check=False)
+        if process.returncode:
+            raise BuildError(f"{tool} {CONDA_FAILED}:\n{_tail(process.stderr or process.stdout)}")
 
     def _install(self, sources: list[tuple[str, Source]]) -> None:
         """Install packages whose sources are of one kind. Bisect the list to find those that are not available."""

@@ -27,12 +27,16 @@ class Inventory:
         other_platform: What to install on any other host.
         archives: The files that these refer to, by key.
         notes: What cannot be reproduced on any host.
+        conda_urls: The packages of this conda environment, as `conda list --explicit --md5` lists them.
+        conda_programs: Those of them that are programs, and that no other package depends on.
     """
 
     same_platform: list[Package] = field(default_factory=list)
     other_platform: list[Package] = field(default_factory=list)
     archives: dict[str, wheels.Archive] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    conda_urls: list[str] = field(default_factory=list)
+    conda_programs: list[str] = field(default_factory=list)
 
     def add(self, name: str, version: str, same: list[Source], other: list[Source] | None, manager: str = "") -> None:
         """Add a package with its sources for each kind of host. `other` is None if it runs on any platform."""
@@ -54,9 +58,8 @@ def take_inventory(uv: str, indexes: Indexes, scratch: Path) -> Inventory:
     """
     inventory = Inventory()
     inventory.add("zmesh", __version__, [inventory.source_of(wheels.of_zmesh())], None)
-    conda_directories, conda_programs = _read_conda_records()
-    if conda_programs:
-        inventory.notes.append(f"conda packages that cannot be reproduced: {', '.join(conda_programs)}")
+    conda_directories, inventory.conda_programs = _read_conda_records()
+    inventory.conda_urls = _conda_urls()
     installed: dict[str, Distribution] = {}
     stand_ins = Path(__file__).parents[1] / "as_ray" / "site"
     for distribution in distributions(path=[path for path in sys.path if Path(path) != stand_ins]):
@@ -145,14 +148,38 @@ def _manager_of(distribution: Distribution, conda_directories: set[str]) -> str:
     return "another installer"
 
 
+def from_conda() -> tuple[list[str], list[str]]:
+    """Return the names of the Python distributions and of the programs that conda has put into this environment."""
+    directories, programs = _read_conda_records() if sys.prefix == sys.base_prefix else (set(), [])
+    return sorted(normalize(os.path.basename(path).partition("-")[0]) for path in directories), programs
+
+
+def _conda_urls() -> list[str]:
+    records = [json.loads(path.read_bytes()) for path in sorted(Path(sys.prefix, "conda-meta").glob("*.json"))]
+    if not all(record.get("url") for record in records):
+        return []
+    unvisited, urls = {record["name"]: record for record in records}, []
+
+    def visit(name: str) -> None:  # packages are linked in this order, and their scripts may need their dependencies
+        if (record := unvisited.pop(name, None)) is not None:
+            for requirement in record.get("depends", ()):
+                if (name, requirement.split()[0]) != ("python", "pip"):
+                    visit(requirement.split()[0])
+            urls.append(f"{record['url']}#{record['md5']}" if record.get("md5") else record["url"])
+
+    for record in records:
+        visit(record["name"])
+    return urls
+
+
 def _read_conda_records() -> tuple[set[str], list[str]]:
-    """Return the metadata directories of conda's Python packages, and its other packages that nothing depends on."""
+    """Return the metadata directories of conda's Python packages, and its programs that nothing depends on."""
     directories, others, needed = set(), set(), {"python"}
     for path in Path(sys.base_prefix, "conda-meta").glob("*.json"):
         record = json.loads(path.read_bytes())
         matches = [re.match(r".*?-packages/[^/]+\.(dist|egg)-info", name) for name in record.get("files", ())]
         own = {os.path.realpath(os.path.join(sys.base_prefix, name)) for name in {m[0] for m in matches if m}}
         directories |= own
-        others |= set() if own else {record["name"]}
+        others |= {record["name"] for name in record.get("files", ()) if not own and name.startswith("bin/")}
         needed |= {requirement.split()[0] for requirement in record.get("depends", ())}
     return directories, sorted(others - needed) if sys.prefix == sys.base_prefix else []

@@ -30,13 +30,18 @@ _FIND_UV = """case $(./uv --version 2>/dev/null) in "uv {version}" | "uv {versio
 *) UV=$(PATH=$PATH:$HOME/.local/bin:$HOME/.cargo/bin; command -v uv)
 case $("$UV" --version 2>/dev/null </dev/null) in "uv 0."[0-8].*) UV= ;; esac ;; esac
 """
+# A login over ssh does not run the shell's conda hook, so the usual places are searched too.
+_FIND_CONDA = """for top in "$HOME/.local" "$HOME" "$HOME"/miniforge3 "$HOME"/mambaforge "$HOME"/miniconda3 \\
+  "$HOME"/anaconda3 /usr/local /opt/conda; do PATH=$PATH:$top/bin; done
+echo "$(command -v micromamba || command -v mamba || command -v conda || echo "${MAMBA_EXE:-$CONDA_EXE}")"
+[ -d current/conda-meta ] && echo conda || echo"""
 _RECEIVE_UV = "gzip -d >uv.$$ && chmod +x uv.$$ && ./uv.$$ --version && mv uv.$$ uv; rm -f uv.$$"
 _FETCH_UV = f"""command -v python3 >/dev/null || {{ echo 'it has neither python3 nor uv: install one' >&2; exit 1; }}
 python3 -I -c {shlex.quote(_RUN)}"""
 # Like pip, trust the certificates of the system, if it has any. They include those of a company's proxy.
 _BUILD = f"""export UV
 [ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] && export UV_SYSTEM_CERTS=1
-python=$("$UV" run --quiet --no-project --python {_PYTHON} python -c 'import sys; print(sys.executable)' \\
+python=$("$UV" run --quiet --no-project --python "${{wanted:-{_PYTHON}}}" python -c 'import sys; print(sys.executable)' \\
   </dev/null 2>log) ||
 {{ echo "it has no Python {_PYTHON}, and uv could not download it: install it there." \\
   "$(tr -s '\\n ' ' ' <log)" >&2; exit 1; }}
@@ -49,7 +54,9 @@ class _HostError(Exception):
     """The installation failed on one host."""
 
 
-def install(hosts: list[str], name: str, settings: dict[str, Any], progress: Report, warn: Report) -> dict[str, str]:
+def install(
+    hosts: list[str], name: str, settings: dict[str, Any], progress: Report, warn: Report, lacks: Report | None = None
+) -> dict[str, str]:
     """Give each host this environment, and restart its node if that runs in another. No other node is started.
 
     Args:
@@ -58,6 +65,7 @@ def install(hosts: list[str], name: str, settings: dict[str, Any], progress: Rep
         settings: Settings as for `lifecycle.start`, which replace those of a node that is restarted.
         progress: Called, from any thread, when a host begins a step.
         warn: Called with what could not be reproduced, and with errors.
+        lacks: Called at the end, in place of `warn`, with the conda packages that a host lacks and what to do.
 
     Returns:
         The error of each host on which the installation failed.
@@ -85,6 +93,9 @@ def install(hosts: list[str], name: str, settings: dict[str, Any], progress: Rep
         for host in hosts:
             if host not in errors:
                 attempt(rollout.switch, host)
+    for host in hosts:
+        if host in rollout.lacking and host not in errors:
+            (lacks or warn)(host, rollout.lacking[host])
     return errors
 
 
@@ -112,6 +123,7 @@ class _Rollout:
         self._indexes = indexes.read()
         self._inventory = packages.take_inventory(uv, self._indexes, scratch)
         self._environments: dict[str, str] = {}  # {host: the directory of its new environment}
+        self.lacking: dict[str, str] = {}  # {host: the conda packages that it lacks, and the remedy}
         self._lost_host = ""  # a host whose node was stopped and did not start again
         self._packing = threading.Lock()
         for note in self._inventory.notes:
@@ -121,31 +133,57 @@ class _Rollout:
         """Build the environment on a host, unless it has it."""
         is_same_platform = self._provide_uv(host)
         wanted = self._inventory.same_platform if is_same_platform else self._inventory.other_platform
-        identity = [_PYTHON, *([package["name"], package["version"], package["sources"]] for package in wanted)]
+        remedy = "Create a conda environment with zmesh there, and run `zmesh up` in it"
+        if self._inventory.conda_urls and is_same_platform:
+            remedy = "Install micromamba, mamba or conda there, and repeat this command"
+            tool, has_conda_environment = self._run(host, _FIND_CONDA).splitlines()
+            try:
+                if tool:
+                    self._build(host, [package for package in wanted if package["manager"] != "conda"], True, tool)
+                    return
+            except _HostError as error:
+                if has_conda_environment or build.CONDA_FAILED not in str(error):  # wheels would be a step back
+                    raise
+                self._warn(host, redact(str(error)))
+                remedy = f"Correct the error of {tool} above, and repeat this command"
+        versions = self._build(host, wanted, is_same_platform)
+        names = [package["name"] for package in wanted if package["manager"] == "conda"]
+        if missing := [name for name in (*names, *self._inventory.conda_programs) if name not in versions]:
+            self.lacking[host] = f"it lacks the conda packages {', '.join(missing)}. {remedy}"
+
+    def _build(self, host: str, wanted: list[build.Package], is_same_platform: bool, conda: str = "") -> dict[str, str]:
+        """Build an environment, with the host's `conda` command if one is given. Return the installed versions."""
+        urls = self._inventory.conda_urls if conda else []
+        script = self._find_uv + ("wanted='>=3.11'\n" if conda else "wanted=\n") + _BUILD  # conda brings its own Python
+        identity = [_PYTHON, *([package["name"], package["version"], package["sources"]] for package in wanted), *urls]
         request = {
             "source": inspect.getsource(build),
             "environment": f"env-{wheels.digest([json.dumps(identity).encode()])}",
             "packages": wanted,
+            "conda": conda and [conda, urls],
             "is_same_platform": is_same_platform,
             "variables": self._indexes.for_hosts(),
             "no_index": self._indexes.no_index,
         }
-        self._progress(host, f"preparing Python {_PYTHON} with {len(wanted)} packages")
+        self._progress(host, f"preparing Python {_PYTHON} with {len(wanted) + len(urls)} packages")
         files: dict[str, Path] = {}
         while not self.cancelled.is_set():
             sizes = {key: path.stat().st_size for key, path in files.items()}
             if files:
                 names = ", ".join(path.name.partition("-")[0] for path in files.values())
                 self._progress(host, f"sending {names} ({sum(sizes.values()) / 1e6:.1f} MB) and installing")
-            reply = self._call(host, self._find_uv + _BUILD, request | {"archives": sizes}, list(files.values()))
+            reply = self._call(host, script, request | {"archives": sizes}, list(files.values()))
             if "error" in reply:
                 raise _HostError(reply["error"])
             if "needed" not in reply:
                 self._environments[host] = reply["environment"]
-                for note in _differences(wanted, reply["versions"]):
+                names = {package["name"] for package in wanted}
+                versions = {name: version for name, version in reply["versions"].items() if name in names or not conda}
+                for note in _differences(wanted, versions):
                     self._warn(host, note)
-                return
+                return versions
             files = {key: self._pack(key, self._inventory.archives[key].write) for key in reply["needed"]}
+        return {}
 
     def switch(self, host: str) -> None:
         """Make the new environment the current one, and restart the host's node if it runs in another."""

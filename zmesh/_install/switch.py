@@ -89,6 +89,8 @@ def _restart(name: str, record: dict[str, Any], changes: dict[str, Any], old: st
     )
     # Variables such as CUDA_VISIBLE_DEVICES are kept, but not those that select the old Python environment.
     variables = {key: value for key, value in old_variables.items() if key not in _PYTHON_VARIABLES}
+    if old_prefix := old_variables.get("CONDA_PREFIX"):  # its activation has set variables that lead into it
+        variables = {key: value for key, value in variables.items() if f"{old_prefix}/" not in value}
     variables |= {key: os.environ[key] for key in _PYTHON_VARIABLES if key in os.environ}
     path = [*os.environ["PATH"].split(":"), *old_variables.get("PATH", "").split(":")]
     variables["PATH"] = ":".join(dict.fromkeys(filter(None, path)))

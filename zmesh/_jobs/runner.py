@@ -67,6 +67,8 @@ class JobRunner:
         if order.home != node:
             # Paths are specific to a host, so use this host's values unless the user has set them explicitly.
             from_host = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
+            if prefix := os.environ.get("CONDA_PREFIX"):  # the variables of its activation, such as GDAL_DATA
+                from_host |= {key: value for key, value in os.environ.items() if prefix in value}
             from_submitter = {
                 key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"
             }

@@ -293,6 +293,7 @@ class NodeStatus:
             status["jobs_with_files"] = [job.hex() for job in self._files.jobs]
         if m.packages:
             status["packages"] = self._host.packages()
+            status["conda_packages"] = self._host.conda_packages()
         if m.brief and (left_out := self._clients.left_out(peer)):
             status["left_out"] = {node.hex(): why for node, why in left_out.items()}
         self._effects.append(Send(peer, StatusReply(m.request, status)))

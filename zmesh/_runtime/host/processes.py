@@ -178,6 +178,11 @@ def start_node(
     # packages there, such as `tests`, shadow the user's packages.
     is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
     path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(exceptions.__file__))])
+    variables = os.environ | path_variables
+    if not private:  # ssh and systemd activate no environment
+        from zmesh._runtime.host import conda
+
+        variables = conda.activated(variables)
     ready_read, ready_write = _pipe()
     try:
         # Python runs without -S, because workers must import editable installs, and without -E, because they need
@@ -194,7 +199,7 @@ def start_node(
             start_new_session=not private,
             process_group=0 if private else None,
             cwd="/",
-            env=os.environ | path_variables,
+            env=variables,
         )
     except BaseException:
         os.close(ready_read)

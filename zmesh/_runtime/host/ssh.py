@@ -32,7 +32,8 @@ export PATH="$PATH:$HOME/.local/bin"
 for zmesh in {here} "$(command -v zmesh)" "${{installed%/*}}"/*/current/bin/zmesh; do [ -x "$zmesh" ] && break; done
 [ -x "$zmesh" ] ||
 {{ echo 'zmesh was not found: install it with `zmesh up --hosts HOST --install`' >&2; exit 127; }}
-PATH=$PATH:${{zmesh%/*}}
+if [ -f "${{zmesh%/bin/*}}/pyvenv.cfg" ]; then export VIRTUAL_ENV="${{zmesh%/bin/*}}" PATH="${{zmesh%/*}}:$PATH"
+else PATH=$PATH:${{zmesh%/*}}; fi
 fi
 """
 

@@ -24,7 +24,7 @@ from zmesh._core.timers import Timers
 from zmesh._runtime.autoscaling.commands import Commands
 from zmesh._runtime.autoscaling.pool_commands import run_for_pool
 from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
-from zmesh._runtime.host import addresses, capacity, descriptors, machine, packages, trace
+from zmesh._runtime.host import addresses, capacity, conda, descriptors, machine, packages, trace
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock, open_pidfd
 from zmesh._runtime.host.rundir import RunDir, state_directory
@@ -182,6 +182,7 @@ class Node:
             announce=self._announce,
             members=lambda: self._mesh.describe(monotonic()) if self._mesh is not None else [],
             packages=packages.versions,
+            conda_packages=conda.package_names,
             clock=WallClock(),
             guests=lambda: self._mesh.guests() if self._mesh is not None else {},
             offline=lambda: self._mesh.offline_clients(monotonic()) if self._mesh is not None else [],

@@ -105,7 +105,12 @@ class ProgramFiles:
         sys.path[:] = [path for path in sys.path if path not in self._added]
         owners = {os.fsdecode(path): owner for path, owner in context.get("owners", {}).items()}
         paths = [*map(os.fsdecode, context["sys_path"])]
-        if self.has_own_interpreter:
+        # What `zmesh up --install` has built comes first. This host may have anything at the paths of the driver's.
+        prefers_own = context.get("files", "") != self._files and os.path.exists(f"{sys.prefix}/zmesh.json")
+        last = (
+            [path for path in paths if is_installed(f"{path}/")] if prefers_own and not self.has_own_interpreter else []
+        )
+        if self.has_own_interpreter or prefers_own:
             paths = [path for path in paths if not re.search(_INTERPRETER_PATH, path)]
         self._context = context | {"cwd": os.fsdecode(context["cwd"]), "sys_path": paths, "owners": owners}
         self._added = []
@@ -117,6 +122,9 @@ class ProgramFiles:
         self._import_first([path for path in map(_import_location, paths) if self._may_use(path)])
         if self._copy is not None:
             self.use_copy(*self._copy)
+        last = [path for path in last if path not in sys.path and self._may_use(path)]
+        self._added += last
+        sys.path += last
         ray_mode.take_over(context)
         self.restore_directory()
 
