@@ -56,7 +56,7 @@ def _print_result(result: dict[str, Any], as_json: bool, show: Callable[[list[An
 @_LIMIT
 @JSON
 def tasks(name: str, state: str, function: str, job: str, limit: int, as_json: bool) -> None:
-    """List tasks: failed ones first, then running and waiting ones, then the most recent.
+    """List tasks: the longest running first, then failed and waiting ones, then the most recent.
 
     The states are WAITING (for arguments), QUEUED, RUNNING, FINISHED, FAILED and CANCELLED. Very short runs of one
     function are combined into one row with a count.

@@ -448,6 +448,7 @@ class Actor:
         "homeless",
         "how",
         "is_deferring",
+        "is_leaking",
         "kept",
         "last",
         "missed",
@@ -470,6 +471,7 @@ class Actor:
     def __init__(self, oid: ObjectID, name: str, *, ordered: bool, creation: Creation | None = None) -> None:
         self.oid = oid
         self.name = name  # the class name
+        self.is_leaking = False  # whether its node has sent Leaking
         self.called = ""  # the name given by the user; known only to the owner
         self.ordered = ordered  # whether the actor runs one call at a time, in each caller's submission order
         self.creation = creation  # set only in the owner

@@ -149,6 +149,8 @@ class WorkerProxy:
         """Adjust the batch size, given the size and duration of the last batch."""
         self.locate()
         self.has_replied = True
+        if self._record is not None and self._record.is_leaking:
+            self.retire()
         if self._limited:
             self._calls_left -= calls
         self.batch_size = max(1, calls // 2) if seconds > STALL_S else max(self.batch_size, min(4 * calls, BATCH_MAX))

@@ -18,7 +18,7 @@ Filters = Iterable[Sequence[Any]] | None
 
 
 def list_tasks(filters: Filters = None, limit: int = 100) -> list[TaskRow]:
-    """Return a dict for each task attempt: failures first, then running and pending tasks, then the most recent.
+    """Return a dict for each task attempt: running ones first, then failed and pending ones, then the most recent.
 
     Consecutive, very short runs of one function are combined into one row with a `count`.
 

@@ -26,11 +26,11 @@ _STATE_OF: dict[int, State] = {
     CANCELLED: "CANCELLED",
     RUNS: "RUNNING",
 }
-_RANKS = {"FAILED": 0, "RUNNING": 1, "QUEUED": 1, "WAITING": 1, "FINISHED": 2, "CANCELLED": 2}
+_RANKS = {"RUNNING": 0, "FAILED": 1, "QUEUED": 2, "WAITING": 2, "FINISHED": 3, "CANCELLED": 3}
 
 
 def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
-    """Return one row per task attempt: failed ones first, then running and waiting ones, then the most recent.
+    """Return one row per task attempt: the longest running first, then failed and waiting ones, then the most recent.
 
     Args:
         rows: WorkerRuns, WorkerInfo, PendingTask, FailedTask, SubmissionTime and CallSite rows.
@@ -65,10 +65,12 @@ def task_rows(rows: Sequence[Row], names: Mapping[str, str]) -> list[TaskRow]:
             # that.
             task["submitted_s"] = min(task["submitted_s"], started)
         task["made_at"] = task["made_at"] or call_sites.get((owner, task["function"]), "")
-    tasks.sort(
-        key=lambda task: (_RANKS[task["state"]], -(task["ended_s"] or task["started_s"] or task["submitted_s"] or 0))
-    )
-    return tasks
+    return sorted(tasks, key=_position)
+
+
+def _position(task: TaskRow) -> tuple[int, float]:
+    time = task["ended_s"] or task["started_s"] or task["submitted_s"] or 0
+    return _RANKS[task["state"]], time if task["state"] == "RUNNING" else -time
 
 
 def run_rows(row: WorkerRuns, names: Mapping[str, str]) -> list[TaskRow]:

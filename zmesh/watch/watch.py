@@ -211,7 +211,7 @@ class Watch:
     def tasks(
         self, *, state: str = "", function: str = "", job: str = "", node: str = "", limit: int = 100, cursor: str = ""
     ) -> dict[str, Any]:
-        """List tasks: failed ones first, then running and waiting ones, then the most recent.
+        """List tasks: the longest running first, then failed and waiting ones, then the most recent.
 
         Args:
             state: Only tasks in this state. The state's name is case-insensitive, and "" selects all states.

@@ -139,7 +139,7 @@ def _merge_tasks(rows: list[PendingTask], limit: int) -> tuple[list[PendingTask]
 def _merge_runs(rows: list[WorkerRuns], limit: int) -> tuple[list[WorkerRuns], int]:
     """Keep at most `limit` runs, in their original order.
 
-    Failed runs have the highest priority, followed by runs in progress, and then by the newest runs.
+    Runs in progress have the highest priority, followed by failed runs, and then by the newest runs.
     """
     total = sum(len(row.data) // RUN_BYTES for row in rows)
     if total <= limit:
@@ -166,7 +166,7 @@ def _ended(data: bytes, at: int) -> float:
 
 
 def _rank(outcome: int) -> int:
-    return 0 if outcome in (FAILED, DIED) else 1 if outcome == RUNS else 2
+    return 0 if outcome == RUNS else 1 if outcome in (FAILED, DIED) else 2
 
 
 _MERGES: dict[type[Row], Callable[[list[Any], int], tuple[list[Any], int]]] = {

@@ -70,6 +70,7 @@ from zmesh._wire.messages import (
     Warned,
     Welcome,
 )
+from zmesh._wire.messages.actors import Leaking
 from zmesh._wire.messages.nodes import Expelled, HostLeaves
 from zmesh._wire.messages.objects import Uncounted
 from zmesh._wire.messages.store import Unmap
@@ -371,6 +372,11 @@ class ClientCore:
         if node in map(host_of, self.victim.totals):
             self.effects.append(Warn("connect.offline", text, f"{text} {self.online_s}"))
 
+    def _leaking(self, peer: PeerID, message: Leaking, now: float) -> None:
+        del peer, now
+        if (actor := self.actors.serving.get(message.worker)) is not None:
+            actor.is_leaking = True
+
     def _offline(self, peer: PeerID, message: Offline, now: float) -> None:
         del peer
         self.online_s = inf if message.is_offline else now
@@ -504,6 +510,7 @@ class ClientCore:
         NodeGone: ("", _node_gone),
         HostLeaves: ("", _host_leaves),
         Offline: ("", _offline),
+        Leaking: ("", _leaking),
         Fetched: ("", _fetched),
         Uncounted: ("", _uncounted),
         CancelObject: ("", _cancel_object),

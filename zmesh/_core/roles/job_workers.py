@@ -8,6 +8,7 @@ from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import END_S, TASKS_END_S
 from zmesh._core.roles.clients import Clients
 from zmesh._core.roles.waiting_files import WaitingFiles
+from zmesh._core.scheduling.leaks import Leaks
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.memory_monitor import IDLE_BYTES_MIN, Inspect, MemoryMonitor
 from zmesh._core.scheduling.shortage_notices import ShortageNotices
@@ -26,6 +27,7 @@ from zmesh._wire.messages import (
     Warned,
     WorkerFree,
 )
+from zmesh._wire.messages.actors import Leaking
 
 
 class JobWorkers:
@@ -49,6 +51,7 @@ class JobWorkers:
         self._matchmaking = matchmaking
         self._memory_monitor = memory_monitor
         self._notices = notices
+        self._leaks = Leaks()
         # The exited workers of each live job. Their shared-memory segments may still hold objects.
         self._ended: dict[PeerID, list[PeerID]] = {}
         self._ending: dict[PeerID, int] = {}  # EndJob request ID of each job that is waiting for its workers to exit
@@ -136,6 +139,7 @@ class JobWorkers:
         if self._memory_monitor.sample(used):
             self._matchmaking.match(now)
         self._notices.check(self._memory_monitor.shortage, now)
+        self._replace_leaking(used, inspect)
         if used < min(self._memory_monitor.steady_at, self._memory_monitor.kill_at):
             self._matchmaking.replacements = 0
             return
@@ -156,6 +160,21 @@ class JobWorkers:
             is_idle = worker.state is IDLE and worker.job and not worker.reason
             if is_idle and (victim is not None or others_wait or _holds_memory(worker, inspect)):
                 matchmaking.stop(worker)
+
+    def _replace_leaking(self, used: float, inspect: Inspect) -> None:
+        """When memory runs low, have the workers that keep growing exit after their current call."""
+        workers, steady_at = self._matchmaking.workers, self._memory_monitor.steady_at
+        samples = {
+            worker.peer: ((box.owner, box.seq, box.call), inspect(worker.pid, worker.slot)[0])
+            for worker in (workers.values() if used >= steady_at / 2 else ())
+            if worker.pid and not worker.is_leaking and (box := self._host.black_box(worker.slot)) is not None
+        }
+        for worker in (workers[peer] for peer in self._leaks.sample(samples) if used >= steady_at):
+            worker.is_leaking = True
+            if worker.hosts_actor:
+                self._effects.append(Send(worker.victim, Leaking(worker.peer)))
+            else:
+                self._matchmaking.recall(worker)
 
     # Job shutdown.
 

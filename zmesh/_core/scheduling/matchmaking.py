@@ -273,6 +273,9 @@ class Matchmaking:
         else:
             self._release_allocation(worker)
             self._make_idle(worker, now)
+            if worker.is_leaking:
+                worker.is_leaking = False  # it may decline
+                self.stop(worker)
         self.match(now)
         # The worker was kept for its next client, but that client was assigned other GPUs. Stop the worker after all,
         # to free its GPU memory.
@@ -344,7 +347,7 @@ class Matchmaking:
                     text = f"{self._start_failures} workers exited before they were ready: {error or 'see the log'}"
                     self._effects.append(Warn("node.failing_workers", text))
                 self.start_problem = f"workers fail to start: {error or SEE_LOG}"
-        if worker.state is STOPPING and self._memory_monitor.shortage:
+        if (worker.state is STOPPING or worker.is_leaking) and self._memory_monitor.shortage:
             self.replacements += 1
         self._release_allocation(worker)
         _set_successor(worker, None)

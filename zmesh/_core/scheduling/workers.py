@@ -67,6 +67,7 @@ class Worker:
     lost_remote_client: bool = False  # whether one of them, on another host, was declared dead, perhaps wrongly
     is_waiting: bool = False  # the worker's task is blocked in `get` or `wait`
     is_stalled: bool = False  # the worker cannot make progress, so its resources are released (stalled_programs.py)
+    is_leaking: bool = False  # it should exit after its current call (leaks.py)
     reason: str = ""  # why the worker was killed
     detail: str = ""  # a longer explanation of `reason`
 

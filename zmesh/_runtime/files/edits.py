@@ -11,7 +11,7 @@ that it has closed, or that another program writes, may be an input.
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from time import monotonic, time_ns
 
 from zmesh import _system
@@ -36,6 +36,12 @@ class Edits:
         """Record that these files are being sent, and that others may appear in `folders`."""
         self._files[digest] = list(files)
         self._folders[digest] = {path: _modified_ns(path) for path in folders}
+
+    def keep_only(self, digests: Collection[str]) -> None:
+        """Forget all other packages."""
+        for digest in [digest for digest in self._files if digest not in digests]:
+            del self._files[digest], self._folders[digest]
+            self._unchecked_ns.pop(digest, None)
 
     def is_outdated(self, digest: str) -> bool:
         """Return whether a file of a package has been edited, or another may have been created."""

@@ -1,7 +1,8 @@
 """Runtime environments of a session: packs their directories and shares them with workers.
 
 A directory is packed again only if its files have changed. Identical content is stored once, as a single object. The
-driver keeps that object until exit, because workers that start later need it too.
+driver keeps that object until exit, because workers that start later need it too. The program's own directory changes
+more often; see _runtime/files/revisions.py.
 """
 
 import contextlib
@@ -25,11 +26,12 @@ from zmesh.exceptions import StoreFullError
 if TYPE_CHECKING:
     from zmesh._options.archives import File
     from zmesh._options.environments import Package
+    from zmesh._runtime.files.revisions import Revisions
     from zmesh._runtime.files.sent import SentDirectories
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.share.settings import Share
 
-# Packages are kept until exit. Once they take this much space, new actors get the files of their class's first one.
+# Once the revisions in use take this much space, new actors get the files of their class's first one.
 PACKAGES_BYTES_MAX = 256 << 20
 
 # Prevents two threads from storing the same zip package, as one copy would be freed while tasks still need it.
@@ -69,7 +71,7 @@ class Environments:
         self._packages: dict[Any, tuple[list[File], Package]] = {}
         # Each stored package and the ref that keeps its zip data alive, by digest.
         self._shared: dict[str, tuple[Package, ObjectRef[Any]]] = {}
-        self._shared_bytes = 0
+        self._revisions: Revisions | None = None  # of the program's directory
 
     @property
     def may_use_other_hosts(self) -> bool:
@@ -214,6 +216,7 @@ class Environments:
         is_needed = self._remote_workers or (self.began and self._session.core.others_lack_files)
         if not (is_needed and self._sends_program):
             return self._program
+        from zmesh._runtime.files.revisions import Revisions
         from zmesh._runtime.files.sent import SentDirectories
         from zmesh._runtime.program import outdated_modules, package_versions
 
@@ -232,7 +235,10 @@ class Environments:
             if self.share and self.share.contains(root) and self.share.contains(current_directory()):
                 return options
             self.sent = self.sent or SentDirectories(self.share)
-            return options | self.sent.options(root, self._packed)
+            self._revisions = self._revisions or Revisions(self._store, self._reads_layers, self._revisions_in_use)
+            options |= self.sent.options(root, self._revisions.pack)
+            self.sent.edits.keep_only(self._revisions.kept)
+            return options
 
     def package_for_detached(self, description: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that give a detached actor a whole copy, in place of the program's shared directories."""
@@ -252,11 +258,25 @@ class Environments:
 
     def newer_package(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return `program_package()` if the program's files have changed since it gave these options, or else {}."""
-        if self.sent is None or self._shared_bytes >= PACKAGES_BYTES_MAX or not self.sent.is_outdated(options):
+        is_full = self._revisions is not None and self._revisions.nbytes >= PACKAGES_BYTES_MAX
+        if self.sent is None or is_full or not self.sent.is_outdated(options):
             return {}
         with contextlib.suppress(StoreFullError):  # the caller warns of the edited files instead
             return self.program_package()
         return {}
+
+    def _store(self, archive: bytes) -> ObjectRef[Any]:
+        ref = self._session.values.put(archive)
+        self._session.promote([ref._entry])
+        return ref
+
+    def _reads_layers(self) -> bool:
+        members = self._session.status(None, brief=True)["members"]
+        versions = [member["version"] for member in members if member["state"] not in ("dead", "left")]
+        return not any(version.startswith(("0.2.", "0.3.", "0.4.")) for version in versions)
+
+    def _revisions_in_use(self) -> set[str]:
+        return self._session.tasks.revisions_in_use()
 
     def _packed(self, key: Any, files: "list[File]") -> "Package":
         """Zip these files, or reuse the last package if they are unchanged. The caller must hold `_packing`."""
@@ -268,10 +288,8 @@ class Environments:
             digest, data = archives.pack(files)
             package, _ = self._shared.get(digest, (None, None))
             if package is None:
-                ref = self._session.values.put(data)
-                self._session.promote([ref._entry])
+                ref = self._store(data)
                 package = envs.Package(digest, ref.binary())
                 self._shared[digest] = (package, ref)
-                self._shared_bytes += len(data)
             self._packages[key] = (files, package)
         return package

@@ -68,6 +68,7 @@ class EnvironmentsInterface(Protocol):
 class TasksInterface(Protocol):
     """Registers functions. See tasks.py."""
 
+    def revisions_in_use(self) -> set[str]: ...
     def register(
         self,
         function: Any,

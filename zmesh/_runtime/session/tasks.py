@@ -161,6 +161,13 @@ class Tasks:
             self._mark_recent(key, spec)
         return spec
 
+    def revisions_in_use(self) -> set[str]:
+        """Empty the cache of recent specs, and return the digests of the program's files that the others refer to."""
+        with self._reactor.lock:
+            self._recent.clear()
+            self._recent_bytes = 0
+            return {spec.options["program"][0] for spec in list(self._core.specs.values()) if "program" in spec.options}
+
     def _mark_recent(self, key: Hashable, spec: Spec) -> None:
         """Mark a task spec as most recently used, and evict the oldest if the cache is full. Requires the lock."""
         recent = self._recent

@@ -23,7 +23,7 @@ from zmesh._options import archives, job_directories
 from zmesh._options import environments as envs
 from zmesh._runtime.files import copies, missing
 from zmesh._runtime.files import layout as layouts
-from zmesh._runtime.files.cache import Cache, cache_root, copy_tree
+from zmesh._runtime.files.cache import PART, Cache, cache_root, copy_tree
 from zmesh._runtime.files.copies import WORK
 from zmesh._runtime.host.processes import current_directory
 from zmesh._runtime.program import outdated_files, package_versions, ray_mode
@@ -251,7 +251,7 @@ class Environment:
             pass
         elif self.program.lacks(root):
             try:
-                self._use_copy(digest, self._unpacked(digest, oid), root, encoded_layout, link=False)
+                self._use_copy(digest, self._revision(digest, oid, encoded_layout), root, encoded_layout, link=False)
             except RuntimeEnvError as error:  # the task may not need these files
                 warn(
                     "files.no_copy",
@@ -309,7 +309,7 @@ class Environment:
         if not (doubtful or self.program.uses_copy):
             return
         try:
-            unpacked = self._unpacked(digest, oid)
+            unpacked = self._revision(digest, oid, encoded_layout)
         except RuntimeEnvError:
             if self.program.uses_copy or fingerprint is None or os.stat(root).st_ino != fingerprint.inode:
                 raise
@@ -387,14 +387,29 @@ class Environment:
         self.watcher.shared_links |= {f"{copy}/{link}" for link in links}
         return copy
 
-    def _unpacked(self, digest: str, oid: bytes) -> str:
+    def _revision(self, digest: str, contents: Any, encoded_layout: bytes | None) -> str:
+        """Return the unpacked files of the program. They stay until the next call. `contents` is an ID, or layers."""
+
+        def assemble(path: str) -> None:
+            from zmesh._runtime.files import revisions
+
+            (base, oid), *others = contents
+            layers = [self._unpacked(base, oid), *(self._unpacked(one, oid, PART) for one, oid in others)]
+            revisions.assemble(layers, layouts.decode(encoded_layout).modified_ns, path)
+
+        self._cache.release_parts()
+        if isinstance(contents, bytes):
+            return self._unpacked(digest, contents)
+        return self._cache.get(f"{PART}{digest}", assemble)
+
+    def _unpacked(self, digest: str, oid: bytes, prefix: str = "files-") -> str:
         def unpack(path: str) -> None:
             data = self._fetch(oid)
             if archives.digest_of(data) != digest:
                 raise RuntimeEnvError(f"the package {digest} did not arrive as it was sent: please report this")
             unzip(data, path)
 
-        return self._cache.get(f"files-{digest}", unpack)
+        return self._cache.get(f"{prefix}{digest}", unpack)
 
 
 def _has_own(root: str, name: str) -> bool:

@@ -191,3 +191,10 @@ class Outlive:
     """
 
     config: dict[str, Any] = field(default_factory=dict)
+
+
+@message(186)
+class Leaking:
+    """Node to an actor's owner: memory is low, and this worker grows with each call. A pool replaces such a worker."""
+
+    worker: PeerID
