@@ -671,3 +671,14 @@ def test_member_table_is_sent_only_once_for_duplicate_join_requests():
     for _ in range(4):
         seed.core.receive(new.name, as_received(gossip.Join(CLUSTER, new.name, list(new.core.me.packed()))), mesh.now)
     assert sum(isinstance(getattr(effect, "message", None), gossip.Rows) for effect in seed.effects) == 1
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 60))])
+def test_no_live_host_of_three_is_declared_dead_with_a_blocked_link_and_stalls(seed):
+    mesh, rng = ready(seed, 3), random.Random(seed)
+    mesh.block(mesh.nodes[:1], mesh.nodes[1:2])
+    for _ in range(60):
+        if (node := rng.choice(mesh.nodes)).stopped_until < mesh.now:
+            mesh.pause(node, 1.5)
+        mesh.run(rng.uniform(0.2, 3))
+    assert not mesh.false_deaths()

@@ -22,6 +22,12 @@ def remember(node: NodeID, host: str, address: str = "") -> None:
             _addresses.pop(oldest, None)
 
 
+def forget(node: NodeID) -> None:
+    """Drop a remote client's node. There is one for each program, so they would displace the hosts."""
+    _names.pop(node, None)
+    _addresses.pop(node, None)
+
+
 def host_name(node: NodeID) -> str:
     """Return the host name of a node, or "" if it is unknown."""
     return _names.get(node, "")

@@ -67,7 +67,7 @@ class GossipLimits:
     # The suspicion timeout reaches its minimum when this many other nodes have confirmed the suspicion. Source:
     # memberlist uses SuspicionMult minus 2.
     confirmations: int = 2
-    small_mesh_members: int = 3  # in a mesh of up to this size, no other node needs to confirm a suspicion
+    small_mesh_members: int = 3  # in a mesh of up to this size, one confirmation suffices, if any can come
     # Suspicion timeout of a guest, a node that only connects a remote program to the mesh. It is long because a guest
     # may be changing networks, or looking for a new member to relay its traffic. A guest can ask for more, with
     # "offline_s" in its row. That applies unless its machine has closed the connection, as for a killed process.

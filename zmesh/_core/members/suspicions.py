@@ -162,7 +162,15 @@ class Suspicions:
             return False
         usual_s = self._detector.deadline(suspicion, members) - suspicion.since_s
         overload_factor = self._detector.overload_factor(now)
+        if members <= self._limits.small_mesh_members and len(suspicion.accusers) == 1 and self._has_witness(node):
+            # A third host would soon confirm a death. If it does not, only the link to the accuser may be down.
+            return now - suspicion.since_s >= self._limits.suspicion_max_factor * usual_s
         return overload_factor == 1 or now - suspicion.since_s >= overload_factor * usual_s
+
+    def _has_witness(self, suspect: NodeID) -> bool:
+        """Return whether this host monitors another one that could confirm a suspicion."""
+        others = (node for node, pulse in self._detector.pulses.items() if node != suspect and not pulse.guest)
+        return not self._members.me.relay and any(node not in self._detector.suspicions for node in others)
 
     # Evidence that a suspect is alive.
 

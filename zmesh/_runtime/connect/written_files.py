@@ -18,6 +18,7 @@ from zmesh._wire.messages import CopyEvent
 
 NAMED_MAX = 3  # how many files a message names
 TIMES_MAX = 10_000  # how many written files of each host are remembered
+WORKERS_MAX = 1000  # how many workers of each host are remembered. One that is killed never reports its last check
 LISTINGS_MAX = 100  # how many patterns of each host are compared with the files of the others
 FIRST_WRITES_MAX = 8  # how many of the files that workers have reported are compared with each miss of the program
 
@@ -84,7 +85,10 @@ class WrittenFiles:
         if effect.event == CopyEvent.OPENED:
             if path:
                 host.copies[path] = detail
-            host.workers.add(effect.worker)
+            if len(host.workers) < WORKERS_MAX:
+                host.workers.add(effect.worker)
+            else:
+                host.workers.add(b"")  # stands for the others, and stays, so that the host is asked at the end
         elif effect.event == CopyEvent.CLOSED:
             host.workers.discard(effect.worker)
         elif effect.event == CopyEvent.WRITTEN:

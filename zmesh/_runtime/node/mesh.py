@@ -340,6 +340,8 @@ class Mesh:
         self._core.member_down(effect.node, effect.why, monotonic())
         self._core.shares.member_down(effect.node)
         self._core.clients.old_members.pop(effect.node, None)
+        if member is not None and member.row.relay:
+            host_names.forget(effect.node)
         self._detoured.discard(effect.node)
         self._sockets.remove_member(effect.node)
         self._bulk.remove_member(effect.node)
