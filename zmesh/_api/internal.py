@@ -77,6 +77,11 @@ def node_of_actor(actor: Any) -> str:
     return "" if record is None else str(record.peer[:NODE_ID_BYTES].hex())
 
 
+def was_away(began_s: float, deadline: float) -> bool:
+    """Return whether this machine was offline or asleep during a wait that has just timed out."""
+    return auto_init().was_away(began_s, deadline)
+
+
 def withdraw_call(ref: ObjectRef[Any]) -> None:
     """Cancel an actor call unless it has started. Unlike after `cancel`, one that has started keeps its outcome."""
     ref._session.withdraw(ref._entry)

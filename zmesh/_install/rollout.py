@@ -41,8 +41,8 @@ python3 -I -c {shlex.quote(_RUN)}"""
 # Like pip, trust the certificates of the system, if it has any. They include those of a company's proxy.
 _BUILD = f"""export UV
 [ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/certs/ca-bundle.crt ] && export UV_SYSTEM_CERTS=1
-python=$("$UV" run --quiet --no-project --python "${{wanted:-{_PYTHON}}}" python -c 'import sys; print(sys.executable)' \\
-  </dev/null 2>log) ||
+python=$("$UV" run --quiet --no-project --python "${{wanted:-{_PYTHON}}}" python \\
+  -c 'import sys; print(sys.executable)' </dev/null 2>log) ||
 {{ echo "it has no Python {_PYTHON}, and uv could not download it: install it there." \\
   "$(tr -s '\\n ' ' ' <log)" >&2; exit 1; }}
 "$python" -I -c {shlex.quote(_RUN)}"""

@@ -291,9 +291,7 @@ class Jobs:
                     return None
                 return api.get(getattr(manager, method).remote(*args, **kwargs), timeout=CALL_TIMEOUT_S)
             except MeshError as error:
-                if not (
-                    isinstance(error, TimeoutError) and api.auto_init().was_away(began_s, began_s + CALL_TIMEOUT_S)
-                ):
+                if not (isinstance(error, TimeoutError) and internal.was_away(began_s, began_s + CALL_TIMEOUT_S)):
                     return _NO_REPLY
 
     @staticmethod

@@ -164,6 +164,10 @@ class Suspicions:
         overload_factor = self._detector.overload_factor(now)
         if members <= self._limits.small_mesh_members and len(suspicion.accusers) == 1 and self._has_witness(node):
             # A third host would soon confirm a death. If it does not, only the link to the accuser may be down.
+            # Ask again, because it vouches only if it has just heard from the suspect.
+            (accuser,) = suspicion.accusers
+            rumour = [ROW, self._members[node].row.at(suspicion.inc, SUSPECT).packed(), accuser, suspicion.seq, False]
+            self._sender.spread(Urgency.SUSPECT, (node, accuser), rumour, now)
             return now - suspicion.since_s >= self._limits.suspicion_max_factor * usual_s
         return overload_factor == 1 or now - suspicion.since_s >= overload_factor * usual_s
 

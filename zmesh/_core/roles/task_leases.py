@@ -162,9 +162,9 @@ class TaskLeases:
     def _record_successes(self, thief: Thief, message: Done, now: float) -> None:
         for seq, _, status, _, _ in map(unpack_result, message.results):
             task = thief.leased.get(seq)
-            if task is not None and (status in (INLINE, STORED, MANY, END) or (status, type(task)) == (ITEM, Creation)):
-                if thief.failures.pop(seq, None) is None:
-                    self._host_failures.succeeded(task, thief.peer[:NODE_ID_BYTES], now)
+            has_returned = status in (INLINE, STORED, MANY, END) or (status, type(task)) == (ITEM, Creation)
+            if task is not None and has_returned and thief.failures.pop(seq, None) is None:
+                self._host_failures.succeeded(task, thief.peer[:NODE_ID_BYTES], now)
 
     def _host_failure(self, peer: PeerID, message: HostFailure, now: float) -> None:
         thief = self._victim.thieves.get(peer)
