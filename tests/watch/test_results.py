@@ -140,7 +140,7 @@ def test_task_reported_by_both_owner_and_worker_is_counted_once() -> None:
     assert stats["rest_s"] == pytest.approx((23 + 1) * 2.0 / 2)
 
 
-def test_task_rows_list_failures_first_and_combine_owner_and_worker_reports() -> None:
+def test_task_rows_list_running_tasks_first_and_combine_owner_and_worker_reports() -> None:
     rows = task_rows(
         [
             worker(7, (1, 9.0, 8.0, FINISHED), (2, 8.0, 7.0, FAILED), (3, 7.0, 6.0, DIED), (4, 5.0, 0.0, RUNS)),
@@ -151,8 +151,8 @@ def test_task_rows_list_failures_first_and_combine_owner_and_worker_reports() ->
         ],
         {NODE.hex(): "a"},
     )
-    assert [row["state"] for row in rows] == ["FAILED", "FAILED", "RUNNING", "QUEUED", "FINISHED"]
-    running, finished = rows[2], rows[4]
+    assert [row["state"] for row in rows] == ["RUNNING", "FAILED", "FAILED", "QUEUED", "FINISHED"]
+    running, finished = rows[0], rows[4]
     assert (running["submitted_s"], running["parent_id"][-1], running["pid"]) == (NOW - 6.0, "1", 7)
     assert (finished["submitted_s"], finished["made_at"], finished["node_name"]) == (NOW - 9.5, "a.py:9", "a")
     assert (rows[0]["error_type"], rows[0]["arguments"], rows[0]["error"]) == ("KeyError", "rows: list of 3", "tb")

@@ -512,6 +512,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             call.future.set_exception(_original(error))
         except BaseException as error:  # to unpickle the result runs user code
             if isinstance(error.__cause__, RemoteTraceback):  # the call raised it
+                worker.locate()
+                self._health.failed(worker.host, error)
                 call.future.set_exception(_with_traceback(error, error))
             elif isinstance(error, TaskCancelledError) and id(ref) in withdrawn:  # else an argument was cancelled
                 self._requeue(call)

@@ -17,6 +17,7 @@ from zmesh._wire.rows import (
     Row,
     RowT,
     WorkerRuns,
+    run_at,
 )
 from zmesh._wire.runs import DIED, ENDED_AT, ENDED_OFFSET, FAILED, FUNCTION_OFFSET, OUTCOME_OFFSET, RUN_BYTES, RUNS
 from zmesh._wire.schema import AMOUNT_MAX
@@ -145,7 +146,7 @@ def _merge_runs(rows: list[WorkerRuns], limit: int) -> tuple[list[WorkerRuns], i
     if total <= limit:
         return rows, 0
     order = [
-        (_rank(row.data[offset + OUTCOME_OFFSET]), -row.clock - _ended(row.data, offset), index, offset)
+        (_rank(row.data[offset + OUTCOME_OFFSET]), _age(row, offset), index, offset)
         for index, row in enumerate(rows)
         for offset in range(0, len(row.data), RUN_BYTES)
     ]
@@ -163,6 +164,13 @@ def _merge_runs(rows: list[WorkerRuns], limit: int) -> tuple[list[WorkerRuns], i
 def _ended(data: bytes, at: int) -> float:
     ended: float = ENDED_AT.unpack_from(data, at + ENDED_OFFSET)[0]
     return ended
+
+
+def _age(row: WorkerRuns, offset: int) -> float:
+    """Return the sort key that puts the longest of the runs in progress first, and the newest of the others."""
+    if row.data[offset + OUTCOME_OFFSET] == RUNS:
+        return -run_at(row.data, offset).busy_s
+    return -row.clock - _ended(row.data, offset)
 
 
 def _rank(outcome: int) -> int:
@@ -183,7 +191,7 @@ _MERGES: dict[type[Row], Callable[[list[Any], int], tuple[list[Any], int]]] = {
 def pick(
     data: bytes, limit: int, *, outcomes: bytes = b"", function: int | None = None, task: bytes = b""
 ) -> tuple[bytes, int]:
-    """Return up to `limit` task runs of one worker, and the number omitted. Prefers failures, then the newest runs.
+    """Return up to `limit` task runs of one worker, and the number omitted. Prefers unfinished and failed ones.
 
     Args:
         data: the worker's packed run records, oldest first.
@@ -207,8 +215,8 @@ def pick(
     numbers = list(chosen)
     if len(numbers) <= limit:
         return b"".join(data[at * RUN_BYTES : (at + 1) * RUN_BYTES] for at in numbers), 0
-    failed = [at for at in numbers if column[at] in (FAILED, DIED)]
-    others = [at for at in numbers if column[at] not in (FAILED, DIED)]
+    failed = [at for at in numbers if column[at] in (FAILED, DIED, RUNS)]  # a run in progress is the newest
+    others = [at for at in numbers if column[at] not in (FAILED, DIED, RUNS)]
     failed = failed[len(failed) - min(limit, len(failed)) :]
     others = others[len(others) - min(limit - len(failed), len(others)) :]
     kept = sorted(failed + others)
