@@ -155,7 +155,7 @@ def test_task_rows_list_running_tasks_first_and_combine_owner_and_worker_reports
     running, finished = rows[0], rows[4]
     assert (running["submitted_s"], running["parent_id"][-1], running["pid"]) == (NOW - 6.0, "1", 7)
     assert (finished["submitted_s"], finished["made_at"], finished["node_name"]) == (NOW - 9.5, "a.py:9", "a")
-    assert (rows[0]["error_type"], rows[0]["arguments"], rows[0]["error"]) == ("KeyError", "rows: list of 3", "tb")
+    assert (rows[1]["error_type"], rows[1]["arguments"], rows[1]["error"]) == ("KeyError", "rows: list of 3", "tb")
     assert rows[3]["waits_for"] == "f is queued"
 
 

@@ -75,7 +75,7 @@ def fetch(job_id: str, attempt: int | None) -> Fetched | None:
     Returns:
         None if no live host has the job's copy.
     """
-    found = [(*copy, member) for member, copies in _ask_hosts(job_copies.find, job_id) for copy in copies]
+    found: list[Any] = [(*copy, member) for member, copies in _ask_hosts(job_copies.find, job_id) for copy in copies]
     found = [copy for copy in found if attempt in (None, copy[0])]
     if not found:
         return None

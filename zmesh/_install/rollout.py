@@ -18,6 +18,7 @@ from typing import Any
 from zmesh import keys
 from zmesh._base.urls import redact
 from zmesh._install import build, fetch_uv, indexes, packages, wheels
+from zmesh._install.build import Package
 from zmesh._runtime.host import rundir, ssh
 from zmesh.exceptions import ConfigError
 
@@ -151,7 +152,7 @@ class _Rollout:
         if missing := [name for name in (*names, *self._inventory.conda_programs) if name not in versions]:
             self.lacking[host] = f"it lacks the conda packages {', '.join(missing)}. {remedy}"
 
-    def _build(self, host: str, wanted: list[build.Package], is_same_platform: bool, conda: str = "") -> dict[str, str]:
+    def _build(self, host: str, wanted: list[Package], is_same_platform: bool, conda: str = "") -> dict[str, str]:
         """Build an environment, with the host's `conda` command if one is given. Return the installed versions."""
         urls = self._inventory.conda_urls if conda else []
         script = self._find_uv + ("wanted='>=3.11'\n" if conda else "wanted=\n") + _BUILD  # conda brings its own Python
@@ -177,8 +178,8 @@ class _Rollout:
                 raise _HostError(reply["error"])
             if "needed" not in reply:
                 self._environments[host] = reply["environment"]
-                names = {package["name"] for package in wanted}
-                versions = {name: version for name, version in reply["versions"].items() if name in names or not conda}
+                own = {package["name"] for package in wanted}
+                versions = {name: version for name, version in reply["versions"].items() if name in own or not conda}
                 for note in _differences(wanted, versions):
                     self._warn(host, note)
                 return versions

@@ -169,7 +169,7 @@ def _ended(data: bytes, at: int) -> float:
 def _age(row: WorkerRuns, offset: int) -> float:
     """Return the sort key that puts the longest of the runs in progress first, and the newest of the others."""
     if row.data[offset + OUTCOME_OFFSET] == RUNS:
-        return -run_at(row.data, offset).busy_s
+        return -run_at(row.data, offset // RUN_BYTES).busy_s
     return -row.clock - _ended(row.data, offset)
 
 

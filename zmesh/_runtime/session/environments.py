@@ -266,7 +266,7 @@ class Environments:
         return {}
 
     def _store(self, archive: bytes) -> ObjectRef[Any]:
-        ref = self._session.values.put(archive)
+        ref: ObjectRef[Any] = self._session.values.put(archive)
         self._session.promote([ref._entry])
         return ref
 
