@@ -44,8 +44,11 @@ def watch(checksums: Mapping[bytes, int], report: Callable[[str], None]) -> None
     """Call `report` with the name of each variable that differs from the program's, when a task first reads it."""
     _differing.clear()
     _reports[:] = [report]
+    conda_prefix = os.environb.get(b"CONDA_PREFIX")
     for name, theirs in checksums.items():
         value = os.environb.get(name)
+        if value and conda_prefix and value.startswith(conda_prefix + b"/"):
+            continue  # its activation has set the variable to the right path for this host
         if (value is None or checksum(value) != theirs) and not describes_host(os.fsdecode(name)):
             _differing[os.fsdecode(name)] = None if value is None else os.fsdecode(value)
     aws.unsent = {name: own for name, own in _differing.items() if name.startswith("AWS_")}
