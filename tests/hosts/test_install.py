@@ -97,7 +97,9 @@ def test_the_commands_of_the_page_work(make_lab):
         script = "\n".join(re.findall(r"^\w*\$ (.*)", block, re.MULTILINE))
         script = script.replace("zmesh key import", "export XDG_CONFIG_HOME=/tmp/colleague; zmesh key import")
         output = lab.run(script.replace("ZMESH_SHARE", f"ZMESH_NODE={address} ZMESH_SHARE"))
-        assert "ZMESH_SHARE" not in script or (clone / "scans/a.tif.gz").exists()
+        if "ZMESH_SHARE" in script:
+            assert (clone / "scans/a.tif.gz").exists()
+            (clone / "scans/a.tif").unlink()  # or a job would warn that it is not sent
         for line in block.splitlines():
             assert re.match(r"\w*\$ |\.\.\.|a: ", line) or line in output.splitlines(), output
         if "--install" in script:

@@ -37,8 +37,10 @@ class Project:
         for file, text in {"main.py": MAIN, "input.txt": "1", "notes.txt": "mine"}.items():
             (self.here / file).write_text(text)
 
-    def zmesh(self, *words, status=0):
-        done = self.hosts.run(LAPTOP, [ZMESH, *words], cwd=self.path, env={"ZMESH_NODE": self.hosts.address(HOST)})
+    def zmesh(self, *words, status=0, **variables):
+        done = self.hosts.run(
+            LAPTOP, [ZMESH, *words], cwd=self.path, env={"ZMESH_NODE": self.hosts.address(HOST)} | variables
+        )
         assert done.returncode == status, done.stdout + done.stderr
         return (done.stderr if status else done.stdout).strip()
 
@@ -54,6 +56,12 @@ def test_run_returns_the_files_of_the_job_and_its_tasks_each_time(cluster):
     (project.here / "input.txt").write_text("2")
     project.zmesh("run", "--working-dir", ".", "--", "python main.py; exit 3", status=3)
     assert project.texts() == ["2", "mine+job+job"]
+
+
+def test_a_job_shares_its_copy_in_place_of_the_laptops_directory(cluster):
+    project = Project(cluster, "shared")
+    project.zmesh("run", "--", '[ "$ZMESH_SHARE" = "$PWD" ] && python main.py', ZMESH_SHARE=project.path)
+    assert project.texts() == ["1", "mine+job"]
 
 
 def test_a_job_runs_in_the_directory_of_a_host_that_has_it(cluster):

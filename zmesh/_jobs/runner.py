@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 import zipfile
+from pathlib import Path
 
 from zmesh import _system
 from zmesh._api import cluster
@@ -20,6 +21,7 @@ from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import COPY_VARIABLE, FOLLOWED, SEPARATE_STDERR, Order
 from zmesh._options.job_directories import hold, suffix_for
+from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._options.variables import GPUS, HOST_PATHS
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
@@ -94,6 +96,8 @@ class JobRunner:
             root, directories, needs, *_ = json.loads(details)
             if needs is None or job_files.lacks(root, *needs):
                 directory = job_files.create(order.job_id, attempt, order.package, root, directories)
+                if SHARE_VARIABLE in environment:
+                    environment[SHARE_VARIABLE] = _shared_here(environment[SHARE_VARIABLE], root, directory)
         elif order.package:
             recreate(os.path.dirname(log))
             # Backdate the files, so that any write changes their modification time even if the clock is coarse.
@@ -172,6 +176,17 @@ class JobRunner:
             _system.signal_group(self._pid, signal.SIGTERM)
             select.select([self._pidfd], [], [], TERMINATE_GRACE_S)
             _system.signal_group(self._pid, signal.SIGKILL)
+
+
+def _shared_here(shared: str, root: str, copy: str) -> str:
+    """Translate a client's shared directories for a job that runs in a copy of `root`. Omit those that are missing."""
+    paths = []
+    for path in (Path(os.path.normpath(os.path.join(root, name))) for name in shared.split(os.pathsep) if name):
+        if path.is_relative_to(root):
+            paths.append(Path(copy, path.relative_to(root)))
+        else:
+            paths.append(Path(copy) if Path(root).is_relative_to(path) else path)
+    return os.pathsep.join(dict.fromkeys(filter(os.path.isdir, map(str, paths))))
 
 
 def _head_address(node: str) -> str:
