@@ -453,6 +453,7 @@ class Actor:
         "last",
         "missed",
         "name",
+        "namespace",
         "oid",
         "open",
         "ordered",
@@ -472,7 +473,7 @@ class Actor:
         self.oid = oid
         self.name = name  # the class name
         self.is_leaking = False  # whether its node has sent Leaking
-        self.called = ""  # the name given by the user; known only to the owner
+        self.called = self.namespace = ""  # the name given by the user, and its namespace; known only to the owner
         self.ordered = ordered  # whether the actor runs one call at a time, in each caller's submission order
         self.creation = creation  # set only in the owner
         self.own: Handle | None = None  # the object table entry that counts the actor's handles; set only in the owner

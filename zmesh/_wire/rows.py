@@ -310,6 +310,15 @@ class ActorInfo(Row):
 
 
 @dataclass(slots=True)
+class ActorNamespace(Row):
+    """The namespace of an actor. Releases before 0.5 accept neither this row nor a longer ActorInfo."""
+
+    KIND = "namespace"
+    actor: ObjectID
+    namespace: str
+
+
+@dataclass(slots=True)
 class SubmissionTime(Row):
     """When a task was submitted."""
 
@@ -385,6 +394,7 @@ class ActorReport(Row):
 
 CLIENT_ROWS: tuple[type[Row], ...] = (
     ActorInfo,
+    ActorNamespace,
     ActorReport,
     CallSite,
     DebugSession,

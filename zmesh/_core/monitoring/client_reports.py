@@ -27,6 +27,7 @@ from zmesh._wire.messages.monitoring import Query, QueryReply
 from zmesh._wire.messages.waiting import WaitKind
 from zmesh._wire.rows import (
     ActorInfo,
+    ActorNamespace,
     ActorReport,
     ActorStateName,
     CallSite,
@@ -130,6 +131,9 @@ class ClientReports:
         more = 0
         if ActorInfo.KIND in query.what:
             rows += self._own_actors()
+        if ActorNamespace.KIND in query.what:
+            own = (actor for actor in self._parts.actors.known.values() if actor.creation is not None)
+            rows += [ActorNamespace(actor.oid, actor.namespace) for actor in own]
         if SubmissionTime.KIND in query.what:
             rows += self._submissions(query.filters.get("tasks", b""))
         if DebugSession.KIND in query.what:

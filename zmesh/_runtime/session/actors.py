@@ -84,6 +84,7 @@ class Actors:
         payload, inputs = self.pack(spec, args, kwargs)
         with session.reactor.turn() as now:
             handle = core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
+            handle.actor.namespace = self.namespace
             core.submission.start_actor(handle, now)
             return wrap(handle)
 
@@ -180,7 +181,7 @@ class Actors:
                 assert holder is not None  # the name now belongs to this actor, or to one that registered it earlier
                 if holder.id == oid:
                     with session.reactor.turn() as now:
-                        handle.actor.called, unstarted = name, None
+                        handle.actor.called, handle.actor.namespace, unstarted = name, namespace, None
                         core.submission.start_actor(handle, now)
                     return description, True
                 if self._claim(holder.id, held):
