@@ -204,6 +204,7 @@ assert {task.actor_id for task in calls} == {actor.actor_id}, calls
     sh(f"{HEAD}; ray job submit true; python program.py")
 
 
+@pytest.mark.expects_warnings("ray.ignored_option")
 def test_actors_are_listed_after_the_program_or_task_that_created_them(sh, tmp_path):
     (tmp_path / "program.py").write_text("""
 import ray

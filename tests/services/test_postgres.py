@@ -96,6 +96,18 @@ def test_rows_are_appended_to_an_export_whose_precision_was_inferred(connect, tm
     assert getattr(data, f"read_{kind}")(tmp_path).sum("amount") == Decimal("11.50")
 
 
+def test_decimals_of_varying_scale_fit_into_delta(connect, tmp_path):
+    query = "select round(amount, id / 101) as x, 1.0 / id / id / id as y from items order by id"
+    data.read_sql(query, connect).write_delta(tmp_path)
+    assert {tuple(row.values()) for row in data.read_delta(tmp_path).take_all()} == {*execute(connect, query)}
+
+
+def test_an_added_column_has_nulls(connect):
+    rows = data.read_sql("select price from items", connect).add_column("x", lambda frame: frame.price.to_numpy() * 2)
+    rows.select_columns("x").write_sql("insert into copy (price) values (%s)", connect)
+    assert execute(connect, "select sum(price) from copy") == execute(connect, "select 2 * sum(price) from items")
+
+
 PROGRAM = """
 import sys, psycopg, zmesh
 zmesh.init(num_cpus=2)

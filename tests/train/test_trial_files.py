@@ -24,6 +24,12 @@ def loop(config):
         os.replace("best.txt", "previous.txt")
     for path in "best.txt", "last.txt", f"data/{name}.txt":
         pathlib.Path(path).write_text(name)
+    assert len([*pathlib.Path("images").rglob("*.png")]) == 2001
+    pathlib.Path(f"fresh-{name}").unlink(missing_ok=True)
+    with open(f"fresh-{name}", "a") as fresh:
+        fresh.write(name)
+    if not os.path.exists("log.txt"):
+        pathlib.Path("log.txt").write_text("#")
     with open("log.txt", "a") as log:
         log.write(name)
     barrier.wait()
@@ -44,10 +50,14 @@ def test_trials_write_to_the_same_relative_paths_in_two_runs(tmp_path, monkeypat
     (project / "data").mkdir(parents=True)
     (project / "data" / "rows.csv").write_text("rows")
     (tmp_path / "above.txt").write_text("above")
+    (project / "images" / "cats").mkdir(parents=True)
+    for number in range(2001):
+        (project / "images" / "cats" / f"{number}.png").touch()
     for _ in range(2):
         output = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=project, text=True)
         assert output.splitlines() == ["rows above a a a", "rows above b b b"]
     files = {path.name: path.read_text() for path in (project / "data").iterdir()}
     assert files == {"rows.csv": "rows", "a.txt": "a", "b.txt": "b"}
-    assert sorted((project / "log.txt").read_text()) == list("aabb")
+    assert sorted((project / "log.txt").read_text()) == list("#aabb")
+    assert (project / "fresh-a").read_text() == "a"
     assert not [path for path in project.rglob("*") if path.is_symlink()]

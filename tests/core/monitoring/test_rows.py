@@ -147,5 +147,5 @@ def test_every_row_type_keeps_the_wire_format_of_earlier_releases() -> None:
     ]
     frame = encode(QueryReply(1, released))
     rows = unpack_rows(checked(frame).rows)
-    assert {row.KIND for row in rows} == set(ROW_CLASSES)
+    assert {row.KIND for row in rows} == set(ROW_CLASSES) - {"namespace"}  # earlier releases lack it
     assert encode(QueryReply(1, pack_rows(rows))) == frame

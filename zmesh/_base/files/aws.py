@@ -34,9 +34,13 @@ def explain(error: BaseException) -> str:
     names = _differing()
     if not names and all(name in os.environ for name in _KEYS):
         return ""  # they may well be the program's
+    first = "" if any(name in _KEYS for name in names) else "export them and "
+    names = sorted(
+        {*_KEYS, *(name for name in names if not re.search("FILE$|^AWS_CONTAINER_", name))}
+    )  # no paths or profile
     return (
-        f"Your AWS credentials are not sent to other hosts. To send them, {'' if names else 'export them and '}call "
-        f'zmesh.init(runtime_env={{"env_vars": {{name: os.environ[name] for name in {names or [*_KEYS]}}}}})'
+        f"Your AWS credentials are not sent to other hosts. To send them, {first}call "
+        f'zmesh.init(runtime_env={{"env_vars": {{name: os.environ[name] for name in {names}}}}})'
     )
 
 

@@ -23,8 +23,9 @@ from zmesh.tune._execution.host_folder import HostFolder
 
 VIEWS = ".ranks"  # the subdirectory of an experiment that has the views of its trials
 PARENTS = 3  # how far a path such as ../../data may lead upwards
-# A larger directory is linked as a whole, and so is shared between trials. So are the deepest ones of a larger tree.
-DIRECTORY_ENTRIES_MAX, TREE_ENTRIES_MAX = 500, 3000
+# A larger tree is linked as a whole, and so is shared between trials. No part of a tree is, as a walk would skip it.
+TREE_ENTRIES_MAX = 2000
+HEADER_BYTES_MAX = 1 << 16
 COPIED_BYTES_MAX = 256 << 20  # from one directory
 
 
@@ -37,7 +38,7 @@ class View:
         self._top = [self._cwd, *self._cwd.parents][: PARENTS + 1][-1]
         self.home = self._experiment / VIEWS / trial
         self._root = self.home / "files"  # stands for `_top`
-        self._outputs = self._experiment / VIEWS / ".outputs"  # the paths that trials have added, each ended by \0
+        self._initial: set[str] = set()  # the originals that existed when this rank began
 
     def enter(self) -> None:
         """Create the view unless another rank has, and move this process into it for the rest of its life."""
@@ -64,28 +65,23 @@ class View:
 
     def close(self) -> None:
         """Put the trial's files into the program's directory, and remove the links. The ranks must have ended."""
-        with self._locked(), self._outputs.open("ab", buffering=0) as outputs:
+        with self._locked():
             for folder, folders, files in os.walk(self._root):
                 for path in (Path(folder, name) for name in (*folders, *files)):
                     original = self._original(path)
                     if self._is_borrowed(path):
                         path.unlink()
-                        continue
-                    if not os.path.lexists(original):
-                        outputs.write(bytes(original) + b"\0")
-                    if path.is_dir() and not path.is_symlink():
+                    elif path.is_dir() and not path.is_symlink():
                         original.mkdir(exist_ok=True)
-                    elif not (original.exists() and original.samefile(path)):
+                    else:
                         _publish(path, original)
             for folder, _, _ in os.walk(self._root, topdown=False):
                 with contextlib.suppress(OSError):
                     os.rmdir(folder)
 
     def _link_files(self) -> None:
-        # Whether another trial has ended earlier must not affect this one.
-        outputs = set(self._outputs.read_bytes().split(b"\0")) if self._outputs.exists() else set()
         parents = {parent: child for child, parent in itertools.pairwise([self._cwd, *self._cwd.parents])}
-        todo, room = deque([self._top]), TREE_ENTRIES_MAX
+        todo = deque([self._top])
         while todo:
             folder = todo.popleft()
             mirror = self._root / folder.relative_to(self._top)
@@ -94,18 +90,21 @@ class View:
                 todo.append(parents[folder])
             for original in _entries(folder):
                 path = mirror / original.name
-                if original == parents.get(folder) or bytes(original) in outputs or path.is_symlink():
+                self._initial.add(str(original))
+                if original == parents.get(folder) or path.is_symlink():
                     continue
-                may_mirror = folder not in parents and room > 0 and self._may_hold_outputs(original)
-                if may_mirror and (count := len(_entries(original, DIRECTORY_ENTRIES_MAX))) < DIRECTORY_ENTRIES_MAX:
-                    room -= count
+                if folder not in parents and self._is_mirrored(original):
                     todo.append(original)
                 elif not path.exists():
                     path.symlink_to(original)
 
-    def _may_hold_outputs(self, path: Path) -> bool:
-        is_special = path.name.startswith(".") or path.name == "__pycache__" or path == self._experiment
-        return not is_special and os.path.isdir(path) and not path.is_symlink()
+    def _is_mirrored(self, path: Path) -> bool:
+        if path == self._experiment or not os.path.isdir(path) or path.is_symlink():
+            return False
+        if path.parent != self._cwd:
+            return True
+        totals = itertools.accumulate(len(folders) + len(files) for _, folders, files in os.walk(path))
+        return not path.name.startswith(".") and all(total <= TREE_ENTRIES_MAX for total in totals)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
@@ -113,7 +112,7 @@ class View:
             if flags & (os.O_TRUNC | os.O_NOFOLLOW):
                 self._before(self._overwrite, path)
             elif not flags & os.O_EXCL:
-                self._before(self._share, path)
+                self._before(functools.partial(self._share, appends=bool(flags & os.O_APPEND)), path)
         elif event == "sqlite3.connect" and not str(arguments[0]).startswith((":memory:", "file:")):
             self._before(self._share, arguments[0])
         elif event == "os.rename":  # a renamed link would still lead to the file of its old name
@@ -134,11 +133,14 @@ class View:
         if path.is_symlink() and self._is_borrowed(path) and not path.is_dir():
             path.unlink()
 
-    def _share(self, path: Path) -> None:
-        """Let a log or a database be that of all trials, unless this one has created it."""
-        if not os.path.lexists(path) or self._is_borrowed(path):
-            original = self._original(path)
+    def _share(self, path: Path, *, appends: bool = False) -> None:
+        """Let a log or a database be that of all trials, unless this one has deleted or replaced it."""
+        original = self._original(path)
+        is_shared = os.path.lexists(path) and self._is_borrowed(path)
+        if not is_shared and str(original) not in self._initial and not (path.is_dir() or path.is_symlink()):
             original.parent.mkdir(parents=True, exist_ok=True)
+            is_shared = not path.exists() or (appends and _add_header(path, original))
+        if is_shared:
             link = self.home / uuid.uuid4().hex  # outside the view, or renaming it would wait for the lock
             link.symlink_to(original)
             os.replace(link, path)
@@ -152,6 +154,8 @@ class View:
                 self._copy_marker(path).touch()
 
     def _copy_file(self, path: Path) -> None:
+        for child in () if path.is_symlink() else _entries(path):
+            self._copy_file(child)
         if path.is_symlink() and self._is_borrowed(path) and path.is_file():
             os.replace(shutil.copy2(path, self.home / "copy"), path)
 
@@ -174,16 +178,27 @@ class View:
             yield
 
 
-def _entries(folder: Path, limit: int | None = None) -> list[Path]:
+def _entries(folder: Path) -> list[Path]:
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
-        return [folder / entry.name for entry in itertools.islice(entries, limit)]
+        return [folder / entry.name for entry in entries]
     return []
+
+
+def _add_header(path: Path, original: Path) -> bool:
+    """Create the original with what a trial has written before it appends. Return whether it now begins with that."""
+    if path.stat().st_size > HEADER_BYTES_MAX:
+        return False
+    header = path.read_bytes()
+    with original.open("a+b") as file:
+        with contextlib.suppress(OSError):
+            fcntl.flock(file, fcntl.LOCK_EX)
+        if not file.seek(0, os.SEEK_END):
+            file.write(header)
+        file.seek(0)
+        return file.read(len(header)) == header
 
 
 def _publish(source: Path, target: Path) -> None:
     temporary = target.with_name(f".{uuid.uuid4().hex}")
-    try:
-        os.link(source, temporary, follow_symlinks=False)
-    except OSError:
-        shutil.copy(source, temporary, follow_symlinks=False)
+    shutil.copy(source, temporary, follow_symlinks=False)
     os.replace(temporary, target)

@@ -9,6 +9,9 @@ import pyarrow as pa
 from zmesh.data._engine.aliases import Column
 
 DIGITS_MAX = 38  # of a decimal128, which is the widest that Delta Lake and polars have
+# Without a declared type, batches may differ in scale, and must still fit DIGITS_MAX together. Quotients have a larger
+# scale, and keep the precision of their values.
+WHOLE_DIGITS, SCALE_MAX = 18, 10
 _NUMERIC, _TIMESTAMPTZ = 1700, 1184
 # What Arrow infers from psycopg's values, by the OID of the type. Source: PostgreSQL's catalog pg_type.
 _POSTGRES_TYPES = {
@@ -24,7 +27,6 @@ _POSTGRES_TYPES = {
     1083: pa.time64("us"),
     1114: pa.timestamp("us"),
     1186: pa.duration("us"),
-    _NUMERIC: pa.decimal128(1, 0),
 }
 
 
@@ -37,19 +39,28 @@ def type_without_values(cursor: Any, description: Any) -> pa.DataType:
     """Return the type of a column that has only nulls, or the null type if the driver does not tell."""
     if not is_psycopg(cursor):
         return pa.null()
+    if description[1] == _NUMERIC and (digits := _declared_digits(description)):
+        return pa.decimal128(*digits)
     if description[1] == _TIMESTAMPTZ:
         zone = getattr(cursor.connection.info, "timezone", datetime.UTC)
         return pa.scalar(datetime.datetime.now(zone)).type
     return _POSTGRES_TYPES.get(description[1], pa.null())
 
 
+def _declared_digits(description: Any) -> tuple[int, int] | None:
+    fields: list[Any] = [*description, *[None] * 6]
+    precision, scale = fields[4:6]
+    is_valid = type(precision) is type(scale) is int and 0 <= scale <= precision and 0 < precision <= DIGITS_MAX
+    return (precision, scale) if is_valid else None
+
+
 def with_declared_digits(column: Column, description: Any) -> Column:
-    """Give decimals the precision and scale of their SQL type, or else the largest precision."""
+    """Give decimals the precision and scale of their SQL type, or else room for larger values."""
     if not pa.types.is_decimal128(column.type):
         return column
-    precision, scale = [*description, *[None] * 6][4:6]
-    if not (type(precision) is type(scale) is int and 0 <= scale <= precision and 0 < precision <= DIGITS_MAX):
-        precision, scale = DIGITS_MAX, column.type.scale
-    with suppress(pa.ArrowInvalid):  # the driver reports something else in these fields
+    if not (digits := _declared_digits(description)) and column.type.scale > SCALE_MAX:
+        return column
+    precision, scale = digits or (WHOLE_DIGITS + column.type.scale, column.type.scale)
+    with suppress(pa.ArrowInvalid):  # the values have more digits
         return column.cast(pa.decimal128(precision, scale))
     return column

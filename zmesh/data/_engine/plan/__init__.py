@@ -422,9 +422,7 @@ def has_nan_for_null(node: Node) -> bool:
     """Return whether a plan's rows have passed through a function that receives missing numbers as NaN."""
     return any(
         vars(operator).get("has_nan_for_null")
-        or (
-            isinstance(operator, Apply) and getattr(operator.step, "batch_format", "") in ("default", "numpy", "pandas")
-        )
+        or (isinstance(operator, Apply) and getattr(operator.step, "batch_format", "") not in ("", "pyarrow", None))
         for operator in walk(node)
     )
 
