@@ -4,6 +4,7 @@ Flags and errors have values of their own, because those of Linux and macOS diff
 """
 
 import errno
+import operator
 import os
 import struct
 from collections.abc import Mapping, Sequence
@@ -36,6 +37,7 @@ _OPERATIONS: Schema = {
     "change": (_TARGET, _OPTIONAL, _OPTIONAL, _TIME, _TIME),
     "entries": (_INT, _BYTES, _BOOL),
     "mkdir": (_BYTES, _INT),
+    "mknod": (_BYTES, _INT),
     "symlink": (_BYTES, _BYTES),
     "readlink": (_BYTES,),
     "link": (_BYTES, _BYTES),
@@ -43,6 +45,7 @@ _OPERATIONS: Schema = {
     "remove": (_BYTES, _BOOL),
     "space": (_BYTES,),
     "open": (_INT, _BYTES, _INT, _INT, _OPTIONAL),
+    "peek": (_INT, _BYTES),
     "refresh": (_INT,),
     "read": (_INT, _INT, _BOOL),
     "received": (_INT,),
@@ -103,7 +106,9 @@ class Attributes(NamedTuple):
     @classmethod
     def of(cls, status: os.stat_result) -> "Attributes":
         """Convert a status. Times are limited to 64 bits."""
-        times = (max(-END, min(ns, END)) for ns in (status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns))
+        times = [status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns]
+        if min(times) < -END or max(times) > END:
+            times = [max(-END, min(ns, END)) for ns in times]
         return cls(status.st_dev & END, status.st_ino, status.st_mode, status.st_nlink, status.st_size, *times)
 
     @property
@@ -115,6 +120,14 @@ class Attributes(NamedTuple):
 def block_key(machine: str, version: bytes, index: int) -> bytes:
     """Return the name under which all hosts cache one block of a file."""
     return blake2b(b"%s %d %s" % (version, index, machine.encode()), digest_size=KEY_BYTES).digest()
+
+
+def is_large_block(value: object) -> bool:
+    """Return whether the value of a reply is a block that must be acknowledged."""
+    match value:
+        case [bytes(), bytes(block), bytes()]:
+            return len(block) >= ACKNOWLEDGED_BYTES_MIN
+    return False
 
 
 def shown(path: bytes) -> str:
@@ -147,6 +160,6 @@ def decode(frame: bytes, schema: Schema) -> list[list[Any]]:
             raise ValueError("a message is unknown")
         types = schema[message[0]]
         del message[len(types) + 1 :]
-        if not all(type(value) in allowed for value, allowed in zip(message[1:], types, strict=True)):
-            raise ValueError(f"a field of {message[0]} has the wrong type")
+        if len(message) <= len(types) or not all(map(operator.contains, types, map(type, message[1:]))):
+            raise ValueError(f"a field of {message[0]} is missing or has the wrong type")
     return messages

@@ -29,7 +29,10 @@ class Read(NamedTuple):
 
 
 class Sender:
-    """Replies to reads with (key, data, b""), or with (key, None, node) if another host will send the data."""
+    """Replies to reads with (key, data, b""), or with (key, None, node) if another host will send the data.
+
+    A reply with neither data nor a node means that the host should have the block in its own cache.
+    """
 
     def __init__(self, holders: Holders, send: Callable[[bytes, list[Any]], None]) -> None:
         self._holders = holders
@@ -77,7 +80,10 @@ class Sender:
     def _serve(self, request: Read, now: float) -> None:
         node, number, key = request.node, request.number, request.key
         holder = key and self._holders.replace(key, node)
-        if request.may_forward and holder not in (b"", node) and self._avoided_until_s.get(holder, 0.0) <= now:
+        if request.may_forward and holder == node:
+            self._send(node, ["reply", number, [key, None, b""]])
+            return
+        if request.may_forward and holder and self._avoided_until_s.get(holder, 0.0) <= now:
             self._send(node, ["reply", number, [key, None, holder]])
             self._send(holder, ["forward", key, node])
             return

@@ -13,6 +13,7 @@ from zmesh._runtime.share.export.tree import Tree
 from zmesh._runtime.share.protocol import BLOCK_BYTES, ExplainedError, error_message, error_of
 
 POLL_S = 0.5
+FRAME_MESSAGES_MAX = 32
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
@@ -28,7 +29,7 @@ class Server:
         self._machine = machine
         self._send = send
         self._files = Files(tree)
-        self._sender = Sender(holders, self._send_now)
+        self._sender = Sender(holders, self._reply)
         self._sessions: dict[bytes, Session] = {}
         self._replies: dict[bytes, list[list[Any]]] = {}
 
@@ -58,8 +59,11 @@ class Server:
             self._send(node, protocol.encode(replies))
         return POLL_S if self._sender.is_waiting else None
 
-    def _send_now(self, node: bytes, message: list[Any]) -> None:
-        self._send(node, protocol.encode([*self._replies.pop(node, ()), message]))
+    def _reply(self, node: bytes, message: list[Any]) -> None:
+        replies = self._replies.setdefault(node, [])
+        replies.append(message)
+        if len(replies) >= FRAME_MESSAGES_MAX or protocol.is_large_block(message[-1]):
+            self._send(node, protocol.encode(self._replies.pop(node)))
 
     def _end(self, node: bytes) -> None:
         if node in self._sessions:
@@ -84,7 +88,7 @@ class Server:
         except (ValueError, OverflowError, LookupError):  # an argument is out of range
             reply = error_message(number, error_of(errno.EINVAL))
         if reply and number:
-            self._replies.setdefault(node, []).append(reply)
+            self._reply(node, reply)
 
     def _read(self, node: bytes, number: int, now: float, handle: int, index: int, may_forward: bool) -> None:
         session, offset = self._sessions[node], index * BLOCK_BYTES

@@ -130,6 +130,15 @@ class Session:
             os.mkdir(name, mode & _DIRECTORY_MODES, dir_fd=parent)
             return Attributes.of(os.lstat(name, dir_fd=parent))
 
+    def mknod(self, path: bytes, mode: int) -> Attributes:
+        """Create the name of a pipe or socket. As in NFS, it connects only the processes of one host."""
+        self._tree.refuse_roots(path)
+        if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)) or os.mknod not in os.supports_dir_fd:
+            raise error_of(errno.EPERM)
+        with self._tree.parent(path, changes=True) as (parent, name):
+            os.mknod(name, stat.S_IFMT(mode) | mode & _FILE_MODES, dir_fd=parent)
+            return Attributes.of(os.lstat(name, dir_fd=parent))
+
     def symlink(self, path: bytes, target: bytes) -> Attributes:
         """Create a symbolic link."""
         self._tree.refuse_roots(path)
@@ -187,6 +196,14 @@ class Session:
         if flags & protocol.TRUNCATE and (inode is not None or file.attributes().size):
             self._truncate(handle if flags & protocol.WRITE else path, 0)
         return file.refresh()
+
+    def peek(self, handle: int, path: bytes) -> tuple[Attributes, bool | None]:
+        """Open a file for reading. If that is impossible, return its status and None."""
+        attributes = self.stat(path)
+        if stat.S_ISREG(attributes.mode):
+            with contextlib.suppress(OSError):
+                return self.open(handle, path, protocol.READ, 0, None)
+        return attributes, None
 
     def refresh(self, handle: int) -> tuple[Attributes, bool]:
         """Return the status of an open file, and whether its contents may be cached."""

@@ -41,6 +41,7 @@ class Tree:
             self._withheld[os.fsencode(path)] = "each host uses its own installed packages"
         self._identities: dict[tuple[int, int], str] = {}  # of those, which may have further names
         self._rules: dict[bytes, Exclusions] = {}
+        self._visible: set[bytes] = set()  # the directories that these rules have let pass
         self._expiry_s = 0.0
 
     @contextlib.contextmanager
@@ -54,7 +55,7 @@ class Tree:
         root = self._root_of(path)
         walked = root.rpartition(b"/")[0]
         *folders, name = names = path[len(walked) + 1 :].split(b"/")
-        if any(name in (b"", b".", b"..") for name in names):
+        if not {b"", b".", b".."}.isdisjoint(names):
             raise error_of(errno.EINVAL)
         if changes and os.fsdecode(name).casefold() == _IGNORE_FILE:
             raise ExplainedError(errno.EACCES, f"Tasks on other hosts cannot change {shown(path)}")
@@ -96,6 +97,13 @@ class Tree:
         """Return why a path is not exported, or "". The directories above it are not checked."""
         if monotonic() >= self._expiry_s:
             self._reload()
+        if is_directory and path in self._visible:
+            return ""
+        if not (reason := self._why_hidden(path, is_directory)) and is_directory:
+            self._visible.add(path)
+        return reason
+
+    def _why_hidden(self, path: bytes, is_directory: bool) -> str:
         root = self._root_of(path)
         if path == root:
             return next((reason for top, reason in self._withheld.items() if is_below(path, top)), "")
@@ -133,7 +141,8 @@ class Tree:
         real = os.path.realpath(joined)
         if self._share.contains(os.fsdecode(real)):
             return real
-        if target in self._own_targets or os.path.dirname(plain) == b"/dev":
+        is_interpreter = os.path.isfile(os.path.dirname(path) + b"/../pyvenv.cfg")  # each host has its own
+        if is_interpreter or target in self._own_targets or os.path.dirname(plain) == b"/dev":
             return target
         directory = real if os.path.isdir(real) else os.path.dirname(real)
         note = f"The link {shown(path)} leaves the shared directories. Add {shown(directory)} to {SHARE_VARIABLE}"
@@ -156,7 +165,7 @@ class Tree:
             root: Exclusions(os.sep, rayignore=False, gitignore=False, ignore_case=_ignores_case(root))
             for root in self._roots
         }
-        self._identities = {}
+        self._identities, self._visible = {}, set()
         for path, reason in self._withheld.items():
             with contextlib.suppress(OSError):
                 status = os.stat(path)

@@ -79,7 +79,11 @@ class Blocks:
         data = error = None
         try:
             key, data, holder = await self._calls.call("read", handle, index, True)
-            if data is None and (data := await self._expect(key, holder)) is None:
+            if holder:
+                data = await self._expect(key, holder)
+            elif data is None:
+                key, data = b"", self._cache.get(key)
+            if data is None:
                 key, data, _ = await self._calls.call("read", handle, index, False)
             if key:
                 self._cache.put(key, data)

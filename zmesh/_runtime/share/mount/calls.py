@@ -14,7 +14,7 @@ from typing import Any
 from zmesh._core.timers import Timers
 from zmesh._runtime.share import protocol
 
-LINGER_S = 0.002  # how long a request that nobody waits for may wait for company
+LINGER_S = 0.003  # how long a request may wait for others to share its frame
 
 
 class Future:
@@ -76,9 +76,11 @@ class Calls:
         self._outbox: list[list[Any]] = [["begin", 0]]
         self._outbox_bytes = 0
         self._due_s = inf
+        self._is_urgent = False
+        self._awaits_reply = False  # whether nothing has arrived since urgent requests were sent
 
     def call(self, name: str, *arguments: Any) -> Future:
-        """Send a request at the end of this iteration of the event loop."""
+        """Send a request at once, or like `post` while the last frame is unanswered, so a busy export gets fewer."""
         self.hurry()
         return self.post(name, *arguments)
 
@@ -95,7 +97,7 @@ class Calls:
 
     def hurry(self) -> None:
         """Stop waiting for further requests."""
-        self._due_s = 0.0
+        self._is_urgent = True
 
     def sleep(self, seconds: float) -> Future:
         """Return a future that is done after some time."""
@@ -114,25 +116,27 @@ class Calls:
         if self._outbox:
             self._send(protocol.encode(self._outbox))
         self._outbox, self._outbox_bytes, self._due_s = [], 0, inf
+        self._awaits_reply, self._is_urgent = self._is_urgent, False
 
     def poll(self) -> float | None:
         """Run timers and send what is due. Return the seconds after which to call this again, or None."""
         self.timers.tick(self.now)
-        if self._due_s <= self.now:
+        if self._due_s <= self.now or (self._is_urgent and self._outbox and not self._awaits_reply):
             self._flush()
         due_s = min(self._due_s, self.timers.next_deadline() or inf)
         return None if due_s == inf else max(0.0, due_s - self.now)
 
     def on_reply(self, number: int, value: Any) -> None:
         """Handle the reply to a request."""
-        match value:
-            case [bytes(), bytes(block), bytes()] if len(block) >= protocol.ACKNOWLEDGED_BYTES_MIN:
-                self.notify("received", number)
+        self._awaits_reply = False
+        if protocol.is_large_block(value):
+            self.notify("received", number)
         if number in self._pending:
             self._pending.pop(number).resolve(value)
 
     def on_error(self, number: int, name: str, note: str, fails_task: bool) -> None:
         """Handle the failure of a request."""
+        self._awaits_reply = False
         # ENOSYS would make the kernel stop sending requests of that kind, and pretend that some succeed.
         code = getattr(errno, name, errno.EIO) if name.isupper() and name != "ENOSYS" else errno.EIO
         error = protocol.ExplainedError(code, note, fails_task=fails_task) if note else protocol.error_of(code)

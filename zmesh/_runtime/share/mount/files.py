@@ -9,6 +9,7 @@ import itertools
 import os
 import struct
 from collections import deque
+from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.share import protocol
@@ -23,6 +24,7 @@ from zmesh._runtime.share.protocol import APPEND, BLOCK_BYTES, END, READ, UNLOCK
 from zmesh._runtime.share.window import Window
 
 AHEAD_MIN, AHEAD_MAX = 8, 48  # the blocks that are requested ahead of a sequential reader
+PEEK_S = 0.1  # a file that was opened with its lookup is closed unless the kernel opens it within this time
 LOCK_RETRY_S, LOCK_RETRY_MAX_S = 0.005, 0.1
 _REQUEST_BYTES = 256  # what a write counts in the window, beyond its data
 _FLAGS = {
@@ -61,6 +63,14 @@ class File:
         return self.flags & (READ | WRITE | APPEND) == READ | WRITE
 
 
+class _Peek(NamedTuple):
+    """A file that was opened together with its lookup."""
+
+    handle: int
+    node: Node
+    timer: int
+
+
 class Files:
     """The open files of one mount."""
 
@@ -73,10 +83,36 @@ class Files:
         self.workers = Workers(calls, kernel)
         self.handles = itertools.count(1)
         self._files: dict[int, File] = {}
+        self._peeks: dict[int, _Peek] = {}  # by thread
         self._window = Window()
         self._blocked_writers: deque[Future] = deque()
 
     # Opening and closing.
+
+    async def look_up(self, parent: Node, name: bytes, thread: int) -> Node:
+        """Find a name. While a directory's files are read in turn, also open it and request its first block."""
+        calls = self._calls
+        self._drop_peek(thread)
+        if not (parent.is_being_read and thread) or name in parent.children:
+            return self._nodes.found(parent, name, Attributes(*await calls.call("stat", parent.path(name))), calls.now)
+        peeking = calls.call("peek", handle := next(self.handles), parent.path(name))
+        first_block = self._blocks.fetch(handle, 0)
+        fields, is_settled = await peeking
+        node = self._nodes.found(parent, name, Attributes(*fields), calls.now)
+        if is_settled is not None:
+            self._refreshed(node, fields, is_settled)
+            if not node.writes:
+                self._blocks.remember(node.contents, 0, first_block)
+            timer = calls.timers.set(calls.now + PEEK_S, lambda now: self._drop_peek(thread))
+            self._peeks[thread] = _Peek(handle, node, timer)
+        return node
+
+    def _drop_peek(self, thread: int) -> None:
+        if (peek := self._peeks.pop(thread, None)) is not None:
+            self._calls.timers.cancel(peek.timer)
+            self._calls.notify("close", peek.handle)
+            if peek.node.parent is not None:
+                peek.node.parent.is_being_read = False
 
     async def open(self, node: Node, request: Request) -> bytes:
         """Open a file. Its first block is requested in the same round trip."""
@@ -84,6 +120,11 @@ class Files:
         if node is self._nodes.status:
             self.workers.add(handle, request.thread)
             return fuse.open_body(handle, fuse.DIRECT_IO)
+        if node.parent is not None:
+            node.parent.is_being_read = flags == READ
+        if flags == READ and (peek := self._peeks.get(request.thread)) is not None and peek.node is node:
+            self._calls.timers.cancel(self._peeks.pop(request.thread).timer)
+            return self._add(peek.handle, node, flags, request)
         known, writes = node.attributes, node.writes
         opening = self._calls.call("open", handle, node.path(), flags, 0, known.inode)
         needs_data = flags == READ and known.size and not self._blocks.has(known.version + node.path(), 0)

@@ -1,5 +1,6 @@
 """The structures of the kernel's FUSE protocol. Source: include/uapi/linux/fuse.h of Linux, version 7.28."""
 
+import functools
 import struct
 
 from zmesh._base.dataclass import dataclass
@@ -67,6 +68,7 @@ def init_body(readahead_bytes: int, offered: int) -> bytes:
     return struct.pack("=4I2H2IH34x", 7, 28, readahead_bytes, offered & _FEATURES, *limits)
 
 
+@functools.lru_cache(256)  # the kernel asks several times for each file that is read
 def _attributes(of: Attributes, owner: tuple[int, int]) -> bytes:
     seconds, fractions = zip(
         *(divmod(ns, 10**9) for ns in (of.accessed_ns, of.modified_ns, of.changed_ns)), strict=True

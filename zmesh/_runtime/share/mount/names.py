@@ -46,8 +46,10 @@ class Names:
         self._moved = moved
         self._listings: dict[int, _Listing] = {}
 
-    def _entry(self, parent: Node, name: bytes, fields: list[int], *, is_new: bool = False) -> bytes:
-        node = self._nodes.found(parent, name, Attributes(*fields), self._calls.now, is_new=is_new)
+    def _created(self, parent: Node, name: bytes, fields: list[int]) -> bytes:
+        return self._entry(self._nodes.found(parent, name, Attributes(*fields), self._calls.now, is_new=True))
+
+    def _entry(self, node: Node) -> bytes:
         return fuse.entry_body(node.number, DIRECTORY_NAME_S * node.is_directory, node.attributes, self._owner)
 
     def _adopt(self, node: Node, fields: list[int]) -> None:
@@ -62,7 +64,7 @@ class Names:
             return fuse.entry_body(node.number, _FOREVER_S, node.attributes, self._owner)
         if not parent.is_exported:
             raise _not_shared(errno.ENOENT, parent.path(name))
-        return self._entry(parent, name, await self._calls.call("stat", parent.path(name)))
+        return self._entry(await self._files.look_up(parent, name, request.thread))
 
     async def getattr(self, node: Node, request: Request) -> bytes:
         """Return the attributes."""
@@ -107,17 +109,17 @@ class Names:
         """Create a symbolic link."""
         name, target = request.names()
         target = _translate(target, {here: there for there, here in self._moved.items()})
-        return self._entry(parent, name, await self._calls.call("symlink", parent.path(name), target), is_new=True)
+        return self._created(parent, name, await self._calls.call("symlink", parent.path(name), target))
 
     async def mkdir(self, parent: Node, request: Request) -> bytes:
         """Create a directory."""
         (mode,), (name,) = request.fields("=I"), request.names(8)
-        return self._entry(parent, name, await self._calls.call("mkdir", parent.path(name), mode), is_new=True)
+        return self._created(parent, name, await self._calls.call("mkdir", parent.path(name), mode))
 
     async def link(self, parent: Node, request: Request) -> bytes:
         """Create a hard link."""
         old, (name,) = self._nodes[request.fields("=Q")[0]], request.names(8)
-        return self._entry(parent, name, await self._calls.call("link", old.path(), parent.path(name)), is_new=True)
+        return self._created(parent, name, await self._calls.call("link", old.path(), parent.path(name)))
 
     async def create(self, parent: Node, request: Request) -> bytes:
         """Create and open a file."""
@@ -126,10 +128,10 @@ class Names:
         return fuse.entry_body(node.number, 0, node.attributes, self._owner) + opened
 
     async def mknod(self, parent: Node, request: Request) -> bytes:
-        """Create an empty file."""
+        """Create an empty file, a pipe or a socket."""
         (mode,), (name,) = request.fields("=I"), request.names(16)
         if not stat.S_ISREG(mode):
-            raise ExplainedError(errno.EPERM, "A shared directory cannot hold pipes or sockets. Create them in /tmp")
+            return self._created(parent, name, await self._calls.call("mknod", parent.path(name), mode))
         node, opened = await self._files.create(parent, name, os.O_WRONLY | os.O_EXCL, mode, request)
         self._files.close(node, *struct.unpack_from("=Q", opened))
         return fuse.entry_body(node.number, 0, node.attributes, self._owner)

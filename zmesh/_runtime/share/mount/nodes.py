@@ -27,6 +27,7 @@ class Node:
     is_fixed: bool = False  # it carries a mount, or leads to one, so the kernel must never lose it
     is_exported: bool = True  # false above the shared directories
     checked_s: float = -inf  # when the export last reported the attributes
+    is_being_read: bool = False  # a directory whose files are opened for reading as soon as they are looked up
     lookups: int = 0  # the kernel's references
     children: dict[bytes, "Node"] = field(default_factory=dict)
     handles: list[int] = field(default_factory=list)
@@ -108,7 +109,7 @@ class Nodes:
             node = self._add(parent, name, attributes)
         node.update(attributes, now)
         node.lookups += 1
-        if not node.is_directory:  # a process whose working directory is forgotten could not go on
+        if stat.S_IFMT(attributes.mode) in (stat.S_IFREG, stat.S_IFLNK):  # others may be in use without a handle
             self._recent_files[node] = None
             self._recent_files.move_to_end(node)
             if len(self._recent_files) > FILES_MAX:
