@@ -25,6 +25,7 @@ The public names by topic. Each is imported on first use, so `import zmesh` take
 import sys
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base import start as _start  # noqa: F401
 from zmesh._base.lazy import Injected, lazy_exports
 from zmesh._moved import MOVED, AliasImporter
 from zmesh._version import __version__

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from zmesh import _system
 from zmesh._api.connection import find_ray_node as find_ray_node
 from zmesh._api.connection import init_for_any_python as init_for_any_python
-from zmesh._api.functions import auto_init
+from zmesh._api.functions import auto_init, is_initialized
 from zmesh._api.growth import Backlog as Backlog
 from zmesh._api.growth import node_cpus as node_cpus
 from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
@@ -88,8 +88,8 @@ def withdraw_call(ref: ObjectRef[Any]) -> None:
 
 
 def is_shared(path: str) -> bool:
-    """Return whether this program shares an absolute path with all hosts. Always false in a task."""
-    share = auto_init().environments.share
+    """Return whether this program shares an absolute path with all hosts."""
+    share = shared.share or (auto_init().environments.share if is_initialized() else None)
     return share is not None and share.contains(path)
 
 

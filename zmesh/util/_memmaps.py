@@ -169,12 +169,14 @@ def _file_identity(path: Any) -> tuple[str, int, int] | None:
     """Return (boot ID, device, inode) of a file, or None if it does not exist.
 
     The identity differs between hosts even on a network file system, because two hosts that map the same file would
-    overwrite each other's writes.
+    overwrite each other's writes. The program's shared directories merge them.
     """
     try:
-        status = os.stat(path)
+        status = os.stat(internal.locate(os.fspath(path)))
     except (OSError, TypeError):
         return None
+    if internal.is_shared(os.fspath(path)):
+        return "shared", 0, status.st_ino
     return _boot_id(), status.st_dev, status.st_ino
 
 
@@ -184,9 +186,9 @@ def _map_again(path: str, identity: Any, offset: int, nbytes: int, cls: Any, lay
     if _file_identity(path) != identity:
         raise SerializationError(
             f"a call on host {socket.gethostname()} cannot share the writable numpy.memmap of {path}, which is a file "
-            f"of the caller's host. {_ADVICE}"
+            f"of the caller's host, outside the directories of ZMESH_SHARE. {_ADVICE}"
         )
-    mapping = numpy.memmap(path, numpy.uint8, "r+", offset, (nbytes,))
+    mapping = numpy.memmap(internal.locate(path), numpy.uint8, "r+", offset, (nbytes,))
     shape, dtype, start, strides = layout
     array = numpy.ndarray.__new__(cls, shape, dtype, mapping, start, strides)
     if cls is numpy.memmap:

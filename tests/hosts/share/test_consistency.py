@@ -174,6 +174,18 @@ PROGRAMS = {
             return __import__("third").NAME
         assert on(1, generate) == 3
     """,
+    "logging, pipes and joblib's arrays, after a change of directory": """
+        import joblib, logging, numpy as np, zmesh.util.joblib
+        logging.basicConfig(filename="log", format="%(message)s")
+        os.mkdir("run"), os.chdir("run")
+        everywhere(logging.warning)
+        assert sorted(read("../log").split()) == ["0", "1", "2"]
+        assert on(1, subprocess.getoutput, "mkfifo pipe; echo through >pipe & cat pipe") == "through"
+        out = np.memmap("out", int, "w+", shape=12)
+        zmesh.util.joblib.register()
+        joblib.Parallel(4, backend="zmesh")(joblib.delayed(np.put)(out, n, n) for n in range(12))
+        assert out.tolist() == [*range(12)]
+    """,
     "a large directory": """
         os.mkdir("many")
         for n in range(9000):

@@ -93,7 +93,9 @@ def test_interface(lab, name):
 
 def test_shell_jobs(lab):
     script = f"""{FILES}
-        ls in | zmesh map --share . 'tr a-z A-Z <in/{{}} >out/{{}}; hostname >>hosts'
+        ln -s $PWD ~/entered; cd ~/entered
+        mkdir bin; echo 'tr a-z A-Z' >bin/upper; chmod +x bin/upper; PATH=$PWD/bin:$PATH
+        ls in | zmesh map --share . 'upper <in/{{}} >out/{{}}; hostname >>hosts'
         echo 'def read(name): return open(f"out/{{name}}").read()' >tools.py
         ls out | ZMESH_SHARE=. zmesh map -k --call tools:read
         grep -c 'host-[12]' hosts

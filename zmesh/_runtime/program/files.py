@@ -117,7 +117,9 @@ class ProgramFiles:
         self.elsewhere = context.get("files", "") != self._files
         os.umask(context.get("umask", 0o077))
         state.take_over(context, elsewhere=self.elsewhere)
-        if not self.elsewhere:
+        if self.elsewhere:
+            shared.extend_command_path(context["environment"].get(b"PATH"))
+        else:
             extensions.take_over(context.get("extensions", {}))
         self._import_first([path for path in map(_import_location, paths) if self._may_use(path)])
         if self._copy is not None:

@@ -7,6 +7,8 @@ import os
 import sys
 from typing import Any
 
+from zmesh._runtime.share.worker import shared
+
 _STYLES = {"StrFormatStyle": "{", "StringTemplateStyle": "$"}
 
 _settings_of = operator.attrgetter("level", "propagate", "handlers")
@@ -89,7 +91,7 @@ def take_over(config: dict[str, Any], *, elsewhere: bool) -> None:
 
     Args:
         config: what `state` returned in the driver.
-        elsewhere: the driver runs on another host, so its file handlers are redirected to stderr.
+        elsewhere: the driver runs on another host, so its handlers for unshared files are redirected to stderr.
     """
     for name in {*_configured, *config}:
         logger = logging.getLogger(name)
@@ -97,9 +99,8 @@ def take_over(config: dict[str, Any], *, elsewhere: bool) -> None:
         level, logger.propagate, handlers = config.get(name, (logging.NOTSET, True, ()))
         logger.setLevel(level)
         for target, *settings in handlers:
-            logger.addHandler(
-                _ProgramHandler(logger, "stderr" if elsewhere and os.sep in target else target, *settings)
-            )
+            is_unreachable = elsewhere and os.sep in target and not shared.contains(shared.locate(target))
+            logger.addHandler(_ProgramHandler(logger, "stderr" if is_unreachable else shared.locate(target), *settings))
     _configured[:] = config
 
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from zmesh._base import stamps
+from zmesh._base import stamps, start
 from zmesh._options.limits import SHARE_VARIABLE, is_text
 from zmesh._wire.constraints import shares_directories
 from zmesh.exceptions import ConfigError
@@ -22,6 +22,8 @@ class Share(NamedTuple):
     aliases: Mapping[str, str]  # the real path of each directory that was named through a symbolic link
     installed: Sequence[str]  # the program's Python environments, which hosts replace with their own
     machine: str  # tells apart the files of different machines in a cache
+    commands: Sequence[str] = ()  # the directories on the program's PATH
+    platform: str = ""
 
     def contains(self, path: str) -> bool:
         """Return whether a path is in a shared directory."""
@@ -78,6 +80,8 @@ def describe(given: object) -> Share | None:
     setting = "share"
     if given is None:
         setting, given = SHARE_VARIABLE, [*filter(None, os.environ.get(SHARE_VARIABLE, "").split(os.pathsep))]
+        if os.environ.get(SHARE_VARIABLE) == start.SHARE:  # the program may have changed its directory since
+            given = [os.path.join(start.DIRECTORY, os.path.expanduser(path)) for path in given]
     elif isinstance(given, str | os.PathLike):
         given = [given]
     if not isinstance(given, list | tuple) or not all(isinstance(path, str | os.PathLike) for path in given):
@@ -86,6 +90,10 @@ def describe(given: object) -> Share | None:
         return None
     real_paths = dict(_resolve(setting, os.fsdecode(path)) for path in given)
     tops = outermost([*real_paths.values()])
+    with contextlib.suppress(OSError):  # a shell keeps the links through which the user has entered a directory
+        logical = os.environ.get("PWD", "")
+        if os.path.isabs(logical) and is_text(logical + (real := os.path.realpath(logical, strict=True))):
+            real_paths |= {os.path.normpath(logical): real for top in tops if is_below(real, top)}
     aliases = {path: real_paths[path] for path in outermost([*tops, *real_paths]) if path not in tops}
     machine = f"{os.uname().nodename!a} {os.getuid()}"
     in_use = [*tops]
@@ -95,7 +103,19 @@ def describe(given: object) -> Share | None:
     installed += [os.path.realpath(path) for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
     installed += [f"{path}/.venv" for path in in_use if os.path.isfile(f"{path}/.venv/pyvenv.cfg")]
     installed = outermost([*filter(is_text, installed)])
-    return Share({top: _stamp(top) for top in tops}, aliases, installed, machine)
+    return Share(
+        {top: _stamp(top) for top in tops},
+        aliases,
+        installed,
+        machine,
+        [*filter(is_text, os.get_exec_path())],
+        platform(),
+    )
+
+
+def platform() -> str:
+    """Return a text that is equal on machines that can run the same programs."""
+    return f"{sys.platform} {os.uname().machine}"
 
 
 def _resolve(setting: str, given: str) -> tuple[str, str]:

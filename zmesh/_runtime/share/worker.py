@@ -11,7 +11,7 @@ import msgpack
 
 from zmesh._base.log import warn
 from zmesh._options.limits import SHARE_VARIABLE
-from zmesh._runtime.share.settings import Share, View, is_below, is_placeholder
+from zmesh._runtime.share.settings import Share, View, is_below, is_placeholder, platform
 from zmesh.exceptions import RuntimeEnvError
 
 _STATUS_BYTES = 16 << 10
@@ -92,6 +92,17 @@ class Shared:
     def links_in(self, directory: str) -> dict[str, str]:
         """Return the links with which a copy of one of the program's directories reaches the shared ones in it."""
         return {name: self.locate(real) for name, real in self.share.named_in(directory).items()} if self.share else {}
+
+    def extend_command_path(self, changed: bytes | None) -> None:
+        """Add the shared directories on the program's PATH to this worker's. `changed` is a PATH that it has set."""
+        if (share := self.share) is None:
+            return
+        paths = filter(share.contains, os.fsdecode(changed).split(os.pathsep) if changed else share.commands)
+        if added := [self.locate(path) for path in paths if not any(is_below(path, top) for top in share.installed)]:
+            own = os.get_exec_path()  # these come first if the program's binaries cannot run here
+            os.environ["PATH"] = os.pathsep.join(
+                dict.fromkeys(added + own if share.platform == platform() else own + added)
+            )
 
     def epoch(self) -> tuple[int, bytes]:
         """Return a value that changes with each task, and whenever this host adds a name to a shared directory."""
