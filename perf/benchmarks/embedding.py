@@ -2,6 +2,7 @@
 
 The reference is two plain processes that take half of the file each. The time runs from the start of Python to the last
 vector. The cost of a worker is the highest of any in two executions, after its imports and before it loads the model.
+The CPU time of all processes lacks those that nobody waits for, which may include Ray's workers.
 The model must be in the cache of Hugging Face; `.ci/run models` downloads it.
 """
 

@@ -206,3 +206,10 @@ def test_workers_start_if_their_variables_are_too_large_for_preloading(package):
     package("zheavy")
     zmesh.init(num_cpus=1, preload=["zheavy"], runtime_env={"env_vars": {"LARGE": "x" * 100_000}})
     assert zmesh.get(zmesh.remote(lambda: len(os.environ["LARGE"])).remote()) == 100_000
+
+
+def test_transformers_is_heavy_before_it_has_imported_its_modules(monkeypatch):
+    lazy = type(sys)("transformers")
+    lazy.__file__ = "/env/site-packages/transformers/__init__.py"
+    monkeypatch.setitem(sys.modules, "transformers", lazy)
+    assert heavy_modules([lazy]) == ["transformers"]

@@ -67,7 +67,7 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
         if package == "zmesh":  # the forkserver has already imported zmesh
             continue
         if is_installed(path):
-            if package in packages or _is_heavy(package):
+            if package in packages or package in DEFERRED or _is_heavy(package):
                 packages[package] = None
                 modules.append(name)
         elif path and package not in sys.stdlib_module_names and package != "__main__":
