@@ -91,6 +91,7 @@ class Run:
         self.deaths_before, self.stops_before = host.deaths, host.stops
         self.must_end = time.monotonic() + seconds + LATE_S
         self.late = False
+        self.was_offline = False  # only once, because two absences in a row could exceed its limit
         self._files = [pathlib.Path(cluster.hosts.directory, f"{next(_serial)}.{what}") for what in ("out", "err")]
         with self._files[0].open("w") as out, self._files[1].open("w") as err:
             self.process = cluster.hosts.popen(host.number, argv, stdout=out, stderr=err)
@@ -341,9 +342,9 @@ class Chaos:
             laptop.broken = False
 
         laptop, seconds = self.laptop, self.rng.uniform(5, 70)
-        if not laptop.broken and laptop.program is not None and laptop.program.has_begun():
+        if laptop.program is not None and not laptop.program.was_offline and laptop.program.has_begun():
             self._begin(name, laptop.number, seconds)
-            laptop.broken = True
+            laptop.broken = laptop.program.was_offline = True
             laptop.program.must_end += seconds
             self._suspend(sleepers, seconds)
             self.net.link_down(laptop.number)

@@ -67,6 +67,11 @@ def node_of(lab, host):
     return json.loads(lab.path(host, f"/tmp/zmesh-{UID}/default/node.json").read_text())
 
 
+def states_of_hosts(lab, address):
+    status = json.loads(lab.run(f"zmesh status --json --node {address} 2>/dev/null || echo {{}}"))
+    return [member["state"] for member in status.get("members", ())]
+
+
 def environments(lab, host):
     return sorted(path.name for path in lab.path(host, f"{HOME}/.local/share/zmesh/{host}/default").glob("env-*"))
 
@@ -105,7 +110,7 @@ def test_the_commands_of_the_page_work(make_lab):
         if "--install" in script:
             assert output.endswith(f"\nexport ZMESH_NODE={address}\n")
         if "systemctl" in script:
-            until(lambda: lab.run(f"zmesh status --json --node {address} || true").count('"alive"') == 3)
+            until(lambda: states_of_hosts(lab, address).count("alive") == 3)
 
     units = {host: lab.path(host, f"{HOME}/unit.pid").read_text() for host in lab.names}
     add_wheel(lab, "tiny", "1.0", 1, published=True)
