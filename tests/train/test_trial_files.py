@@ -61,3 +61,13 @@ def test_trials_write_to_the_same_relative_paths_in_two_runs(tmp_path, monkeypat
     assert sorted((project / "log.txt").read_text()) == list("#aabb")
     assert (project / "fresh-a").read_text() == "a"
     assert not [path for path in project.rglob("*") if path.is_symlink()]
+
+
+@pytest.mark.parametrize("walk", ["sum(len(files) for _, _, files in os.walk('.'))", "len([*Path().rglob('*.txt')])"])
+def test_a_walk_finds_the_files_of_trees_that_are_linked_as_a_whole(tmp_path, walk):
+    for name in ".hidden/a.txt", *(f"large/part/{n}.txt" for n in range(2001)):
+        (tmp_path / "project" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "project" / name).touch()
+    script = "import os; from pathlib import Path; from zmesh.train._execution.trial_files import View; "
+    script += f"View('{tmp_path}/results/trial').enter(); print({walk})"
+    assert int(subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path / "project")) == 2002

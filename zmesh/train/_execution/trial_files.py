@@ -119,6 +119,8 @@ class View:
             self._before(self._copy_file, arguments[0])
         elif event == "os.mkdir":
             self._before(self._copy_files, arguments[0])
+        elif event in ("os.walk", "pathlib.Path.rglob") or (event == "pathlib.Path.glob" and "**" in str(arguments[1])):
+            self._before(self._unfold, arguments[0])
 
     def _before(self, prepare: Callable[[Path], None], name: Any) -> None:
         """Call a function if a path that is about to be used is in the view."""
@@ -128,6 +130,23 @@ class View:
             if path.is_relative_to(self._root) and path.parent.is_dir():
                 with self._locked():
                     prepare(path)
+
+    def _unfold(self, folder: Path) -> None:
+        """Mirror the trees in a directory that are linked as a whole, because a walk does not follow links."""
+        for path in () if folder.is_symlink() else _entries(folder):
+            if path.is_symlink() and self._is_borrowed(path) and path.is_dir():
+                self._mirror(path.readlink(), mirror := self.home / uuid.uuid4().hex)
+                path.unlink()
+                mirror.rename(path)
+
+    def _mirror(self, original: Path, path: Path) -> None:
+        self._initial.add(str(original))
+        if original == self._experiment or original.is_symlink() or not original.is_dir():
+            path.symlink_to(original)
+            return
+        path.mkdir()
+        for child in _entries(original):
+            self._mirror(child, path / child.name)
 
     def _overwrite(self, path: Path) -> None:
         if path.is_symlink() and self._is_borrowed(path) and not path.is_dir():
