@@ -33,7 +33,7 @@ assert rows.join(zmesh.data.range(800), "inner").groupby("key", 2).count().sum("
 assert rows.groupby("key").map_groups(dict).count() == 900
 
 def on(node):  # from 0.3.0 on, a driver uses only the hosts of its release
-    return {"resources": {{"0.2.0": node, "0.3.0": "old"}.get(zmesh.__version__, "new"): 0.1}}
+    return {"resources": {{"0.2.0": node, "0.3.0": "old", "0.4.0": "old"}.get(zmesh.__version__, "new"): 0.1}}
 
 varying = zmesh.data.range(6).map(lambda row: {"tags": {"ab"[row["id"] % 2]: 1}}, **on("new"))
 assert [row["tags"].get("a") for row in varying.map(dict, **on("old")).take_all()] == [1, None] * 3
