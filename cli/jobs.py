@@ -175,12 +175,12 @@ def fetch(job_id: str, name: str) -> None:
     try:
         record = _jobs(name).find(job_id)
     except JobNotFoundError:
-        if (is_complete := _fetch(job_id, None)) is None:  # files outlast their job's record
+        if (is_complete := _fetch(job_id)) is None:  # files outlast their job's record
             raise
     else:
         if not record.is_finished:
             raise ConfigError(f"job {job_id} has not finished: wait for it with `zmesh job wait {job_id}`")
-        if (is_complete := _fetch(job_id, record.attempt)) is None:
+        if (is_complete := _fetch(job_id, record.attempt, record.order.submitted_s)) is None:
             raise MeshError(
                 f"no running host has files of job {job_id}: they were fetched already, its host is down, or it ran in "
                 "a directory of that host"
@@ -188,15 +188,24 @@ def fetch(job_id: str, name: str) -> None:
     sys.exit(not is_complete)
 
 
-def _fetch(job_id: str, attempt: int | None) -> bool | None:
+def _fetch(job_id: str, attempt: int | None = None, submitted_s: float = 0.0, node: str = "") -> bool | None:
     """Fetch a job's files. Return whether all have arrived, or None if no host has its directory."""
     from zmesh._api import job_files
     from zmesh._base.plural import plural
 
-    fetched = job_files.fetch(job_id, attempt)
-    if fetched is not None and fetched.files:
+    if (fetched := job_files.fetch(job_id, attempt, submitted_s, node)) is None:
+        return None
+    if fetched.files:
         click.echo(f"zmesh: fetched {plural(fetched.files, 'file')} into {fetched.directory}", err=True)
-    return None if fetched is None else fetched.is_complete
+    for note in fetched.notes:
+        click.echo(f"zmesh: {note}", err=True)
+    return fetched.is_complete
+
+
+def _may_have_files(record: "Record") -> bool:
+    from zmesh._jobs.record import RETURNS_FILES
+
+    return RETURNS_FILES in record.order.metadata and bool(record.started_s or record.earlier)
 
 
 def _exit_code(record: "Record") -> int:
@@ -224,9 +233,13 @@ def stop(job_id: str, name: str) -> None:
 @_ID
 @NODE
 def delete(job_id: str, name: str) -> None:
-    """Delete a finished job and its output."""
-    if not _jobs(name).find(job_id, delete=True).is_finished:
+    """Delete a finished job, its output and unfetched files."""
+    from zmesh._api import job_files
+
+    if not (record := _jobs(name).find(job_id, delete=True)).is_finished:
         raise ConfigError(f"job {job_id} has not finished: stop it first with `zmesh job stop {job_id}`")
+    if _may_have_files(record) and (hosts := job_files.remove(job_id)):
+        click.echo(f"zmesh: files of the job may stay on {', '.join(hosts)}; see `zmesh leftovers`", err=True)
 
 
 @click.command(context_settings=_COMMAND_SETTINGS)
@@ -242,7 +255,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     zmesh run --num-cpus 4 --restarts 3 -- python train.py
     """
     from zmesh._jobs.client import JobNotFoundError, new_id
-    from zmesh._jobs.record import FOLLOWED, RETURNS_FILES, SEPARATE_STDERR
+    from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR
 
     jobs = _jobs(name)
     if detach:
@@ -254,13 +267,18 @@ def run(name: str, detach: bool, **options: Any) -> None:
     job_id = new_id()  # chosen before the submission, so that a signal can stop the job at any moment
     # If both streams go to one place, such as a terminal, a single descriptor keeps their exact order.
     has_separate_stderr = not os.path.sameopenfile(1, 2)
+    advice = f"run `zmesh job fetch {job_id}` for any files that are still on its host"
     try:
         _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if has_separate_stderr else FOLLOWED: "1"}, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
         print_output(jobs, job_id, follow=True, consume=True)
         exit_code = _exit_code(record := jobs.wait(job_id))
-        if RETURNS_FILES in record.order.metadata and record.started_s and _fetch(job_id, record.attempt) is None:
-            click.echo("zmesh: any files that the job has written stay on its host", err=True)
+        if _may_have_files(record) and record.started_s:
+            if (is_complete := _fetch(job_id, record.attempt, record.order.submitted_s, record.node)) is None:
+                click.echo("zmesh: any files that the job has written stay on its host", err=True)
+            elif not is_complete:
+                click.echo(f"zmesh: not all of the job's files are in place; {advice}", err=True)
+                exit_code = exit_code or 1
     except NodeDiedError:
         text = (
             f"the node on this host died, but other hosts have a record of the job: run `zmesh job logs -f {job_id}` "
@@ -270,7 +288,9 @@ def run(name: str, detach: bool, **options: Any) -> None:
     except (SystemExit, BrokenPipeError) as error:
         with contextlib.suppress(JobNotFoundError):
             jobs.find(job_id, stop=True)
-            jobs.wait(job_id, 15.0)
+            if _may_have_files(jobs.wait(job_id, 15.0)):
+                with contextlib.suppress(OSError):  # the terminal or the reader may be gone
+                    os.write(2, f"zmesh: the job has ended; {advice}\n".encode())
         if isinstance(error, SystemExit):
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the reader is gone: silence the interpreter's final flush

@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,11 @@ class Project:
         assert done.returncode == status, done.stdout + done.stderr
         return (done.stderr if status else done.stdout).strip()
 
+    def finish(self, *words):
+        job = self.zmesh("job", "submit", *words)
+        self.zmesh("job", "wait", job)
+        return job
+
     def texts(self):
         return [(self.here / name).read_text() for name in ("results/task.txt", "notes.txt")]
 
@@ -60,15 +66,68 @@ def test_run_returns_the_files_of_the_job_and_its_tasks_each_time(cluster):
 
 def test_a_job_shares_its_copy_in_place_of_the_laptops_directory(cluster):
     project = Project(cluster, "shared")
-    project.zmesh("run", "--", '[ "$ZMESH_SHARE" = "$PWD" ] && python main.py', ZMESH_SHARE=project.path)
+    project.zmesh("run", "--", '[ "$ZMESH_SHARE" = "$PWD" ] && python main.py', ZMESH_SHARE=f"~root/..{project.path}")
     assert project.texts() == ["1", "mine+job"]
 
 
 def test_a_job_runs_in_the_directory_of_a_host_that_has_it(cluster):
     project = Project(cluster, "both")
     shutil.copytree(project.here, project.there)
-    project.zmesh("run", "--", "python", "main.py")
+    (project.here / "new.py").touch()
+    project.zmesh("run", "--", "cp main.py new.py.tmp && mv new.py.tmp new.py && python new.py")
     assert [(side / "notes.txt").read_text() for side in (project.here, project.there)] == ["mine", "mine+job"]
+
+
+@pytest.mark.parametrize("options", [(), ("--working-dir", ".")])
+def test_a_copy_has_the_times_and_links_of_the_original(cluster, options):
+    project = Project(cluster, f"times{len(options)}")
+    os.utime(project.here / "input.txt", (1000, 1000))
+    (project.here / "link").symlink_to("input.txt")
+    output = project.zmesh("run", *options, "--", "stat -c %Y input.txt && readlink link && [ ! -e .zmesh-layout ]")
+    assert output.split() == ["1000", "input.txt"]
+
+
+@pytest.mark.expects_warnings("files.conflict", "files.left_on_host")
+def test_run_fails_without_its_files_unless_they_never_return(cluster):
+    project = Project(cluster, "incomplete")
+    project.zmesh("run", "--", "mkdir .git; touch .git/HEAD")
+    (project.here / ".mine").write_text("mine")
+    assert "zmesh job fetch job-" in project.zmesh("run", "--", "echo job > .mine", status=1)
+    command = ["sh", "-c", f"{ZMESH} run -- 'while echo; do sleep 0.1; done' | true"]
+    done = cluster.hosts.run(LAPTOP, command, cwd=project.path, env={"ZMESH_NODE": cluster.hosts.address(HOST)})
+    assert "zmesh job fetch job-" in done.stderr
+
+
+@pytest.mark.expects_warnings("files.conflict")
+def test_an_unsent_output_is_replaced_only_by_a_later_job(cluster):
+    project = Project(cluster, "nights")
+    (project.here / ".zmeshignore").write_text("model")
+    rival = project.finish("--", "echo rival > model")
+    for night in "12":
+        project.zmesh("run", "--working-dir", ".", "--", f"[ ! -e model ] && echo {night} > model")
+    project.zmesh("job", "fetch", rival, status=1)
+    assert (project.here / "model").read_text() == "2\n"
+
+
+def test_a_copy_outlasts_a_fetch_into_another_directory_but_not_its_job(cluster):
+    project, other = Project(cluster, "owner"), Project(cluster, "colleague")
+    job = project.finish("--", "touch result")
+    shutil.rmtree(project.here)
+    for _ in range(2):
+        other.zmesh("job", "fetch", job)
+        (other.here / "result").unlink()
+    other.zmesh("job", "delete", job)
+    assert "does not exist" in other.zmesh("job", "fetch", job, status=1)
+
+
+def test_an_interrupted_attempt_is_fetched_after_the_last(cluster):
+    project = Project(cluster, "attempts")
+    command = "if mkdir /tmp/once; then touch first; kill -9 $PPID; else touch last; fi"
+    job = project.finish("--restarts", "1", "--", command)
+    project.zmesh("job", "fetch", job)
+    assert [(project.here / name).exists() for name in ("first", "last")] == [False, True]
+    assert "attempt 1, which was interrupted" in project.zmesh("job", "fetch", job, status=1)
+    assert (project.here / "first").exists()
 
 
 @pytest.mark.expects_warnings("files.conflict")
@@ -83,7 +142,15 @@ def test_files_are_fetched_after_a_reboot_and_never_replace_an_edit(cluster):
     for path in [*project.there.parent.glob("zmesh-job-*"), Path(cluster.hosts.runtime(HOST), "zmesh")]:
         shutil.rmtree(path)
     cluster.up(HOST)
-    project.zmesh("job", "fetch", job)
+    project.zmesh("job", "fetch", job, status=1)
     assert project.texts() == ["1", "edited"]
     assert [path.read_text() for path in project.here.glob(".zmesh-returned/*/notes.txt")] == ["mine+job"]
     assert "fetched already" in project.zmesh("job", "fetch", job, status=1)
+
+
+def test_the_program_of_a_job_fetches_beyond_the_total_limit(cluster):
+    project = Project(cluster, "large")
+    (project.here / "main.py").write_text(f"import zmesh._runtime.files.downloads as d; d.TOTAL_BYTES_MAX = 0{MAIN}")
+    variables = {"ZMESH_NODE": cluster.hosts.address(HOST), "ZMESH_JOB": "job"}
+    cluster.hosts.run(LAPTOP, [sys.executable, "main.py"], cwd=project.path, env=variables).check_returncode()
+    assert project.texts() == ["1", "mine+job"]

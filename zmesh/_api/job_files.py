@@ -1,20 +1,25 @@
 """Sends a remote client's directory with a job, and brings back what the job has written, as for a program's tasks."""
 
 import contextlib
+import io
 import os
 import re
+import zipfile
 from collections.abc import Callable, Sequence
+from math import inf
+from pathlib import Path
 from time import monotonic
 from typing import Any, NamedTuple
 
-from zmesh._api.cluster import host_name, members_of
+from zmesh._api.cluster import host_name, members_of, other_python
 from zmesh._api.connection import require_running
 from zmesh._base.log import warn
 from zmesh._options import archives
 from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
 from zmesh._runtime.connect.written_files import Host, some
-from zmesh._runtime.files import job_copies, outputs, sent
+from zmesh._runtime.files import copies, job_copies, layout, merge, outputs, sent
+from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.job_copies import create as create
 from zmesh._runtime.files.job_copies import lacks as lacks
 from zmesh.exceptions import MeshError
@@ -27,32 +32,95 @@ class Fetched(NamedTuple):
 
     directory: str
     files: int
-    is_complete: bool  # False if a warning has named files that stay on the host
+    is_complete: bool  # False if files stay on the host, have lost a conflict, or are of an earlier attempt
+    notes: Sequence[str] = ()
+
+
+def _members() -> list[dict[str, Any]]:
+    return members_of(require_running().status(brief=True))
+
+
+def _is_old(member: dict[str, Any]) -> bool:
+    return bool(member.get("version", "").startswith(("0.2.", "0.3.", "0.4.")))
+
+
+def _takes_jobs(member: dict[str, Any]) -> bool:
+    return member["state"] in ("alive", "suspect") and not other_python(member)
 
 
 def _ask_hosts(function: Callable[..., Any], *args: Any) -> list[tuple[dict[str, Any], Any]]:
-    """Return (member, result) for each host that has this function and responds."""
-    session = require_running()
-    members = members_of(session.status(brief=True))
-    members = [member for member in members if not member.get("version", "").startswith(("0.2.", "0.3.", "0.4."))]
-    tasks, deadline, results = PinnedTasks(session), monotonic() + TIMEOUT_S, []
+    """Return (member, result) for each host that has this function. The result is None if it does not respond."""
+    members = [member for member in _members() if not _is_old(member)]
+    tasks, deadline, results = PinnedTasks(require_running()), monotonic() + TIMEOUT_S, []
     for member, request in [(one, tasks.submit(bytes.fromhex(one["node"]), function, *args)) for one in members]:
-        with contextlib.suppress(MeshError):
+        try:
             results.append((member, tasks.result(request, deadline)))
+        except MeshError:
+            results.append((member, None))
     return results
 
 
+def scripts_of(command: str) -> list[str]:
+    """Return the files in the current directory that a command runs."""
+    words = re.findall(r"""[^\s'";&|<>()=]+""", command)
+    names = [
+        one for one in words if one.endswith(archives.SCRIPT_SUFFIXES) or (os.sep in one and os.access(one, os.X_OK))
+    ]
+    for module in re.findall(r"\s-m\s+([\w.]+)", command):
+        names += [module.replace(".", os.sep) + suffix for suffix in (".py", "/__main__.py")]
+    if "make" in words:
+        names += sorted({"GNUmakefile", "makefile", "Makefile"}.intersection(os.listdir()))
+    return [
+        name
+        for name in map(os.path.normpath, names)
+        if os.path.isfile(name) and not name.startswith((os.sep, os.pardir))
+    ]
+
+
 def needs_of(command: str) -> tuple[list[str], bool]:
-    """Return the arguments of `lacks` for a command in the current directory."""
-    words = [os.path.normpath(word) for word in re.findall(r"""[^\s'";&|<>()=]+""", command)]
-    files = [word for word in words if os.path.isfile(word) and not word.startswith((os.sep, os.pardir))]
-    scripts = [name for name in files if name.endswith(archives.SCRIPT_SUFFIXES) or os.access(name, os.X_OK)]
-    return scripts, archives.has_entries(os.curdir)
+    """Return the arguments of `lacks` for a command line. Its first command may create the scripts of the others."""
+    return scripts_of(re.split(r"&&|\|\||[;\n]", command.strip())[0]), archives.has_entries(os.curdir)
 
 
-def is_lacked(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
-    """Return whether `lacks` holds on any host."""
-    return any(result for _, result in _ask_hosts(lacks, directory, scripts, has_files))
+def should_upload(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
+    """Return whether `lacks` may hold on a host, and all hosts can choose between their directory and a copy."""
+    answers = _ask_hosts(lacks, directory, scripts, has_files)
+    lacking = [host_name(member) for member, result in answers if result]
+    if old := [host_name(member) for member in _members() if _is_old(member) and _takes_jobs(member)]:
+        if lacking:
+            warn(
+                "jobs.omitted_files",
+                f"the job's files in {directory} are missing on {some(lacking)}, and are not sent because of the older "
+                f"zmesh on {some(old)}. Upgrade it, or pass --working-dir",
+            )
+        return False
+    return bool(lacking) or any(result is None and _takes_jobs(member) for member, result in answers)
+
+
+def shared_paths(root: str, shared: str) -> list[str]:
+    """Return the absolute paths in a value of ZMESH_SHARE. Warn of those that a job in a copy of `root` would lack."""
+    paths = [os.path.normpath(Path(root, os.path.expanduser(name))) for name in shared.split(os.pathsep) if name]
+    for path in paths:
+        is_outside = os.path.commonpath([root, path]) not in (root, path)
+        if is_outside and (hosts := [host_name(one) for one, result in _ask_hosts(lacks, path, [], False) if result]):
+            warn(
+                "jobs.omitted_files",
+                f"the job cannot share {path}, which is missing on {some(hosts)}. Copy it there or into {root}",
+            )
+    return paths
+
+
+def with_layout(package: bytes, root: str, directories: Sequence[str] = ()) -> bytes:
+    """Add the times, links and empty directories to a package of `root`, as `create` expects."""
+    selection, buffer = archives.Selection(directories=[*directories]), io.BytesIO(package)
+    with zipfile.ZipFile(buffer, "a") as archive:
+        for name in archive.namelist():
+            with contextlib.suppress(OSError):
+                selection.files.append(archives._file(name, os.path.join(root, name)))
+        times_ns = {file.name: file.changed_ns for file in selection.files}
+        details = layout.Layout(directories=directories, modified_ns=times_ns, links=sent.links_of(root, selection))
+        archive.writestr(job_copies.LAYOUT, layout.encode(details))
+    return buffer.getvalue()
 
 
 def select(root: str, scripts: Sequence[str]) -> archives.Selection:
@@ -63,30 +131,73 @@ def select(root: str, scripts: Sequence[str]) -> archives.Selection:
     if any(file.name not in earlier for file in selection.oversized):
         names = some(name or "*" for name, reason in selection.omitted.items() if reason == archives.TOO_LARGE)
         warn("jobs.omitted_files", f"{names} are too large to be sent. {advice}. Otherwise list them in .zmeshignore")
+    if (reason := selection.omitted.get("")) == archives.UNREADABLE:
+        warn("jobs.omitted_files", f"no files of {root} are sent, because a part of it cannot be read")
+    elif reason == archives.NOT_A_PROJECT and (modules := _unsent_imports(root, selection.files)):
+        warn(
+            "jobs.omitted_files",
+            f"the job will lack {some(modules)}: only its scripts are sent from a home or world-writable directory. "
+            "Move them into a directory of their own",
+        )
     return selection
 
 
-def fetch(job_id: str, attempt: int | None) -> Fetched | None:
+def _unsent_imports(root: str, files: Sequence[archives.File]) -> list[str]:
+    names = set()
+    for file in (file for file in files if file.name.endswith(".py")):
+        with contextlib.suppress(OSError):
+            lines = re.findall(r"(?m)^[ \t]*(?:from +(\w+)|import +([\w., ]+))", Path(file.path).read_text("latin-1"))
+            for module in re.findall(r"\w+", " ".join(map("".join, lines))):
+                names |= {os.path.join(os.path.dirname(file.name), module + end) for end in (".py", "/__init__.py")}
+    return sorted(name for name in names - {file.name for file in files} if os.path.isfile(os.path.join(root, name)))
+
+
+def fetch(job_id: str, attempt: int | None = None, submitted_s: float = 0.0, node: str = "") -> Fetched | None:
     """Merge the files of a finished job into its directory, or into the current one if this machine lacks that.
 
     Args:
         attempt: The job's last attempt, or None if its record has expired.
+        submitted_s: Untouched outputs from before this time may be replaced, even if they were not sent.
+        node: The node on which that attempt has just ended. Without it, the newest attempt that is left is fetched.
 
     Returns:
         None if no live host has the job's copy.
     """
-    found: list[Any] = [(*copy, member) for member, copies in _ask_hosts(job_copies.find, job_id) for copy in copies]
-    found = [copy for copy in found if attempt in (None, copy[0])]
+    answers = _ask_hosts(job_copies.find, job_id)
+    found: list[Any] = [
+        (*copy, member) for member, own in answers for copy in own or () if not node or copy[0] == attempt
+    ]
     if not found:
-        return None
-    _, path, root, digests, member = max(found, key=lambda copy: copy[0])
+        return Fetched("", 0, False) if any(one["node"] == node and own is None for one, own in answers) else None
+    number, path, root, digests, member = max(found, key=lambda copy: copy[0])
     tasks = PinnedTasks(require_running())
-    if os.path.isdir(root):
+    if has_root := os.path.isdir(root):
         tasks.originals.add_digests(root, digests)
-    else:
-        root = os.getcwd()
+    else:  # it may be a colleague's job
+        root, submitted_s = os.getcwd(), 0.0
     tasks.roots = {root}
-    host = Host(host_name(member), {path: root}, has_written=True)
-    (copy,) = returning_files.fetch(tasks, {bytes.fromhex(member["node"]): host}, "", has_total_limit=False)
-    arrived = [bool(version.path) for version in copy.versions if version.change.holds_data]
-    return Fetched(root, sum(arrived), all(arrived) and not copy.problem)
+    times_s = {os.path.join(root, name): output.mtime_ns / 1e9 for name, output in outputs.load(root).items()}
+    older = {local for local, time_s in times_s.items() if time_s < submitted_s and os.path.lexists(local)}
+    # An output that counts as read is replaced only if it was sent.
+    read = dict.fromkeys(times_s.keys() - older, inf)
+    host = Host(host_name(member), {path: root}, has_written=True, reports_reads=True, read=read)
+    (copy,) = returning_files.fetch(
+        tasks, {bytes.fromhex(member["node"]): host}, "", has_total_limit=False, releases=has_root
+    )
+    wanted = [version for version in copy.versions if version.change.holds_data and not version.is_excluded]
+    placed, notes = [version for version in wanted if version.path and not version.conflict], []
+    if replaced := [one.change.name for one in placed if one.local in older and one.is_news and not one.change.sent]:
+        kept = os.path.join(cache_root(), copies.PROJECTS, merge.SUPERSEDED)
+        notes.append(f"the job ran without the earlier {some(replaced)}, now moved to {kept}")
+    if not (is_last := attempt in (None, number)):
+        notes.append(
+            f"these are the files of attempt {number + 1}, which was interrupted; no running host has later ones"
+        )
+    return Fetched(root, len(placed), is_last and len(placed) == len(wanted) and not copy.problem, notes)
+
+
+def remove(job_id: str) -> list[str]:
+    """Delete the copies of all attempts of a job. Return the names of the running hosts that may still have one."""
+    return [
+        host_name(one) for one, is_gone in _ask_hosts(job_copies.remove, job_id) if not is_gone and _takes_jobs(one)
+    ]

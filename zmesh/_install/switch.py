@@ -90,7 +90,7 @@ def _restart(name: str, record: dict[str, Any], changes: dict[str, Any], old: st
     # Variables such as CUDA_VISIBLE_DEVICES are kept, but not those that select the old Python environment.
     variables = {key: value for key, value in old_variables.items() if key not in _PYTHON_VARIABLES}
     if old_prefix := old_variables.get("CONDA_PREFIX"):  # its activation has set variables that lead into it
-        variables = {key: value for key, value in variables.items() if f"{old_prefix}/" not in value}
+        variables = _without_prefix(variables, old_prefix)
     variables |= {key: os.environ[key] for key in _PYTHON_VARIABLES if key in os.environ}
     path = [*os.environ["PATH"].split(":"), *old_variables.get("PATH", "").split(":")]
     variables["PATH"] = ":".join(dict.fromkeys(filter(None, path)))
@@ -107,6 +107,17 @@ def _restart(name: str, record: dict[str, Any], changes: dict[str, Any], old: st
         return {"notes": notes, "restarted": True}
     _link(old)
     return {"notes": notes} | _failure(error, _start(old_python, name, settings, old_variables))
+
+
+def _without_prefix(variables: dict[str, str], prefix: str) -> dict[str, str]:
+    """Drop the variables that lead into a directory. A list of paths keeps its other entries."""
+    kept = {}
+    for key, value in variables.items():
+        entries = value.split(":") if key.endswith(("PATH", "_DIRS", "_PRELOAD")) else [value]
+        others = [entry for entry in entries if f"{prefix}/" not in entry]
+        if others == entries or any(others):
+            kept[key] = ":".join(others)
+    return kept
 
 
 def _failure(new_error: str, old_error: str) -> dict[str, Any]:

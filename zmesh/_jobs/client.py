@@ -24,7 +24,7 @@ from zmesh._jobs.record import COPIES, COPY_VARIABLE, FOLLOWED, PENDING, RETURNS
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
-from zmesh._options.limits import JOB_CONFIG_VARIABLE, is_amount, is_text
+from zmesh._options.limits import JOB_CONFIG_VARIABLE, SHARE_VARIABLE, is_amount, is_text
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 
 PACKAGE_BYTES_MAX = 64 << 20  # three hosts keep a package in memory until its job has finished
@@ -300,16 +300,19 @@ class Jobs:
 
 
 def _for_return(command: str, working_dir: str | None, package: bytes) -> tuple[bytes, str] | None:
-    """Return a job's package and COPY_VARIABLE, or None if every host can run it at the current path."""
+    """Return a job's package and COPY_VARIABLE, or None if it is to run at the current path."""
     from zmesh._api import job_files
 
     if working_dir is not None:
-        return package, json.dumps([os.path.abspath(working_dir), [], None])
-    root, (scripts, has_files) = os.getcwd(), job_files.needs_of(command)
-    if not job_files.is_lacked(root, scripts, has_files):
-        return None
-    selection = job_files.select(root, scripts)
-    return archives.pack(selection.files)[1], json.dumps([root, selection.directories, [scripts, has_files]])
+        root, needs, directories = os.path.abspath(working_dir), None, []
+    else:
+        root, needs = os.getcwd(), job_files.needs_of(command)
+        if not job_files.should_upload(root, *needs):
+            return None
+        selection = job_files.select(root, job_files.scripts_of(command))
+        package, directories = archives.pack(selection.files)[1], selection.directories
+    shared = job_files.shared_paths(root, os.environ.get(SHARE_VARIABLE, ""))
+    return job_files.with_layout(package, root, directories), json.dumps([root, shared, needs])
 
 
 def _pack(working_dir: str | None, excludes: Sequence[str], runtime_env: Mapping[str, Any], *, as_ray: bool) -> bytes:

@@ -20,7 +20,7 @@ TAIL_BYTES = 2000  # how much recent output is reported to monitoring
 SEPARATE_STDERR = "zmesh.separate_stderr"  # metadata key: record which parts of the log came from stderr
 FOLLOWED = "zmesh.followed"  # metadata key: a client prints the whole log, so keep what it has not read
 RETURNS_FILES = "zmesh.returns_files"  # metadata key: a remote client has sent its directory, and may fetch the changes
-# The variable with the details, as JSON: the client's directory, its empty subdirectories, and the arguments of
+# The variable with the details, as JSON: the client's directory, its shared directories, and the arguments of
 # `job_files.lacks` if the job should run at that path wherever it can.
 COPY_VARIABLE = "ZMESH_JOB_COPY"
 OUTPUT_BYTES_MAX = 64 * 1024  # how much recent output is replicated with the record

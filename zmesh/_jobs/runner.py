@@ -69,8 +69,7 @@ class JobRunner:
         if order.home != node:
             # Paths are specific to a host, so use this host's values unless the user has set them explicitly.
             from_host = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
-            if prefix := os.environ.get("CONDA_PREFIX"):  # the variables of its activation, such as GDAL_DATA
-                from_host |= {key: value for key, value in os.environ.items() if prefix in value}
+            from_host |= _activation(environment)
             from_submitter = {
                 key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"
             }
@@ -93,11 +92,11 @@ class JobRunner:
         if (details := environment.pop(COPY_VARIABLE, None)) and order.package:
             from zmesh._api import job_files
 
-            root, directories, needs, *_ = json.loads(details)
+            root, shared, needs, *_ = json.loads(details)
             if needs is None or job_files.lacks(root, *needs):
-                directory = job_files.create(order.job_id, attempt, order.package, root, directories)
+                directory = job_files.create(order.job_id, attempt, order.package, root)
                 if SHARE_VARIABLE in environment:
-                    environment[SHARE_VARIABLE] = _shared_here(environment[SHARE_VARIABLE], root, directory)
+                    environment[SHARE_VARIABLE] = _shared_here(shared, root, directory)
         elif order.package:
             recreate(os.path.dirname(log))
             # Backdate the files, so that any write changes their modification time even if the clock is coarse.
@@ -178,10 +177,17 @@ class JobRunner:
             _system.signal_group(self._pid, signal.SIGKILL)
 
 
-def _shared_here(shared: str, root: str, copy: str) -> str:
+def _activation(submitted: dict[str, str]) -> dict[str, str]:
+    """Return the variables of this host's conda environment, such as GDAL_DATA, except those that the user has set."""
+    prefix, theirs = os.environ.get("CONDA_PREFIX"), submitted.get("CONDA_PREFIX")
+    of_user = {key for key, value in submitted.items() if not (theirs and theirs in value)}
+    return {key: value for key, value in os.environ.items() if prefix and prefix in value and key not in of_user}
+
+
+def _shared_here(shared: list[str], root: str, copy: str) -> str:
     """Translate a client's shared directories for a job that runs in a copy of `root`. Omit those that are missing."""
     paths = []
-    for path in (Path(os.path.normpath(os.path.join(root, name))) for name in shared.split(os.pathsep) if name):
+    for path in map(Path, shared):
         if path.is_relative_to(root):
             paths.append(Path(copy, path.relative_to(root)))
         else:

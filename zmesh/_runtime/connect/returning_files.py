@@ -36,12 +36,18 @@ Part = tuple[Version, int, int]  # (file, offset, length)
 
 
 def fetch(
-    tasks: PinnedTasks, hosts: Mapping[NodeID, Host], last_calls: str, *, has_total_limit: bool = True
+    tasks: PinnedTasks,
+    hosts: Mapping[NodeID, Host],
+    last_calls: str,
+    *,
+    has_total_limit: bool = True,
+    releases: bool = True,
 ) -> list[Copy]:
     """Fetch the files of these hosts, and report the outcome.
 
     Args:
         last_calls: What `ProgramAccesses.calls` returned after the program's last submission.
+        releases: Whether the hosts may remove what has arrived.
     """
     unsettled = {node: host for node, host in hosts.items() if host.is_unsettled}
     copies, missed = _copies_of(unsettled), dict[str, list[Version]]()
@@ -61,7 +67,8 @@ def fetch(
                 for root in {version.root for version in downloads.versions}:
                     versions = [version for version in downloads.versions if version.root == root]
                     Merge(root, versions, tasks.originals, has_all_versions=root not in unknown).run()
-        _release(tasks, copies)
+        if releases:
+            _release(tasks, copies)
     finally:
         for reader, versions in missed.items():
             if news := [version for version in versions if version.is_news and not version.conflict]:

@@ -1,6 +1,7 @@
 """Shuts a job down: its actors finish their calls, and its workers run `atexit` handlers and flush files."""
 
 import contextlib
+import os
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
@@ -71,7 +72,9 @@ def end_work_and_fetch(session: Session, written: WrittenFiles) -> None:
             from zmesh._runtime.connect import returning_files  # most programs do not need it
 
             if is_ended:
-                returning_files.fetch(PinnedTasks(session), hosts, last_calls)
+                returning_files.fetch(
+                    PinnedTasks(session), hosts, last_calls, has_total_limit="ZMESH_JOB" not in os.environ
+                )
             else:
                 returning_files.abandon(hosts)
     with contextlib.suppress(MeshError):  # the node has died

@@ -25,6 +25,7 @@ class Version:
     root: str  # the program's directory
     change: Change
     problem: str = ""  # why it stays on its host
+    is_excluded: bool = False  # whether that is because files of its kind never return
     is_read: bool = False  # whether tasks have read or looked for an earlier version
     is_appended: bool = False  # whether they have opened it for appending
     may_have_rival: bool = False  # whether tasks also run in the program's directory, and the program did not write it
@@ -73,13 +74,13 @@ class Downloads:
         if change.kind is Kind.DELETED:
             return version
         if ".git" in map(str.lower, parts):
-            version.problem = "it belongs to a Git repository"
+            version.problem, version.is_excluded = "it belongs to a Git repository", True
         elif _ENVIRONMENTS.intersection(parts):
-            version.problem = "it belongs to the packages that were installed there"
+            version.problem, version.is_excluded = "it belongs to the packages that were installed there", True
         elif change.kind is Kind.UNREADABLE:
             version.problem = "it cannot be read"
         elif change.kind is Kind.LINK and _leads_outside(change):
-            version.problem = "it is a link that leads out of the directory"
+            version.problem, version.is_excluded = "it is a link that leads out of the directory", True
         elif change.kind is not Kind.DIRECTORY:
             with noting_errors(version):
                 if root not in self._staging:

@@ -1,20 +1,23 @@
 """The copy in which a remote client's job runs. It is in the host's cache, and stays there until its files are fetched.
 
-Clients of later releases call `lacks` and `find` by name, so keep their names, arguments and results.
+Clients of later releases call `lacks`, `find` and `remove` by name, so keep their names, arguments and results.
 """
 
 import glob
 import io
 import os
 import tempfile
+import time
 import zipfile
 from collections.abc import Sequence
 
 from zmesh._options import archives
 from zmesh._options.job_directories import COPY_MARK
-from zmesh._runtime.files import copies
+from zmesh._runtime.files import copies, layout
 from zmesh._runtime.files.cache import Cache, cache_root
-from zmesh._runtime.files.layout import Layout
+
+LAYOUT = ".zmesh-layout"  # the last entry of a job's package
+_EXIT_S = 5.0  # the processes of a job that has just finished may hold its copy for this long
 
 
 def lacks(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
@@ -33,14 +36,15 @@ def _prefix(job_id: str) -> str:
     return f"{copies.WORK}{archives.digest_of(job_id.encode())}{COPY_MARK}"
 
 
-def create(job_id: str, attempt: int, package: bytes, root: str, directories: Sequence[str]) -> str:
+def create(job_id: str, attempt: int, package: bytes, root: str) -> str:
     """Unpack a job's files, and return their directory. It counts as in use while this process lives."""
 
     def build(path: str) -> None:
         with tempfile.TemporaryDirectory() as unpacked, zipfile.ZipFile(io.BytesIO(package)) as archive:
-            for file in archive.infolist():
+            *files, last = archive.infolist()
+            for file in files:
                 os.chmod(archive.extract(file, unpacked), file.external_attr >> 16 & 0o777)
-            copies.update(path, unpacked, root, Layout(directories=directories))
+            copies.update(path, unpacked, root, layout.decode(archive.read(last)))
 
     cache = Cache(os.path.join(cache_root(), copies.PROJECTS))
     return cache.get(f"{_prefix(job_id)}{attempt}{copies.AUTOMATIC}", build)
@@ -54,3 +58,14 @@ def find(job_id: str) -> list[tuple[int, str, str, dict[str, str]]]:
             record, attempt = copies.read_record(path), path.removesuffix(copies.AUTOMATIC).rpartition(COPY_MARK)[2]
             found.append((int(attempt), path, record.root, {name: sent for name, (sent, _) in record.files.items()}))
     return found
+
+
+def remove(job_id: str) -> bool:
+    """Delete a job's copies on this host, unless they are in use. Return whether none is left."""
+    deadline = time.monotonic() + _EXIT_S
+    for _, path, _, _ in find(job_id):
+        while not Cache(os.path.dirname(path)).remove(os.path.basename(path), with_data=True):
+            if time.monotonic() > deadline:
+                break
+            time.sleep(0.1)
+    return not find(job_id)
