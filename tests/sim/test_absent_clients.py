@@ -157,6 +157,24 @@ def test_an_actor_yields_its_resources_only_once_it_is_idle(resource, earlier_s,
     assert (sim.hosts[node_id(1)].core.resources.free(resource) == 0) == survives
 
 
+@pytest.mark.parametrize("work", ["thread", "task"])
+def test_an_actor_without_calls_keeps_its_gpu_until_other_work_ends(work):
+    sim, shape = OneHost(), {"GPU": m.UNIT}
+    sim.actor(shape)
+    sim.run(1)
+    (worker,) = sim.hosts[node_id(1)].core.matchmaking.workers
+    if work == "thread":
+        sim.processes[worker].core._cpu_s = lambda: 0.1 * min(sim.now, 40) + 0.001 * sim.now
+    else:
+        sim.submit(sim.owner, sim.spec(sim.owner), program("work", seconds=40))
+    sim.run(2)
+    go_offline(sim, 90, earlier_s=RECLAIM_AFTER_S)
+    theirs = sim.compete(shape)
+    sim.run(45)
+    assert not theirs.status
+    sim.run_until(lambda: theirs.status, 20)
+
+
 def test_an_unused_placement_group_is_taken_for_a_colleague_and_placed_again():
     sim = OneHost()
     group = Group(sim, sim.owner, [2])

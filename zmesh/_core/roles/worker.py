@@ -27,6 +27,7 @@ from zmesh._wire.messages.tasks import Key, Wrote
 from zmesh._wire.messages.waiting import AskIdle, Idle
 
 SENT_WARNINGS_MAX = 4096
+IDLE_CPUS_MAX = 0.02  # an actor that uses more between calls is working in a thread or an asyncio task
 
 
 def _host_leaves(core: "WorkerCore", peer: PeerID, message: HostLeaves, now: float) -> None:
@@ -40,6 +41,7 @@ class WorkerCore(ClientCore):
     Args:
         attached: Called with each Attach message before any task arrives. It applies the resources and configuration
             given in the message.
+        cpu_s: Returns the CPU time that this process has used.
     """
 
     def __init__(
@@ -49,9 +51,12 @@ class WorkerCore(ClientCore):
         timers: Timers,
         describe_status: Callable[[int], ExitStatus],
         attached: Callable[[Attach], None],
+        cpu_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         super().__init__(me, effects, timers, describe_status, parent=self._parent)
         self._attached = attached
+        self._cpu_s = cpu_s
+        self._cpu_sample = 0.0, 0.0  # (time, CPU time) at the last AskIdle
         self.sent_warnings: dict[tuple[PeerID, str, str], None] = {}  # (driver, name, key), oldest first
         self._calls: dict[str | bytes, int] = {}  # how often each function with `max_calls` has run here
         self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
@@ -279,6 +284,11 @@ class WorkerCore(ClientCore):
         self.nested.victim_died(message.peer)
         self.dead_callers.add(message.peer)
 
+    def _ask_idle(self, peer: PeerID, message: AskIdle, now: float) -> None:
+        (asked_s, before_s), used_s = self._cpu_sample, self._cpu_s()
+        self._cpu_sample = now, used_s
+        self.effects.append(Send(peer, Idle(self.server.idle and used_s - before_s <= IDLE_CPUS_MAX * (now - asked_s))))
+
     def check(self) -> None:
         """Assert that the internal state is consistent. Used by tests and the simulator."""
         super().check()
@@ -297,7 +307,7 @@ class WorkerCore(ClientCore):
             HostLeaves: ("", _host_leaves),
             Warned: ("", lambda self, peer, message, now: self.send_warning(message)),
             Attach: ("", _attach),
-            AskIdle: ("", lambda self, peer, message, now: self.effects.append(Send(peer, Idle(self.server.idle)))),
+            AskIdle: ("", _ask_idle),
             Detach: ("", _detach),
             Pulled: ("", _pulled),
             Cancel: ("", _cancel),

@@ -85,7 +85,9 @@ class AbsentPrograms:
 
     def _reclaim(self, node: NodeID, workers: list[Worker], now: float) -> None:
         idle = [worker for worker in workers if now - self._idle_s.get(worker.peer, now) >= IDLE_S]
-        holder = next((worker for worker in idle if worker.allocated.shape.get("GPU")), None)
+        # Work that still runs may call an idle actor later.
+        unused = idle if len(idle) == len(workers) else [worker for worker in idle if not worker.hosts_actor]
+        holder = next((worker for worker in unused if worker.allocated.shape.get("GPU")), None)
         if holder is not None and not holder.reason and self._is_wanted({"GPU": 1}, now):
             holder.reason, holder.detail = KILL_OFFLINE, RECLAIMED
             self._effects.append(KillProcess(holder.peer))

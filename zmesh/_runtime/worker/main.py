@@ -16,7 +16,7 @@ import sys
 import threading
 from _thread import get_ident  # imported by name, so gevent's monkey-patching cannot replace it
 from collections.abc import Callable, Iterator, Sequence
-from time import monotonic
+from time import monotonic, process_time
 from types import FrameType
 from typing import Any
 
@@ -127,7 +127,7 @@ class Worker:
         self._labelled_spec: WorkSpec | None = None  # the function whose name is in this worker's status record
         self._entered_spec: WorkSpec | None = None  # the function whose runtime environment is currently set up
         self._changes = change_detection.changes()  # detects when user code changes the directory or import path
-        core = WorkerCore(node, trace.effects("worker"), Timers(), describe_status, self._attached)
+        core = WorkerCore(node, trace.effects("worker"), Timers(), describe_status, self._attached, process_time)
         self.core = trace.follow(core, "worker")
         self.output = WorkerOutput(self.core.writers)
         self.debugger = Debugger()
