@@ -75,6 +75,15 @@ def test_errors_that_depend_on_the_input_blame_no_host_and_cost_little_time(seed
     assert run.ended_s <= 1.2 * plain.ended_s + 2
 
 
+@pytest.mark.parametrize("seed", range(15))
+def test_one_bad_input_does_not_excuse_a_host_that_always_raises_the_same_class(seed):
+    errors = iter([""] * seed + ["RuntimeError: NaN"])
+    run = Run(seed, lambda host, i, now: next(errors, "") if host else "RuntimeError: no GPU")
+    assert run.failures[0] <= 30 * run.workers
+    (warning,) = run.warnings
+    assert run.hosts[0].hex() in warning
+
+
 def test_a_repaired_host_is_used_again():
     run = Run(0, lambda host, index, now: "OSError" * (not host and index < 40))
     assert run.successes[0] > run.successes[1] / 2

@@ -6,6 +6,7 @@ cleared if a call succeeds there or outlasts the pause, or if a host that is kno
 Otherwise it rests until the others have done as many calls as it has failed, so that it takes at most its share.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection
 from enum import Enum, auto
 
@@ -21,6 +22,7 @@ PAUSE_S = 2.0
 REST_MAX_S = 600.0  # the calls that run elsewhere may be waiting for queued ones
 SHOWN_S = 60.0  # how long `zmesh status` shows the reason
 KINDS_MAX = 64
+EXCUSED_PER_ERROR = 3  # how many consecutive failures of a host are put down to the input, per such error elsewhere
 
 
 class State(Enum):
@@ -85,7 +87,8 @@ class QuickFailures:
         self.suspects: dict[NodeID, Suspect] = {}
         self._successes = 0
         self._working: dict[NodeID, bool] = {}  # the hosts on which a call has succeeded
-        self._witnesses: dict[str, dict[NodeID, bool]] = {}  # for each kind of error, the working hosts that raised it
+        self._witnesses: dict[str, Counter[NodeID]] = {}  # for each kind of error, how often working hosts raised it
+        self._excused: dict[NodeID, Counter[str]] = {}  # the uncounted errors of each host since its last success
 
     def avoided(self) -> list[NodeID]:
         """Return the hosts that should get no call now. It never includes all of them."""
@@ -101,7 +104,11 @@ class QuickFailures:
         kind = reason.partition(":")[0]
         if host in self._working:
             self._add_witness(kind, host, now)
-        if any(other != host for other in self._witnesses.get(kind, ())):
+        witnessed = sum(count for other, count in self._witnesses.get(kind, Counter()).items() if other != host)
+        excused = self._excused.setdefault(host, Counter())
+        is_reported = host in self.suspects and self.suspects[host].is_reported
+        if excused[kind] < EXCUSED_PER_ERROR * witnessed and not is_reported:
+            excused[kind] += 1
             return
         suspect = self.suspects.setdefault(host, Suspect(self._successes))
         suspect.failures, suspect.reason = suspect.failures + 1, reason
@@ -117,6 +124,7 @@ class QuickFailures:
         """Record that calls have returned."""
         self._successes += count
         self._working[host] = True
+        self._excused.pop(host, None)
         if (suspect := self.suspects.get(host)) is not None:
             self._clear(host, now)
             if not suspect.is_reported:  # otherwise the host has been repaired
@@ -131,11 +139,11 @@ class QuickFailures:
     def _add_witness(self, kind: str, host: NodeID, now: float) -> None:
         if kind not in self._witnesses and len(self._witnesses) >= KINDS_MAX:
             del self._witnesses[next(iter(self._witnesses))]
-        witnesses = self._witnesses.setdefault(kind, {})
-        witnesses[host] = True
+        witnesses = self._witnesses.setdefault(kind, Counter())
+        witnesses[host] += 1
         for other, suspect in list(self.suspects.items()):
             if other != host and suspect.kind == kind and not suspect.is_reported:
-                witnesses[other] = True
+                witnesses[other] += suspect.failures
                 self._clear(other, now)
 
     def _enter(self, suspect: Suspect, state: State, now: float, then: Callable[[float], None]) -> None:
