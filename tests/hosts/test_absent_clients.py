@@ -14,6 +14,7 @@ from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
 from tests.mesh.interfaces import program
 from tests.until import HANGS_S, until
+from zmesh._runtime.network.guest_sockets import NO_MEMBERS_S
 
 pytestmark = [
     pytest.mark.slow,
@@ -128,3 +129,13 @@ def test_a_program_that_is_killed_together_with_its_node_is_not_waited_for(site)
     site.signal(signal.SIGSTOP)
     site.signal(signal.SIGKILL)
     until(lambda: not site.cluster.status(HOST)["workers"])
+
+
+def test_a_program_does_not_wait_for_a_mesh_that_has_crashed(site):
+    process = site.start("tasks", sys.executable, "main.py", "tasks")
+    until(lambda: site.count("started"))
+    node = site.cluster.pid(HOST)
+    assert node in site.hosts.pids(HOST)
+    os.kill(node, signal.SIGKILL)
+    assert process.wait(NO_MEMBERS_S + HANGS_S) == 1
+    assert "no host runs a node" in site.output("tasks")

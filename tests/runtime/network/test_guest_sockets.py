@@ -8,6 +8,7 @@ import pytest
 
 from tests.runtime.network.support import A, B, C, Peer, new_keys, recording_handlers, until
 from zmesh._core.timers import Timers
+from zmesh._runtime.network import guest_sockets, refusals
 from zmesh._runtime.network.curve import CurveKeys
 from zmesh._runtime.network.guest_sockets import OTHER_KEY, GuestSockets
 from zmesh._runtime.network.local_sockets import new_context
@@ -109,6 +110,24 @@ def test_remote_client_gives_up_if_it_finds_no_other_relay(create: Any) -> None:
     assert not g.sockets.give_up_reason
     a.close()
     until(lambda: "for 0 s" in g.sockets.give_up_reason, g)
+
+
+@pytest.mark.parametrize("doubt", ["", "tunnel", "another network", "one host listens"])
+def test_remote_client_gives_up_early_only_if_every_member_refuses(doubt: str, create: Any, monkeypatch: Any) -> None:
+    for name, value in (("NO_MEMBERS_S", 0.0), ("PAUSE_S", 0.01), ("is_loopback", lambda host: doubt == "tunnel")):
+        monkeypatch.setattr(guest_sockets, name, value)
+    keys = new_keys()
+    a, b = Peer(A, keys), create(Peer, B, new_keys())
+    g = create(Guest, G, [a.address], [keys], 86400.0)
+    until(lambda: g.relays, a, g)
+    g.sockets.add_member(A, a.address, keys.id)
+    if doubt == "one host listens":
+        g.sockets.add_member(B, b.address, keys.id)
+    elif doubt == "another network":
+        monkeypatch.setattr(refusals, "_source_for", lambda address: "another address")
+    a.close()
+    until(lambda: g.sockets.give_up_reason or g.sockets._rounds > 8, b, g)
+    assert bool(g.sockets.give_up_reason) == (not doubt)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ import zmq
 
 from zmesh._core.effects import Address
 from zmesh._core.timers import Timers
+from zmesh._runtime.host.machine import is_loopback
 from zmesh._runtime.network.curve import CurveKeys
 from zmesh._runtime.network.link_frames import (
     GOSSIP,
@@ -38,13 +39,14 @@ from zmesh._runtime.network.mesh_sockets import (
     open_client,
 )
 from zmesh._runtime.network.monitors import read_event
+from zmesh._runtime.network.refusals import Refusals
 from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, process_events, receive, send
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
 # How long a remote client waits for a member to agree to relay its messages, before trying the next member.
 RELAY_TIMEOUT_S = 3.0
 PAUSE_S = 0.5  # pause before starting over, once every member has been tried as a relay
-NO_MEMBERS_S = 60.0  # the longest that a remote client waits for a mesh whose members have all left
+NO_MEMBERS_S = 60.0  # the longest that a remote client waits for a mesh whose members have all left or died
 CLOSE_LINGER_MS = 200  # how long a closing socket may take to send its queued messages
 NO_RELAY = bytes(NODE_ID_BYTES)
 
@@ -89,6 +91,8 @@ class GuestSockets:
         self._addresses: dict[NodeID, Address] = {}  # addresses of the members that could be the next relay
         self._members: dict[NodeID, bool] = {}  # the known members, used as an ordered set
         self._untried = [(address, key) for address in seeds for key in keys]
+        self._refusals = Refusals()
+        self._may_be_tunnelled = any(is_loopback(host) for host, _ in seeds)  # the members' ports may always refuse
         self._timer = 0
         self._rounds = 0  # number of passes through all members without finding a relay
         self._uplink: Dialled | None = None
@@ -108,6 +112,8 @@ class GuestSockets:
         if not self._untried:
             addresses = list(dict.fromkeys([*self._seeds, *self._addresses.values()]))
             random.SystemRandom().shuffle(addresses)
+            if self._rounds and not self._may_be_tunnelled:
+                self._refusals.poll(now)
             self._rounds += 1
             self._untried = [(address, key) for address in addresses for key in self._keys]
             self._timer = self._timers.set(now + PAUSE_S, self._dial_next)
@@ -156,6 +162,7 @@ class GuestSockets:
         """Start using a member that has agreed to be the relay."""
         self._timers.cancel(self._timer)
         self._relay, self.problem, self._rounds = relay, "", 0
+        self._refusals.reset()
         self._on_connected(relay)
         for node in self._members:
             self._handlers.up(node)
@@ -167,11 +174,13 @@ class GuestSockets:
         self._members[node] = True
         if not relay:
             self._addresses[node] = address
+            self._refusals.add(node, address)
 
     def remove_member(self, node: NodeID) -> None:
         """Forget a dead member."""
         self._members.pop(node, None)
         self._addresses.pop(node, None)
+        self._refusals.remove(node)
         self.redial(node)
 
     def subscribe(self, node: NodeID, address: Address) -> None:
@@ -270,7 +279,9 @@ class GuestSockets:
 
     @property
     def give_up_reason(self) -> str:
-        """An error message if the relay was lost at least `give_up_s` ago; otherwise ""."""
+        """An error message if the relay was lost at least `give_up_s` ago or the mesh is gone; otherwise ""."""
+        if self._refusals.all_refuse_since(monotonic() - NO_MEMBERS_S):
+            return f"this program has reached no member of the mesh for {NO_MEMBERS_S:g} s: no host runs a node"
         limit_s = self._give_up_s if self._addresses else min(self._give_up_s, NO_MEMBERS_S)
         if not self.problem or monotonic() - self.lost_at_s < limit_s:
             return ""
@@ -295,4 +306,5 @@ class GuestSockets:
     def close(self) -> None:
         """Close the relay connection, allowing CLOSE_LINGER_MS for queued messages to be sent."""
         self._timers.cancel(self._timer)
+        self._refusals.reset()
         self._hang_up(CLOSE_LINGER_MS)
