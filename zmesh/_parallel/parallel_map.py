@@ -33,7 +33,8 @@ Chunk = tuple[int, Sequence[Any]]  # (index of its first item, its items)
 def _run_chunk(function: Callable[..., Any], items: Sequence[Any]) -> tuple[float, list[Any], Any]:
     """Call the function for each item, in a worker. Return (duration in seconds, results, None).
 
-    If an item raises, return the results before it, with (packed error, repr of the item) in place of None.
+    If an item raises, return the results before it, with (packed error, repr of the item) in place of None. True is
+    appended if the error matches `retry_exceptions`, which the driver cannot tell if it cannot unpickle the error.
 
     Args:
         items: A list is run to its end, and a tuple only for OVERRUN_S. Earlier releases accept no further argument.
@@ -58,7 +59,8 @@ def _run_chunk(function: Callable[..., Any], items: Sequence[Any]) -> tuple[floa
         missing.add_note(error)
         report_caught(error)
         failed = task_errors.pack_error(error, _name_of(function), os.getpid()), reprlib.repr(items[len(results)])
-        return perf_counter() - started, results, failed
+        matches = isinstance(function, _Retrying) and isinstance(error, function._classes)
+        return perf_counter() - started, results, (*failed, True) if matches else failed
     return perf_counter() - started, results, None
 
 
@@ -93,9 +95,10 @@ class _Retry:
         self.classes, self.retries = classes, retries
         self._used: dict[int, int] = {}
 
-    def take(self, index: int, error: BaseException) -> float:
+    def take(self, index: int, error: BaseException, *, has_matched: bool) -> float:
         """Return the retries that an item has left after this error, and use one of them."""
-        if not any(isinstance(one, self.classes) for one in (error, getattr(error, "cause", None))):
+        candidates = error, getattr(error, "cause", None)  # workers of earlier releases do not report a match
+        if not (has_matched or any(isinstance(one, self.classes) for one in candidates)):
             return 0
         used = self._used[index] = self._used.get(index, -1) + 1
         return float("inf") if self.retries < 0 else self.retries - used
@@ -147,7 +150,10 @@ def _prepare(
                 plain, retry = _Retrying(plain, retry.classes, retry.retries), _Retry((), 0)
     if not runner._options.name:
         runner = runner.options(name=_name_of(plain))  # logs and errors name the user's function, not `_run_chunk`
-    return runner, plain if len(iterables) == 1 else _StarCall(plain), [iter(iterable) for iterable in iterables], retry
+    plain = plain if len(iterables) == 1 else _StarCall(plain)
+    if retry.classes:
+        plain = _Retrying(plain, retry.classes, 0)  # only takes the classes to `_run_chunk`
+    return runner, plain, [iter(iterable) for iterable in iterables], retry
 
 
 class _StarCall:
@@ -367,7 +373,7 @@ def _results(
                         chunk[len(results) :],
                         task_errors.unpack_error(failed[0]),
                     )
-                    if retries_left := retry.take(index, raised):
+                    if retries_left := retry.take(index, raised, has_matched=len(failed) > 2):
                         retry_elsewhere(ref, retries_left)
                         in_flight = _submit(runner, function_ref, [rest[:1]], index)[0] | in_flight
                         if len(rest) > 1:

@@ -3,6 +3,7 @@
 import os
 import socket
 import subprocess
+import threading
 import time
 import traceback
 
@@ -93,6 +94,24 @@ def test_map_retries_a_bad_item_no_more_often_than_it_is_told_to(call, tmp_path)
     with pytest.raises(ZeroDivisionError):
         list(zmesh.map(invert, [1, 2, 0, 3], chunksize=4))
     assert [(tmp_path / name).read_text() for name in "120"] == [".", ".", "..."]
+
+
+@pytest.mark.parametrize(("named", "attempts"), [(LookupError, "..."), (OSError, ".")])
+def test_map_matches_an_error_that_cannot_be_pickled(named, attempts, call, tmp_path):
+    class UnpicklableError(KeyError):
+        def __reduce__(self):
+            return int, ("not a number",)
+
+    @zmesh.remote(retry_exceptions=[named], max_retries=2)
+    def fail(name, mark):
+        with open(tmp_path / name, "a") as file:
+            file.write(mark)
+        raise UnpicklableError(threading.Lock(), zmesh.put(0))
+
+    with pytest.raises(zmesh.exceptions.TaskError) as raised:
+        list(zmesh.map(fail, ["attempts"], ["."]))
+    assert raised.value.cause is None
+    assert (tmp_path / "attempts").read_text() == attempts
 
 
 @pytest.mark.parametrize("options", [[], ["--on", "n0,n1"]], ids=["any node", "pinned"])
