@@ -50,10 +50,14 @@ class Revisions:
         """The size of the stored archives."""
         return sum(layer.nbytes for layer in self._layers.copy().values())
 
+    def is_readable(self, revision: Package) -> bool:
+        """Return whether all hosts can use a revision. One of an earlier release may have joined since it was made."""
+        return isinstance(revision[1], bytes) or self._reads_layers()
+
     def pack(self, root: str, files: list[File]) -> Package:
         """Return the revision of a directory that has these files. In place of an ObjectID, it may have its layers."""
         previous, sources = self._latest.get(root, (None, {}))
-        if previous is not None and sources.keys() == set(files):
+        if previous is not None and sources.keys() == set(files) and self.is_readable(previous):
             return previous
         sources = {file: sources[file] for file in files if file in sources} if sources and self._reads_layers() else {}
         used = sorted(set(sources.values()), key=lambda digest: (self._layers[digest].nbytes, digest))

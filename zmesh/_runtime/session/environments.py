@@ -236,7 +236,7 @@ class Environments:
                 return options
             self.sent = self.sent or SentDirectories(self.share)
             self._revisions = self._revisions or Revisions(self._store, self._reads_layers, self._revisions_in_use)
-            options |= self.sent.options(root, self._revisions.pack)
+            options |= self.sent.options(root, self._revisions.pack, self._revisions.is_readable)
             self.sent.edits.keep_only(self._revisions.kept)
             return options
 
