@@ -103,7 +103,7 @@ class Setting:
         output, errors = process.communicate()
         if process.returncode or (shares and errors):
             sys.exit(errors)
-        return output, (self.lab.traffic()[0][0] - before) * 1448 // 1514, time.monotonic() - began
+        return output, self.lab.traffic()[0][0] - before, time.monotonic() - began
 
 
 def measure(results: Round, round_trip_ms: int, parts: list[str], small_files: int) -> None:
