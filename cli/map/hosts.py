@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import zmesh
-from zmesh._api import internal
+from zmesh._api import shares
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._options.archives import SCRIPT_SUFFIXES
@@ -57,8 +57,8 @@ def survey(
     existing, read_stamp = directory, stamps.read
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
-    is_live = internal.is_shared(directory)
-    locate = internal.locate if is_live else str  # earlier releases lack it, but are then left out
+    is_live = shares.is_shared(directory)
+    locate = shares.locate if is_live else str  # earlier releases lack it, but are then left out
     names = variables.portable()  # the values stay here, since a host may be left out
 
     # These functions are pickled by value, so that nodes of earlier releases can run them.

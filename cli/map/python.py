@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import zmesh
-from zmesh._api import growth, internal
+from zmesh._api import growth, shares
 from zmesh._base.log import warn
 from zmesh._options.archives import files_of
 from zmesh._options.ignore_files import Exclusions
@@ -204,7 +204,7 @@ def run_lines(words: Sequence[str], settings: Settings) -> int:
     # Send local modules explicitly, as `py_modules`. A remote host normally gets a copy of the working directory only
     # if it lacks that directory, but earlier jobs may have created it there without the modules.
     growth.wait_for_cpus()
-    needs_modules = (len(zmesh.nodes()) > 1 or growth.planned_pool_cpus()) and not internal.is_shared(os.getcwd())
+    needs_modules = (len(zmesh.nodes()) > 1 or growth.planned_pool_cpus()) and not shares.is_shared(os.getcwd())
     modules = _local_modules() if needs_modules else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = parse_slots(settings.jobs, cpus)

@@ -11,18 +11,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from zmesh import _system
 from zmesh._api.connection import find_ray_node as find_ray_node
 from zmesh._api.connection import init_for_any_python as init_for_any_python
-from zmesh._api.functions import auto_init, is_initialized
+from zmesh._api.functions import auto_init
 from zmesh._api.growth import Backlog as Backlog
 from zmesh._api.growth import node_cpus as node_cpus
 from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
 from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
+from zmesh._api.shares import is_shared as is_shared
+from zmesh._api.shares import locate as locate
 from zmesh._core.object_values import node_of
 from zmesh._core.output.lines import DASK_TASK as DASK_TASK
 from zmesh._runtime.host import processes, time_slices
 from zmesh._runtime.program import generators, preload, ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.share.worker import shared
 from zmesh._runtime.values import definitions, module_constants, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
@@ -85,17 +86,6 @@ def was_away(began_s: float, deadline: float) -> bool:
 def withdraw_call(ref: ObjectRef[Any]) -> None:
     """Cancel an actor call unless it has started. Unlike after `cancel`, one that has started keeps its outcome."""
     ref._session.withdraw(ref._entry)
-
-
-def is_shared(path: str) -> bool:
-    """Return whether this program shares an absolute path with all hosts."""
-    share = shared.share or (auto_init().environments.share if is_initialized() else None)
-    return share is not None and share.contains(path)
-
-
-def locate(path: str) -> str:
-    """Return where this host has a path of the program's machine. It differs only on a host without user namespaces."""
-    return shared.locate(path)
 
 
 def describe_mounts(found: Sequence[str]) -> tuple[str, bool]:

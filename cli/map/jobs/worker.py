@@ -19,7 +19,7 @@ from typing import Any
 
 import zmesh
 from zmesh import _system
-from zmesh._api import internal
+from zmesh._api import shares
 from zmesh.exceptions import MeshError
 
 from .files import staged_files
@@ -130,7 +130,7 @@ def _directory(path: str) -> Iterator[None]:
     As in GNU parallel, the directory is created if it does not exist on a remote host. A job that ran in some other
     directory could damage that directory, or lose the files that it writes.
     """
-    path = internal.locate(path)
+    path = shares.locate(path)
     previous = os.open(".", _system.DIRECTORY_HANDLE)
     try:
         try:

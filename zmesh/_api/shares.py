@@ -1,0 +1,15 @@
+"""What libraries and commands ask about shared directories. `zmesh map` imports this, so keep it light."""
+
+from zmesh._api.connection import auto_init, is_initialized
+from zmesh._runtime.share.worker import shared
+
+
+def is_shared(path: str) -> bool:
+    """Return whether this program shares an absolute path with all hosts."""
+    share = shared.share or (auto_init().environments.share if is_initialized() else None)
+    return share is not None and share.contains(path)
+
+
+def locate(path: str) -> str:
+    """Return where this host has a path of the program's machine. It differs only on a host without user namespaces."""
+    return shared.locate(path)
