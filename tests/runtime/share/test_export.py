@@ -9,6 +9,7 @@ import threading
 import msgpack
 import pytest
 
+import zmesh
 from zmesh._runtime.share import protocol, settings
 from zmesh._runtime.share.export.holders import HolderFile
 from zmesh._runtime.share.export.server import Server
@@ -128,6 +129,13 @@ def test_bad_directories_are_refused(given, tmp_path, monkeypatch):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="share"):
         settings.describe(given)
+
+
+def test_the_argument_of_init_takes_precedence_over_the_variable(tmp_path, monkeypatch):
+    monkeypatch.setenv("ZMESH_SHARE", str(tmp_path))
+    zmesh.shutdown()
+    with pytest.raises(ConfigError, match=r"share names .*absent"):
+        zmesh.init("local", share=[tmp_path / "absent"])
 
 
 def test_the_variable_may_repeat_nest_and_link_directories(tmp_path, monkeypatch):
