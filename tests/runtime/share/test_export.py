@@ -10,6 +10,7 @@ import msgpack
 import pytest
 
 import zmesh
+from zmesh._api import shares
 from zmesh._runtime.share import protocol, settings
 from zmesh._runtime.share.export.holders import HolderFile
 from zmesh._runtime.share.export.server import Server
@@ -133,9 +134,13 @@ def test_bad_directories_are_refused(given, tmp_path, monkeypatch):
 
 def test_the_argument_of_init_takes_precedence_over_the_variable(tmp_path, monkeypatch):
     monkeypatch.setenv("ZMESH_SHARE", str(tmp_path))
+    (tmp_path / "named").mkdir()
     zmesh.shutdown()
     with pytest.raises(ConfigError, match=r"share names .*absent"):
         zmesh.init("local", share=[tmp_path / "absent"])
+    with zmesh.init("local", num_cpus=1, share=[tmp_path / "named"]):
+        assert shares.is_shared(str(tmp_path / "named/file"))
+        assert not shares.is_shared(str(tmp_path / "file"))
 
 
 def test_the_variable_may_repeat_nest_and_link_directories(tmp_path, monkeypatch):
