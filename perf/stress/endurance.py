@@ -4,8 +4,8 @@
 
 One remote client runs throughout. In each round it makes calls of every kind, with a new function, an actor that it
 kills and a file that it appends to, and then runs a short program, which is a remote client too. Prints each process's
-private memory and descriptors at ten points, and the tables that have grown in the second half. Exits with 1 if a
-process has grown by more than the tolerances in that half.
+private memory and descriptors at ten points, and the tables that have grown since the last one. Exits with 1 if a
+process has grown by more than the tolerances in the second half.
 """
 
 import argparse
@@ -60,7 +60,7 @@ def endure(nodes: list[lifecycle.RunningNode], calls: int, programs: int) -> boo
     """Run the rounds. Return whether all processes have levelled off."""
     pids = {"driver": os.getpid(), "its node": zmesh.init(nodes[0].address)["pid"]}
     pids |= {node.name: node.pid for node in nodes}
-    rounds, samples, halfway = max(1, programs // POINTS), [], {}
+    rounds, samples, sizes = max(1, programs // POINTS), [], {}
     print(f"{'calls':>12}", *(f"{name:>20}" for name in pids))
     with zmesh.Executor() as pool:
         for point in range(1, POINTS + 1):
@@ -73,10 +73,10 @@ def endure(nodes: list[lifecycle.RunningNode], calls: int, programs: int) -> boo
             )
             cells = (f"{nbytes / 1e6:9.2f} MB {count:3} fds" for nbytes, count in samples[-1])
             print(f"{calls * point // POINTS:12,}", *cells, flush=True)
-            halfway = tables(nodes) if point == POINTS // 2 else halfway
-        for name, size in tables(nodes).items():
-            if size - halfway.get(name, 0) >= max(3, rounds):
-                print(f"{name}: {halfway.get(name, 0)} -> {size}")
+            before, sizes = sizes, tables(nodes)
+            for name, size in sizes.items():
+                if size - before.get(name, 0) >= max(3, rounds // 5):
+                    print(f"    {name}: {before.get(name, 0)} -> {size}", flush=True)
     return all(
         end[0] - middle[0] <= BYTES_TOLERANCE and end[1] - middle[1] <= DESCRIPTORS_TOLERANCE
         for middle, end in zip(samples[POINTS // 2 - 1], samples[-1], strict=True)

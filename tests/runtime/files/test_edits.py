@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import pickle
 import subprocess
 import time
 
@@ -81,3 +82,15 @@ def test_a_new_file_makes_a_package_outdated(tmp_path):
     assert not watched.is_outdated("digest")
     (tmp_path / "new").touch()
     assert watched.is_outdated("digest")
+
+
+def test_the_versions_of_a_file_that_keeps_changing_take_bounded_memory(tmp_path):
+    originals, path, sizes, digests = Originals(), tmp_path.resolve() / "history", [], []
+    for number in range(300):
+        path.write_text(f"{number:03}")
+        os.utime(path, (1000 + number, 1000 + number))
+        originals.add(archives.files_beside(str(path.parent), []))
+        sizes.append(len(pickle.dumps(originals)))
+        digests.append(originals.last_digest(str(path)))
+    assert sizes[-1] == sizes[100]
+    assert [originals.is_rewritten(str(path), digest) for digest in digests] == [True] * 299 + [False]

@@ -123,7 +123,9 @@ def act(rng, top, text):
 
 
 @pytest.mark.parametrize("seed", range(150))
-@pytest.mark.expects_warnings("files.conflict", "files.left_on_host", "files.not_deleted", "files.several_versions")
+@pytest.mark.expects_warnings(
+    "files.conflict", "files.left_on_host", "files.not_deleted", "files.several_versions", "files.deleted_only_here"
+)
 def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr(downloads, "TOTAL_BYTES_MAX", 1000)

@@ -16,6 +16,7 @@ from time import monotonic, time_ns
 
 from zmesh import _system
 from zmesh._options.archives import File
+from zmesh._runtime.files.copies import digest_of
 from zmesh._runtime.files.originals import Originals
 
 TIME_FREE_S, TIME_SHARE_MAX = 0.01, 0.01  # checks may take the first, plus this share of the time that has passed
@@ -27,14 +28,14 @@ class Edits:
 
     def __init__(self, originals: Originals) -> None:
         self._originals = originals
-        self._files: dict[str, list[File]] = {}  # by the digest of their package
+        self._files: dict[str, dict[File, str]] = {}  # by the digest of their package, with their own digests
         self._folders: dict[str, dict[str, int]] = {}  # by digest, the modification times of its directories
         self._unchecked_ns: dict[str, int] = {}  # the time of each package's last call, unless it was checked
         self._next_check_s = 0.0
 
     def add(self, digest: str, files: Sequence[File], folders: Sequence[str] = ()) -> None:
         """Record that these files are being sent, and that others may appear in `folders`."""
-        self._files[digest] = list(files)
+        self._files[digest] = {file: self._originals.last_digest(file.path) for file in files}
         self._folders[digest] = {path: _modified_ns(path) for path in folders}
 
     def keep_only(self, digests: Collection[str]) -> None:
@@ -65,7 +66,7 @@ class Edits:
         return [name for digest, ns in self._unchecked_ns.copy().items() for name in self._edited(digest, ns)]
 
     def _edited(self, digest: str, before_ns: int | None) -> Iterator[str]:
-        for file in self._files.get(digest, ()):
+        for file, contents in self._files.get(digest, {}).items():
             try:
                 status = os.stat(file.path)
             except OSError:
@@ -74,8 +75,15 @@ class Edits:
                 continue
             is_touched = (status.st_size, status.st_mtime_ns) != (file.nbytes, file.changed_ns)
             is_in_time = before_ns is None or status.st_mtime_ns <= before_ns
-            if is_touched and is_in_time and not (_is_own_log(file, status) or self._originals.has_same_contents(file)):
+            if is_touched and is_in_time and not (_is_own_log(file, status) or _has_contents(file, contents)):
                 yield file.name
+
+
+def _has_contents(file: File, digest: str) -> bool:
+    path = os.path.realpath(file.path)
+    with contextlib.suppress(OSError):
+        return os.path.getsize(path) == file.nbytes and digest_of(path, file.nbytes) == digest
+    return False
 
 
 def _modified_ns(path: str) -> int:

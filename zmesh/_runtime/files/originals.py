@@ -13,6 +13,8 @@ from time import time_ns
 from zmesh._options.archives import File
 from zmesh._runtime.files.copies import digest_of
 
+VERSIONS_MAX = 64  # of each file, the first contents and the latest ones are remembered
+
 
 def with_ancestors(path: str) -> Iterator[str]:
     """Yield an absolute path, and then the directories above it except "/"."""
@@ -35,8 +37,8 @@ class Originals:
         self._first: dict[str, File | None] = {}  # the first version that was sent of each path; None for a directory
         self._watched: dict[str, int] = {}  # the mtime of each file whose atime was reset
         self._read_ns: dict[str, int] = {}
-        self._digests: dict[File, str] = {}
-        self._written_ns: dict[tuple[str, str], int] = {}  # by (real path, digest), as of the first time it was sent
+        self._digests: dict[str, tuple[File, str]] = {}  # by path, of the version that was sent last
+        self._written_ns: dict[str, dict[str, int]] = {}  # by real path and digest, as of the first time it was sent
 
     def add(self, files: Iterable[File], directories: Iterable[str] = ()) -> None:
         """Record that these files and directories are being sent."""
@@ -45,10 +47,13 @@ class Originals:
             self._first.setdefault(os.path.normpath(path), None)
         for file in files:
             self._first.setdefault(file.path, file)
-            if file not in self._digests:
+            if file.path not in self._digests or self._digests[file.path][0] != file:
                 path = os.path.realpath(file.path)
-                digest = self._digests[file] = digest_of(path, file.nbytes)
-                self._written_ns.setdefault((path, digest), file.changed_ns)
+                digest, versions = digest_of(path, file.nbytes), self._written_ns.setdefault(path, {})
+                self._digests[file.path] = file, digest
+                versions.setdefault(digest, file.changed_ns)
+                if len(versions) > VERSIONS_MAX:
+                    del versions[list(versions)[1]]
 
     def add_digests(self, root: str, digests: Mapping[str, str]) -> None:
         """Record the files that an earlier process has sent, of which only the digests are known."""
@@ -78,17 +83,14 @@ class Originals:
                 return status.st_atime_ns
         return self._read_ns.get(path, 0)
 
-    def has_same_contents(self, file: File) -> bool:
-        """Return whether a file still has the contents with which it was sent."""
-        path = os.path.realpath(file.path)
-        with contextlib.suppress(OSError):
-            return os.path.getsize(path) == file.nbytes and digest_of(path, file.nbytes) == self._digests[file]
-        return False
+    def last_digest(self, path: str) -> str:
+        """Return the digest of the contents with which a file was sent last."""
+        return self._digests[path][1]
 
     def is_rewritten(self, path: str, digest: str) -> bool:
         """Return whether the file at a real path has been written since it was first sent with these contents."""
         with contextlib.suppress(OSError, KeyError):
-            return self._written_ns[path, digest] != os.stat(path).st_mtime_ns
+            return self._written_ns[path].get(digest) != os.stat(path).st_mtime_ns
         return False
 
     def was_sent(self, path: str) -> bool:
