@@ -9,6 +9,9 @@ from zmesh._runtime.session.session import get_current
 from zmesh._wire.errors import error_line
 from zmesh.exceptions import MeshError, TaskError
 
+UNKNOWN_HOST = "00"  # stands for the host of a worker that is starting, which may be a working one
+STARTING_S = 30.0  # for this long, such a worker counts as running a call. It may never get its resources
+
 
 def _summary(error: BaseException | str) -> str:
     if isinstance(error, str):

@@ -555,7 +555,7 @@ def _health_of(idle: list[WorkerProxy], active: list[WorkerProxy]) -> HostHealth
     return HostHealth(
         "a pool's function",
         lambda: [worker.current_host for worker in idle + active],
-        lambda: [worker.current_host for worker in active.copy() if worker.is_running and worker.is_up],
+        lambda: [worker.current_host for worker in active.copy() if worker.is_working],
     )
 
 

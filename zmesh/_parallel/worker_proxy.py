@@ -2,8 +2,10 @@
 
 import contextlib
 from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
+from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST
 from zmesh._api.internal import node_of_actor
 from zmesh._parallel.callables import Captured, Pickled
 from zmesh._parallel.chunks import AnyFuture
@@ -63,6 +65,7 @@ class WorkerProxy:
         self._call: Callable[..., ObjectRef[Any]]  # of the actor
         self._call_with: Callable[..., ObjectRef[Any]]
         self._number = 0
+        self._created_s = monotonic()
         self._function: Captured | None = None  # the callable that the worker has cached
         self._code: Pickled | None = None  # the code that it is known to have loaded
         self._calls_left = BATCH_MAX if calls_max is None else calls_max
@@ -135,9 +138,16 @@ class WorkerProxy:
         return self._record is not None and bool(self._record.peer)
 
     @property
+    def is_working(self) -> bool:
+        """Whether it runs a call, or is expected to soon. Any thread may read this."""
+        return self.is_running and (self.is_up or monotonic() < self._created_s + STARTING_S)
+
+    @property
     def current_host(self) -> str:
-        """Like `host`, but accurate as soon as the worker is up. Any thread may read this."""
-        return str(self._record.peer[:NODE_ID_BYTES].hex()) if self.is_up else self.host
+        """Like `host`, but without a guess while the worker starts. Any thread may read this."""
+        if self.is_up:
+            return str(self._record.peer[:NODE_ID_BYTES].hex())
+        return UNKNOWN_HOST if self.is_running and not self.has_replied else self.host
 
     def locate(self) -> None:
         """Update `host` after the worker's first reply."""

@@ -20,8 +20,8 @@ COUNT = 40
 @pytest.fixture(scope="module", autouse=True)
 def broken(tmp_path_factory):
     with nodes_in(tmp_path_factory.mktemp("two")) as nodes:
-        nodes.start()
-        yield nodes.start().id
+        nodes.start(resources={"device": 1})
+        yield nodes.start(resources={"device": 1}).id
 
 
 @pytest.fixture
@@ -54,12 +54,28 @@ def executor(call, folder):
             pool.submit(call, item)
 
 
-def tune(call, folder, count=COUNT, retries=0):
+def executor_that_starts_late_on_the_working_host(call, folder):
+    def initialize():
+        if zmesh.get_runtime_context().get_node_id() == working:
+            time.sleep(12)
+
+    working = zmesh.get_runtime_context().get_node_id()
+    with zmesh.Executor(initializer=initialize) as pool:
+        for item in range(COUNT):
+            pool.submit(call, item)
+
+
+def tune(call, folder, count=COUNT, retries=0, resources=None):
     from zmesh import tune
 
     config = tune.RunConfig(storage_path=str(folder), verbose=0, failure_config=tune.FailureConfig(retries))
     space = {"item": tune.grid_search(list(range(count)))}
-    return tune.Tuner(lambda config: {"result": call(config["item"])}, param_space=space, run_config=config).fit()
+    trainable = tune.with_resources(lambda config: {"result": call(config["item"])}, resources or {"cpu": 1})
+    return tune.Tuner(trainable, param_space=space, run_config=config).fit()
+
+
+def tune_with_varying_resources(call, folder, *args, **kwargs):
+    return tune(call, folder, *args, **kwargs, resources=lambda config: {"cpu": 1})
 
 
 def data(call, folder):
@@ -69,7 +85,29 @@ def data(call, folder):
     rows.map(lambda row: {"result": call(row["id"])}, on_error="skip").take_all()
 
 
-@pytest.mark.parametrize("interface", [executor, tasks, tune, data])
+def data_in_actors(call, folder):
+    import zmesh.data
+
+    class Model:
+        def __call__(self, row):
+            return {"result": call(row["id"])}
+
+    rows = zmesh.data.range(COUNT, override_num_blocks=COUNT)
+    rows.map(Model, concurrency=2, resources={"device": 1}, on_error="skip").take_all()
+
+
+@pytest.mark.parametrize(
+    "interface",
+    [
+        executor,
+        executor_that_starts_late_on_the_working_host,
+        tasks,
+        tune,
+        tune_with_varying_resources,
+        data,
+        data_in_actors,
+    ],
+)
 def test_a_broken_host_takes_at_most_its_share_and_no_call_runs_twice(interface, call, broken, tmp_path, caplog):
     interface(call, tmp_path)
     items, outcomes = zip(*map(str.split, (tmp_path / "calls").read_text().splitlines()), strict=True)
@@ -81,6 +119,7 @@ def test_a_broken_host_takes_at_most_its_share_and_no_call_runs_twice(interface,
 def test_the_retries_of_map_and_tune_go_to_another_host(call, tmp_path):
     assert list(zmesh.map(zmesh.remote(retry_exceptions=True, max_retries=1)(call), range(12))) == list(range(12))
     assert not tune(call, tmp_path, 12, retries=1).errors
+    assert not tune_with_varying_resources(call, tmp_path, 6, retries=1).errors
     assert "failed" in (tmp_path / "calls").read_text()
 
 

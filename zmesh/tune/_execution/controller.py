@@ -76,6 +76,7 @@ class SlotState:
     Attributes:
         actor: The actor handle.
         group: The actor's placement group, if it has one.
+        needs: The resources that it reserves, if they depend on the config.
         node: The ID of its node, once it has started.
         process: The pid, hostname and IP address of its process, or None until it has started.
         trials: {ID: trial} for the assigned trials that have not finished, in order.
@@ -87,6 +88,7 @@ class SlotState:
 
     actor: Any
     group: PlacementGroup | None = None
+    needs: dict[str, float] = field(default_factory=dict)
     node: str = ""
     process: dict[str, Any] | None = None
     trials: dict[str, Trial] = field(default_factory=dict)
@@ -182,7 +184,7 @@ class TuneController:
             lambda: self._suitable,
             lambda: [slot.node for slot in self._calls.copy().values() if slot.trials],
         )
-        self._suitable: list[str] = []  # the nodes that have the resources for a trial
+        self._suitable: dict[str, dict[str, float]] = {}  # the resources of the nodes that have enough for a trial
         self._retries: list[tuple[Trial, str, float]] = []  # (trial, the node on which it failed, the end of its wait)
 
     def run(self) -> None:
@@ -275,7 +277,8 @@ class TuneController:
             self._unsaved[trial.trial_id] = trial  # a later trial may start first, and saved numbers must have no gaps
             try:
                 needs = resources.normalize_resources(self._trainable.resources(trial.config))  # type: ignore[operator]
-                self._start_slot(needs).trials = {trial.trial_id: trial}
+                slot = self._start_slot(needs)
+                slot.trials, slot.needs = {trial.trial_id: trial}, resources.amounts(needs)
             except Exception as error:  # raised by user code
                 self._fail_unschedulable(trial, error)
 
@@ -312,22 +315,25 @@ class TuneController:
         """Return the resources of each node, and refresh the cached node addresses."""
         nodes = cluster.nodes()
         self._addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in nodes}
-        self._suitable = [
-            node["NodeID"]
+        self._suitable = {
+            node["NodeID"]: node["Resources"]
             for node in nodes
-            if node["Alive"] and all(node["Resources"].get(name, 0) >= amount for name, amount in self._needs.items())
-        ]
+            if node["Alive"] and _fits(self._needs, node["Resources"])
+        }
         return [node["Resources"] for node in nodes]
 
     def _is_resting(self, slot: SlotState) -> bool:
         """Return whether a slot gets no trial for now, because trials fail on its host or a retry should leave it."""
         now = time.monotonic()
         self._retries = [
-            (trial, node, end) for trial, node, end in self._retries if trial.status == PENDING and now < end
+            (trial, node, end) for trial, node, end in self._retries if not trial.is_finished() and now < end
         ]
         avoided = self._health.avoided()
         unwanted = {*avoided, *(node for _, node, _ in self._retries)}
-        return slot.node in (avoided if unwanted.issuperset(self._suitable) else unwanted)
+        if slot.node not in unwanted:
+            return False
+        suitable = {node for node, total in self._suitable.items() if _fits(slot.needs, total)}
+        return bool(suitable - unwanted or (slot.node in avoided and suitable.difference(avoided)))
 
     def _record_failure(self, slot: SlotState, trial: Trial, error: Exception) -> None:
         self._health.failed(slot.node, error)
@@ -338,8 +344,11 @@ class TuneController:
         idle = self._idle
         self._idle = []
         for slot in idle:
-            if self._study.has_more and self._is_resting(slot):
+            if (self._study.has_more or self._resources_vary) and self._is_resting(slot):
                 self._idle.append(slot)
+                continue
+            if self._resources_vary:
+                slot.kill()
                 continue
             size = slot.batch_size if self._can_batch and not self._health.is_suspect(slot.node) else 1
             if size > 1 and self._total is not None:  # smaller batches spread the last trials over all slots
@@ -363,6 +372,7 @@ class TuneController:
             if trial.checkpoint is not None:
                 self._notify("on_trial_restore", trial)
         slot.trials = {trial.trial_id: trial for trial in trials}
+        self._retries = [(trial, node, end) for trial, node, end in self._retries if trial.trial_id not in slot.trials]
         slot.start_checkpoints = [trial.checkpoint for trial in trials]
         self._unsaved |= slot.trials
         self._should_save_soon = True
@@ -415,6 +425,9 @@ class TuneController:
         if node not in self._addresses:
             self._refresh_nodes()
         slot.node, slot.process = node, process | {"node_ip": self._addresses.get(node, "")}
+        if any(slot.needs.values()) and self._is_resting(slot):
+            # The slot stays without its trial. It occupies the host, so that the trial's next slot starts elsewhere.
+            self._study.on_not_started(slot.trials.popitem()[1])
         if slot.trials:
             self._send_trials(slot, list(slot.trials.values()))
         else:
@@ -643,3 +656,7 @@ def _slot_class_for(trainable: TrainableSpec) -> type[Slot]:
 
     TrialSlot.__name__ = TrialSlot.__qualname__ = trainable.__name__  # the prefix of each line that a trial prints
     return TrialSlot
+
+
+def _fits(needs: dict[str, float], total: dict[str, float]) -> bool:
+    return all(total.get(name, 0) >= amount for name, amount in needs.items())

@@ -224,7 +224,7 @@ class Pipeline:
                 result = TaskResult([Block(api.put(empty), 0, 0, empty.schema)], None, 0.0, [(None, entry)])
             del self._calls[ref]
             self._finished_source_tasks += not assignment.stage
-            self._workers[assignment.stage].done(ref)
+            self._workers[assignment.stage].done(ref, result)
             self._stats[assignment.stage].add(result)
             self._check_divisions(result)
             self._columns[assignment.stage].add(result.columns)

@@ -10,10 +10,11 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST, HostHealth
 from zmesh.actor import kill
 from zmesh.data._engine import allocators
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.chain import count_live_hosts, run_chain
+from zmesh.data._engine.chain import TaskResult, count_live_hosts, run_chain
 from zmesh.data._engine.execution.dependencies import libraries_of
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
@@ -91,7 +92,7 @@ class TaskPool:
         """Submit a task, and return the refs of its block and its `TaskResult`."""
         return internal.submit_unchanged(self._function(), parts, task, *refs)
 
-    def done(self, result: Any) -> None:
+    def done(self, ref: Any, result: TaskResult) -> None:
         """Record that a task has finished."""
 
     def grow(self, is_saturated: bool) -> list[Any]:
@@ -132,6 +133,8 @@ class ActorPool:
         self._calls_in_flight: dict[Any, int] = {}  # {actor: number of calls}, least recently called first
         self._calls: dict[Any, Any] = {}  # {ref of a TaskResult: the actor that computes it}
         self._first_ready_at: float | None = None
+        self._hosts: dict[Any, str] = {}  # {actor: the node on which it was last seen}
+        self._health = HostHealth(chain.name, lambda: self._hosts.copy().values(), self._running_hosts)
         self.slots = 0
 
     def grow(self, is_saturated: bool) -> list[Any]:
@@ -149,18 +152,30 @@ class ActorPool:
         for _ in range(target_size - size):
             actor = self._create_actor()
             self._starting[actor.__zmesh_ready__.remote()] = actor
+            self._hosts[actor] = UNKNOWN_HOST
         if self._starting:
             for ref in api.wait(list(self._starting), num_returns=len(self._starting), timeout=0)[0]:
                 api.get(ref)
-                self._calls_in_flight[self._starting.pop(ref)] = 0
+                actor = self._starting.pop(ref)
+                self._calls_in_flight[actor], self._hosts[actor] = 0, internal.node_of_actor(actor)
         if self._calls_in_flight:
             self._first_ready_at = self._first_ready_at or time.monotonic()
             if (
                 len(self._calls_in_flight) >= self._min_size
                 or time.monotonic() > self._first_ready_at + STARTUP_GRACE_S
             ):
-                self.slots = self._calls_per_actor * len(self._calls_in_flight)
+                self.slots = self._calls_per_actor * len(self._usable())
         return list(self._starting)
+
+    def _running_hosts(self) -> list[str]:
+        hosts = [self._hosts.get(actor, "") for actor in self._calls.copy().values()]
+        is_starting = self._starting and time.monotonic() < (self._first_ready_at or 0.0) + STARTING_S
+        return [*hosts, UNKNOWN_HOST] if is_starting else hosts
+
+    def _usable(self) -> dict[Any, int]:
+        """Return the calls in flight of each actor whose host is not being avoided."""
+        avoided = self._health.avoided()
+        return {actor: calls for actor, calls in self._calls_in_flight.items() if self._hosts[actor] not in avoided}
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Call the least busy actor, or among those the one that was called longest ago.
@@ -168,17 +183,24 @@ class ActorPool:
         Actors on the host of the input are preferred, unless they already have twice their share of calls.
         """
         host = internal.node_of_object(refs[0]) if refs else ""
-        free = (candidate for candidate, calls in self._calls_in_flight.items() if calls < 2 * self._calls_per_actor)
+        usable = self._usable() or self._calls_in_flight
+        free = (candidate for candidate, calls in usable.items() if calls < 2 * self._calls_per_actor)
         local = [candidate for candidate in free if internal.node_of_actor(candidate) == host] if host else []
-        actor = min(local or self._calls_in_flight, key=lambda candidate: self._calls_in_flight[candidate])
+        actor = min(local or usable, key=lambda candidate: self._calls_in_flight[candidate])
         self._calls_in_flight[actor] = self._calls_in_flight.pop(actor) + 1
         block, result = actor.work.options(num_returns=2).remote(parts, task, *refs)
         self._calls[result] = actor
         return block, result
 
-    def done(self, result: Any) -> None:
+    def done(self, ref: Any, result: TaskResult) -> None:
         """Record that a call has finished."""
-        self._calls_in_flight[self._calls.pop(result)] -= 1
+        actor = self._calls.pop(ref)
+        self._calls_in_flight[actor] -= 1
+        host = self._hosts[actor] = internal.node_of_actor(actor) or self._hosts[actor]  # it may have been restarted
+        if result.skipped and not any(block.rows for block in result.blocks):
+            self._health.failed(host, "all rows of a block were skipped because of errors")
+        else:
+            self._health.succeeded(host)
 
     def end(self) -> None:
         """Release the actors, and kill those that are still working."""
@@ -187,5 +209,8 @@ class ActorPool:
                 kill(actor)
         self._calls_in_flight.clear()
         self._starting.clear()
+        self._hosts.clear()
+        self._calls.clear()
+        self._health = HostHealth("", list, list)  # a cycle would keep the arguments of the actors alive
         with _reservation_lock:
             _reserved_cpus.pop(self, None)
