@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
 from tests.until import until
+from zmesh._core.roles.waiting_files import CHECK_INTERVAL_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
@@ -154,3 +156,15 @@ def test_the_program_of_a_job_fetches_beyond_the_total_limit(cluster):
     variables = {"ZMESH_NODE": cluster.hosts.address(HOST), "ZMESH_JOB": "job"}
     cluster.hosts.run(LAPTOP, [sys.executable, "main.py"], cwd=project.path, env=variables).check_returncode()
     assert project.texts() == ["1", "mine+job"]
+
+
+@pytest.mark.expects_warnings("files.left_on_host")
+def test_a_host_counts_as_busy_until_the_files_that_can_return_are_fetched():
+    with Cluster(2) as cluster:
+        cluster.up(HOST)
+        project = Project(cluster, "kept")
+        job = project.finish("--", "mkdir .venv; touch .venv/package result")
+        time.sleep(3 * CHECK_INTERVAL_S)
+        assert cluster.status(HOST)["members"][0]["busy"]
+        project.zmesh("job", "fetch", job)
+        until(lambda: not cluster.status(HOST)["members"][0]["busy"])

@@ -14,14 +14,15 @@ from typing import Any, NamedTuple
 from zmesh._api.cluster import host_name, members_of, other_python
 from zmesh._api.connection import require_running
 from zmesh._base.log import warn
+from zmesh._core.effects import Send
 from zmesh._options import archives
 from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
 from zmesh._runtime.connect.written_files import Host, some
 from zmesh._runtime.files import copies, job_copies, layout, merge, outputs, sent
 from zmesh._runtime.files.cache import cache_root
-from zmesh._runtime.files.job_copies import create as create
 from zmesh._runtime.files.job_copies import lacks as lacks
+from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import MeshError
 
 TIMEOUT_S = 30.0
@@ -150,6 +151,16 @@ def _unsent_imports(root: str, files: Sequence[archives.File]) -> list[str]:
             for module in re.findall(r"\w+", " ".join(map("".join, lines))):
                 names |= {os.path.join(os.path.dirname(file.name), module + end) for end in (".py", "/__init__.py")}
     return sorted(name for name in names - {file.name for file in files} if os.path.isfile(os.path.join(root, name)))
+
+
+def create(job_id: str, attempt: int, package: bytes, root: str) -> str:
+    """In a job's runner, unpack its files and return their directory. The node keeps its host until they return."""
+    copy, session = job_copies.create(job_id, attempt, package, root), require_running()
+    with session.reactor.turn():
+        session.core.effects.append(
+            Send(session.core.node, CopyReport(CopyEvent.JOB_STARTED, "", os.fsencode(copy), b""))
+        )
+    return copy
 
 
 def fetch(job_id: str, attempt: int | None = None, submitted_s: float = 0.0, node: str = "") -> Fetched | None:

@@ -24,6 +24,7 @@ class HostCalls:
         segment_state: Returns a segment's Residency, or None if it is unknown; see _core/store/spilling.py.
         has_segments: Returns whether this node stores any segment that a given process wrote.
         has_task_files: Returns whether tasks have written files in the copy of a program's directory at a path.
+        has_job_files: Returns whether the copy in which a submitted command has run has files to be fetched.
         address: Returns the address at which remote drivers can connect to this node, or None.
         announce: Called with (load, now, urgent) to gossip this node's load to all members.
         members: Returns a description of each member, for the node's status report.
@@ -56,6 +57,7 @@ class HostCalls:
     segment_state: Callable[[int], str | None] = lambda segment: "resident"
     has_segments: Callable[[PeerID], bool] = lambda peer: True
     has_task_files: Callable[[bytes], bool] = lambda copy: False
+    has_job_files: Callable[[bytes], bool] = lambda copy: False
     address: Callable[[], Address | None] = lambda: None
     announce: Callable[[dict[str, Any], float, bool], None] = lambda load, now, urgent: None
     members: Callable[[], list[Any]] = list

@@ -321,6 +321,24 @@ def test_host_is_busy_while_a_live_program_has_files_to_fetch(
     assert host.core.status.load()["busy"] == 0
 
 
+@pytest.mark.parametrize("is_fetched", [True, False])
+def test_host_is_busy_until_the_files_of_a_command_are_fetched_or_a_day_has_passed(
+    host: Host, is_fetched: bool
+) -> None:
+    (worker,) = attached(host)
+    host.core.receive(worker, m.CopyReport(m.CopyEvent.JOB_STARTED, "", b"/copy", b""), host.now)
+    host.pass_time(30 * 3600)
+    host.core.host.has_job_files = lambda copy: copy == b"/copy"
+    host.demand(0)
+    host.core.worker_ended(worker, 0, host.now, "", "")
+    host.core.client_ended(DRIVER, host.now)
+    host.pass_time(23 * 3600)
+    assert host.core.status.load()["busy"] == 1
+    host.core.host.has_job_files = lambda copy: not is_fetched
+    host.pass_time(10 if is_fetched else 3600)
+    assert host.core.status.load()["busy"] == 0
+
+
 def test_worker_that_becomes_free_during_job_shutdown_is_stopped(host: Host) -> None:
     """Otherwise it would stay idle, and the program would wait until it was killed."""
     (worker,) = attached(host)

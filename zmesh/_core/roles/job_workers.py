@@ -19,6 +19,7 @@ from zmesh._wire.messages import (
     KILL_JOB_ENDED,
     Ack,
     Blocked,
+    CopyEvent,
     CopyReport,
     EndJob,
     Kill,
@@ -55,7 +56,7 @@ class JobWorkers:
         # The exited workers of each live job. Their shared-memory segments may still hold objects.
         self._ended: dict[PeerID, list[PeerID]] = {}
         self._ending: dict[PeerID, int] = {}  # EndJob request ID of each job that is waiting for its workers to exit
-        self.files = WaitingFiles(host)
+        self.files = WaitingFiles(host, timers)
         self.client_handlers: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             WorkerFree: self._free,
             Blocked: self._blocked,
@@ -78,9 +79,10 @@ class JobWorkers:
                 self._matchmaking.stop(worker, job_ended=True)
 
     def _copy_report(self, peer: PeerID, message: CopyReport, now: float) -> None:
-        del now
         worker = self._matchmaking.workers.get(peer)
-        if worker is not None and worker.job not in (b"", peer) and self._clients.alive(worker.job):
+        if worker is not None and message.event == CopyEvent.JOB_STARTED:
+            self.files.command_started(worker, message.path, now)
+        elif worker is not None and worker.job not in (b"", peer) and self._clients.alive(worker.job):
             self.files.reported(worker, message)
 
     def _warned(self, peer: PeerID, message: Warned, now: float) -> None:

@@ -273,7 +273,7 @@ class NodeStatus:
             worker.allocation is not None and worker.victim not in spared
             for worker in self._matchmaking.workers.values()
         )
-        return programs + workers + len(self._resources.bundles) + len(self._files.jobs)
+        return programs + workers + len(self._resources.bundles) + len(self._files.jobs) + len(self._files.unfetched)
 
     def _spared(self) -> dict[PeerID, bool]:
         """Return the owner processes that should not prevent the autoscaler from stopping this host.

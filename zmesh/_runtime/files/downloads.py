@@ -73,14 +73,10 @@ class Downloads:
         self.versions.append(version)
         if change.kind is Kind.DELETED:
             return version
-        if ".git" in map(str.lower, parts):
-            version.problem, version.is_excluded = "it belongs to a Git repository", True
-        elif _ENVIRONMENTS.intersection(parts):
-            version.problem, version.is_excluded = "it belongs to the packages that were installed there", True
+        if reason := why_excluded(change):
+            version.problem, version.is_excluded = reason, True
         elif change.kind is Kind.UNREADABLE:
             version.problem = "it cannot be read"
-        elif change.kind is Kind.LINK and _leads_outside(change):
-            version.problem, version.is_excluded = "it is a link that leads out of the directory", True
         elif change.kind is not Kind.DIRECTORY:
             with noting_errors(version):
                 if root not in self._staging:
@@ -145,6 +141,16 @@ def _free_bytes(directory: str) -> float:
         if usage.total:  # some file systems do not tell
             return usage.free
     return math.inf
+
+
+def why_excluded(change: Change) -> str:
+    """Return why files of this kind never return, or "" if they do."""
+    parts = change.name.split(os.sep)
+    if ".git" in map(str.lower, parts):
+        return "it belongs to a Git repository"
+    if _ENVIRONMENTS.intersection(parts):
+        return "it belongs to the packages that were installed there"
+    return "it is a link that leads out of the directory" if change.kind is Kind.LINK and _leads_outside(change) else ""
 
 
 def _leads_outside(link: Change) -> bool:

@@ -3,6 +3,7 @@
 Clients of later releases call `lacks`, `find` and `remove` by name, so keep their names, arguments and results.
 """
 
+import functools
 import glob
 import io
 import os
@@ -15,6 +16,7 @@ from zmesh._options import archives
 from zmesh._options.job_directories import COPY_MARK
 from zmesh._runtime.files import copies, layout
 from zmesh._runtime.files.cache import Cache, cache_root
+from zmesh._runtime.files.downloads import why_excluded
 
 LAYOUT = ".zmesh-layout"  # the last entry of a job's package
 _EXIT_S = 5.0  # the processes of a job that has just finished may hold its copy for this long
@@ -58,6 +60,20 @@ def find(job_id: str) -> list[tuple[int, str, str, dict[str, str]]]:
             record, attempt = copies.read_record(path), path.removesuffix(copies.AUTOMATIC).rpartition(COPY_MARK)[2]
             found.append((int(attempt), path, record.root, {name: sent for name, (sent, _) in record.files.items()}))
     return found
+
+
+def awaits_fetch(copy: str) -> bool:
+    """Return whether the copy of a finished job has files that `zmesh job fetch` would return."""
+    try:
+        return os.path.isdir(copy) and _awaits_fetch(copy, os.stat(copy + copies.RECORD).st_mtime_ns)
+    except OSError:
+        return False
+
+
+@functools.lru_cache(maxsize=1024)
+def _awaits_fetch(copy: str, recorded_ns: int) -> bool:
+    del recorded_ns  # a fetch rewrites the record
+    return any(change.holds_data and not why_excluded(change) for change in copies.changes(copy))
 
 
 def remove(job_id: str) -> bool:

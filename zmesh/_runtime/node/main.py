@@ -75,6 +75,12 @@ UNKNOWN_MAX = 256  # at most this many distinct unknown message types are logged
 LAG_S = 0.25
 
 
+def _has_job_files(copy: bytes) -> bool:
+    from zmesh._runtime.files import job_copies
+
+    return job_copies.awaits_fetch(os.fsdecode(copy))
+
+
 def _has_task_files(copy: bytes) -> bool:
     from zmesh._runtime.files import copies  # most nodes never need it
 
@@ -178,6 +184,7 @@ class Node:
             segment_state=self._segments.accounting.state,
             has_segments=lambda peer: bool(self._segments.segments_of(peer)),
             has_task_files=_has_task_files,
+            has_job_files=_has_job_files,
             address=lambda: self._mesh.address if self._mesh is not None and not self._mesh.guest else None,
             announce=self._announce,
             members=lambda: self._mesh.describe(monotonic()) if self._mesh is not None else [],

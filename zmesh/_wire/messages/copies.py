@@ -23,6 +23,7 @@ class CopyEvent(IntEnum):
     ACCESSED = 13  # like READ, which follows each task, but found later from access times
     WROTE = 14  # like READ, names that a task has opened for writing
     REREAD = 15  # like READ, names of files that tasks have written
+    JOB_STARTED = 16  # only to the node: `path` is the copy in which this worker runs a submitted command
 
 
 @message(150)
