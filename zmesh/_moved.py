@@ -129,6 +129,7 @@ MOVED = {
     "zmesh.tune.record.study_file": "zmesh.tune._storage.study_db",
     "zmesh.tune.search.variants": "zmesh.tune.search._variants",
     "zmesh.tune.study": "zmesh.tune._study",
+    "zmesh.util._memmaps": "zmesh._parallel.memmaps",
     "zmesh.util.liveness": "zmesh.util._liveness",
     "zmesh.watch.answers": "zmesh.watch.schema",
     "zmesh.watch.filters": "zmesh.watch._filters",

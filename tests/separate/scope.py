@@ -96,6 +96,9 @@ ONE_HOST = {
     "replicas print to the program only on a private node": (
         "tests/serve/test_http.py::test_blocking_the_event_loop_warns",
     ),
+    "workers write to a file that the program has mapped": (
+        "tests/mesh/util/test_inheritance.py::test_writes_to_an_inherited_memmap",
+    ),
     "they inspect the program's child processes": (
         "tests/data/test_processes.py::test_ten_times_the_store_is_mapped",
         "tests/mesh/tasks/test_tasks.py::test_a_node_exits_with_the_reason_if_its_forkserver_dies",
@@ -193,7 +196,13 @@ WITHOUT_MESH = {
     "tune": "slots spaces study",
 }
 # {reason: how the IDs of the tests begin that run only with `--separate-hosts=member`}
-NOT_AS_CLIENT = {"they connect to Serve's port on the program's host": ("tests/serve/",)}
+NOT_AS_CLIENT = {
+    "they connect to Serve's port on the program's host": (
+        "tests/serve/",
+        "tests/separate/test_programs.py::test_guide[docs/libraries/serve.md]",
+        f"{EXAMPLE}[serve_",
+    )
+}
 
 
 def includes(path):

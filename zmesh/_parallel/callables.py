@@ -10,6 +10,7 @@ import pickle
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from zmesh._parallel import memmaps
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, serialization
 from zmesh._runtime.values.change_detection import CapturedGlobals, changes
@@ -107,7 +108,7 @@ class Capturer:
         if before is not None and not before.captured_globals.outdated():
             return before
         captured_globals = CapturedGlobals(before and before.captured_globals)
-        with by_value.for_pool(self._pool):
+        with by_value.for_pool(self._pool), memmaps.inheriting():
             pickled = Pickled(*serialization.dumps_function(tuple(parts), name, captured_globals))
         for other, code in list(self._codes.items()):
             if len(self._codes) >= CODES_MAX or any(map(_is_local, code.parts)):

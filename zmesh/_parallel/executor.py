@@ -27,6 +27,7 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._api.failing_hosts import HostHealth
 from zmesh._base.validation import INT32_MAX, as_integer
+from zmesh._parallel import memmaps
 from zmesh._parallel.callables import Captured, Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
 from zmesh._parallel.inheritance import Inheritance
@@ -105,7 +106,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         vars(self).update(_processes={}, _pending_work_items={}, _work_ids=queue.Queue())
         vars(self).update(_shutdown_lock=Lock(), _idle_worker_semaphore=Semaphore(0))
         self._destination = by_value.Pool()
-        with by_value.for_pool(self._destination, is_initializer=True):
+        with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
         self._capturer = Capturer(self._destination)
         self._initial = Inheritance(self._destination, initial, (initializer, initargs))

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
 from zmesh._parallel.callables import Pickled, Rest, Restorer
+from zmesh._parallel.memmaps import written_copies
 from zmesh._runtime.program import warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import main_module, pool_globals
-from zmesh.exceptions import ConfigError, StoreFullError
+from zmesh.exceptions import ConfigError, SerializationError, StoreFullError
 
 
 class WorkerExit(Exception):
@@ -68,9 +69,12 @@ class Worker:
         if number != self._number:
             raise ConfigError("the worker could not unpickle the function; see the error raised by an earlier call")
         try:
-            return self._restorer.restore()(*args, **kwargs)
+            result = self._restorer.restore()(*args, **kwargs)
         except SystemExit as error:
             raise WorkerExit(error.code) from error
+        if lost := written_copies():
+            raise SerializationError(lost[0])
+        return result
 
     def call_with(
         self,

@@ -17,10 +17,10 @@ from zmesh._api import internal
 from zmesh._base.log import warn
 from zmesh._parallel.callables import edited_modules
 from zmesh._parallel.executor import Executor
+from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of, written_copies
 from zmesh._parallel.worker import value_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
-from zmesh.util._memmaps import ByReference, FileView, writable_map_of, written_copies
 from zmesh.util._private_api import private_api
 
 with private_api("joblib", "1.6"):

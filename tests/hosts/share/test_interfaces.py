@@ -147,3 +147,22 @@ def test_serve_keeps_a_copy(lab):
         serve.shutdown()
     """
     finish(lab.program(use))
+
+
+def test_a_pool_writes_to_an_inherited_memmap_only_in_a_shared_directory(lab):
+    program = """
+        import numpy
+        from zmesh.util.multiprocessing import Pool
+        inside, outside = (numpy.memmap(path, int, "w+", shape=8) for path in ("inside", "/tmp/outside"))
+        outside[:] = range(8)
+        def copy(index):
+            inside[index] = outside[index]
+        def clear(index):
+            outside[index] = 0
+        with Pool(4) as pool:
+            pool.map(copy, range(8))
+            assert inside.tolist() == [*range(8)]
+        with Pool(4) as pool:
+            assert "Add its directory to ZMESH_SHARE" in error_on(0, pool.map, clear, range(8))
+    """
+    finish(lab.program(program))

@@ -185,7 +185,7 @@ def test_writes_through_a_nested_plain_view_of_a_memmap_reach_its_file_or_warn(
     nested = {"view": view(output)}
     monkeypatch.setattr("zmesh._api.internal.node_cpus", lambda: dict.fromkeys("a" if place == "one node" else "ab", 1))
     if place == "other host":
-        monkeypatch.setattr("zmesh.util._memmaps._boot_id", lambda: "another")
+        monkeypatch.setattr("zmesh._parallel.memmaps._boot_id", lambda: "another")
     if place == "deleted":
         (tmp_path / "file").unlink()
 

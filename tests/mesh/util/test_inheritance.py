@@ -265,3 +265,25 @@ def test_standard_output_is_unchanged(run, name):
 
 def test_standard_output_has_a_prefix_with_the_semantics_of_ray(run):
     assert "Worker pid=" in run("ray", "Pool(1).apply(print, [1])")[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["Pool", "Executor"])
+def test_writes_to_an_inherited_memmap_reach_its_file_but_an_argument_is_a_copy(run, pool):
+    script = f"""
+import numpy
+whole = numpy.memmap("table", float, "w+", shape=(4, 6))
+views = {{"second": numpy.asarray(whole)[1]}}
+def keep(row):
+    global third
+    third = row
+def fill(item):
+    column, argument = item
+    whole[0, column] += 1
+    views["second"][column] = third[column] = argument[column] = column
+with {pool}(2, initializer=keep, initargs=(whole[2],)) as pool:
+    for _ in range(2):
+        list(pool.map(fill, [(column, whole[3]) for column in range(6)]))
+        print(whole.sum(axis=1))
+"""
+    assert run("zmesh", script) == run("fork", script) == ("[ 6. 15. 15.  0.]\n[12. 15. 15.  0.]\n", "")

@@ -71,7 +71,7 @@ def test_change_detection_and_memoization_keys_use_registered_reducers(monkeypat
 
 
 def test_arrow_arrays_and_memmaps_leave_copyreg_unchanged(tmp_path):
-    from zmesh.util._memmaps import ByReference
+    from zmesh._parallel.memmaps import ByReference
 
     array = pytest.importorskip("pyarrow").array(range(10_000))
     memmap = np.memmap(tmp_path / "data", mode="w+", shape=3)

@@ -1,11 +1,14 @@
-"""Sends a writable `numpy.memmap` to joblib's workers as a reference to its file, so that their writes reach the file.
+"""Sends a writable `numpy.memmap` to a pool's workers as a reference to its file, so that their writes reach the file.
 
-Read-only and copy-on-write maps are sent as values, like any array, and so work on every host. A plain view
-inside another argument, such as a column of a DataFrame, is usually only read. It is therefore mapped where the file is
-shared, and copied elsewhere. A write to such a copy causes a warning.
+That applies to joblib's arguments, and to what a forked worker would inherit. Read-only and copy-on-write maps are sent
+as values, like any array, and so work on every host. An inherited map, or a plain view inside another argument, such as
+a column of a DataFrame, is usually only read. It is therefore mapped where the file is shared, and copied elsewhere.
+`written_copies` reports a write to such a copy.
 """
 
+import contextlib
 import functools
+import importlib
 import mmap
 import os
 import socket
@@ -13,7 +16,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import Any
 
@@ -24,6 +27,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
 
+_RELEASED_PATH = "zmesh.util._memmaps"  # under which workers of all releases find this module
 _ADVICE = (
     "Writes to a copy would be lost. Return the results from the calls instead; if they only read the array, open it "
     "with mode='r' or pass numpy.array(memmap)"
@@ -31,7 +35,13 @@ _ADVICE = (
 
 CHECK_SHARE_MAX = 0.05  # of a worker's time, for a copy that outlives its batch
 
-_thread = threading.local()  # its attribute `pickle` identifies the pickle in which memmaps are sent by reference
+
+class _Thread(threading.local):
+    pickle: object = None  # identifies the pickle that a ByReference is part of
+    is_inheriting = False
+
+
+_thread = _Thread()
 
 
 @dataclass(slots=True)
@@ -53,10 +63,7 @@ class ByReference:
 
     def __init__(self, value: Any) -> None:
         self._value = value
-        numpy = sys.modules.get("numpy")
-        if numpy is not None:  # not in `__reduce__`: the pickler has already read its dispatch table by then
-            pickling.register(numpy.memmap, _reduce_memmap)
-            pickling.VIEW_REDUCERS.add(_reduce_view)
+        _register()  # not in `__reduce__`: the pickler has already read its dispatch table by then
 
     def __reduce__(self) -> tuple[Any, ...]:
         _thread.pickle = serialization.current_pickle()
@@ -79,6 +86,23 @@ class FileView:
         return _map_again, (os.fspath(root.filename), identity, root.offset, root.nbytes, type(array), layout)
 
 
+@contextlib.contextmanager
+def inheriting() -> Iterator[None]:
+    """Within this block, this thread pickles what a forked worker would inherit."""
+    _register()
+    before, _thread.is_inheriting = _thread.is_inheriting, True
+    try:
+        yield
+    finally:
+        _thread.is_inheriting = before
+
+
+def _register() -> None:
+    if memmap := getattr(sys.modules.get("numpy"), "memmap", None):
+        pickling.register(memmap, _reduce_memmap)
+        pickling.VIEW_REDUCERS.add(_reduce_view)
+
+
 def writable_map_of(value: Any) -> Any:
     """Return the memmap through which writes to the array `value` reach a file, or None."""
     numpy = sys.modules.get("numpy")
@@ -98,21 +122,24 @@ def _identity(value: Any) -> Any:
 
 def _is_by_reference(array: Any) -> bool:
     current = serialization.current_pickle()
-    return current is not None and current is getattr(_thread, "pickle", None) and writable_map_of(array) is not None
+    is_wanted = _thread.is_inheriting or (current is not None and current is _thread.pickle)
+    return is_wanted and writable_map_of(array) is not None
 
 
 def _reduce_memmap(array: Any) -> Any:
-    return FileView(array).__reduce__() if _is_by_reference(array) else array.__reduce__()
+    if not _is_by_reference(array):
+        return array.__reduce__()
+    return _reduce_view(array) if _thread.is_inheriting else FileView(array).__reduce__()
 
 
 def _reduce_view(array: Any) -> Any:
-    """Reduce a plain view of a writable memmap. Its values are included if the call may be unable to map the file."""
+    """Reduce a view of a writable memmap. Its values are included if the call may be unable to map the file."""
     if not _is_by_reference(array):
         return None
     path = writable_map_of(array).filename
     mapping = None if _file_identity(path) is None else FileView(array).__reduce__()[1]
     is_alone = len(internal.node_cpus()) == 1 and not internal.node_info().relay and not internal.planned_pool_cpus()
-    if is_alone and mapping:
+    if mapping and (is_alone or internal.is_shared(os.fspath(path))):
         return _map_again, mapping
     return _view_loader(), (array.copy("A"), str(path or "a temporary file"), mapping)
 
@@ -121,9 +148,8 @@ def _reduce_view(array: Any) -> Any:
 def _view_loader() -> Callable[..., Any]:
     # A local function is pickled by value, so workers of earlier releases can load it. They use the values.
     def load(values: Any, path: str, mapping: tuple[Any, ...] | None) -> Any:
-        from zmesh.util import _memmaps
-
-        return _memmaps.map_or_copy(values, path, mapping) if hasattr(_memmaps, "map_or_copy") else values
+        module = importlib.import_module(_RELEASED_PATH)
+        return module.map_or_copy(values, path, mapping) if hasattr(module, "map_or_copy") else values
 
     return load
 
@@ -149,8 +175,8 @@ def written_copies() -> list[str]:
                 _copies.remove(copy)
                 warnings.append(
                     f"a call wrote to a view of the numpy.memmap of {copy.path} on a host that cannot share that file, "
-                    "so the file lacks the write. Return the results from the calls instead. If the array is only "
-                    "scratch space, pass a copy of it"
+                    "so the file lacks the write. Add its directory to ZMESH_SHARE, or return the results from the "
+                    "calls. If the array is only scratch space, pass a copy of it"
                 )
             copy.due_s = began_s + (monotonic() - began_s) / CHECK_SHARE_MAX
     return warnings
@@ -194,3 +220,6 @@ def _map_again(path: str, identity: Any, offset: int, nbytes: int, cls: Any, lay
     if cls is numpy.memmap:
         vars(array).update(vars(mapping))
     return array
+
+
+_identity.__module__ = _map_again.__module__ = _RELEASED_PATH
