@@ -254,6 +254,14 @@ def pytest_addoption(parser):
         help="other skips count as failures",
     )
     parser.addoption("--passed", type=Path, metavar="FILE", help="leave out the tests in FILE, and add those that pass")
+    parser.addoption("--failures", type=Path, metavar="FILE", help="add each failed test to FILE, with its error")
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if config.option.failures:
+        with config.option.failures.open("a", errors="replace") as file:
+            for report in terminalreporter.getreports("failed") + terminalreporter.getreports("error"):
+                print(f"\nFAILED {report.nodeid}\n{report.longreprtext[-1500:]}", file=file)
 
 
 def pytest_configure(config):
