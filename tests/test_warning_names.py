@@ -28,6 +28,8 @@ def examine(source):
         if isinstance(node, ast.Attribute) and node.attr in ("warn", "warning", "warn_explicit"):
             if ast.unparse(node) not in routes and re.search("log|^warnings$", ast.unparse(node.value), re.IGNORECASE):
                 lines.append(node.lineno)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "Warned":
+            names.update(name.value for name in node.args[1:2] if isinstance(name, ast.Constant))
         elif isinstance(node, ast.Call) and ast.unparse(node.func) in routes:
             name = ast.unparse(node.args[0])
             if re.fullmatch(r"'[a-z_]+(\.[a-z0-9_]+)+'", name):
