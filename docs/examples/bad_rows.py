@@ -35,7 +35,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--files", type=int, default=2000)
     count = parser.parse_args().files
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, zmesh.init(share=[folder]):
         refs = {total.remote(path): path for path in write_files(pathlib.Path(folder), count)}
         for ref in refs:
             with contextlib.suppress(zmesh.exceptions.TaskError):

@@ -5,8 +5,6 @@ Needs scikit-learn, which has the 1,797 pictures, and the `data` extra.
 """
 
 import pickle
-import tempfile
-from pathlib import Path
 from typing import Any
 
 from sklearn.datasets import load_digits
@@ -18,8 +16,8 @@ import zmesh
 class Classifier:
     """Says which digit a picture shows."""
 
-    def __init__(self, path: str) -> None:
-        self.model = pickle.loads(Path(path).read_bytes())  # takes a while with a large model
+    def __init__(self, saved: bytes) -> None:
+        self.model = pickle.loads(saved)  # takes a while with a large model
 
     def __call__(self, batch: dict[str, Any]) -> dict[str, Any]:
         """Classify a batch: `data` is an array of shape (n, 8, 8)."""
@@ -33,13 +31,10 @@ def main() -> None:
     model = LogisticRegression(max_iter=2000).fit(digits.data[:600], digits.target[:600])
     pictures = zmesh.data.from_numpy(digits.images[600:])
     labels = zmesh.data.from_numpy(digits.target[600:]).rename_columns({"data": "digit"})
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "model.pkl"
-        path.write_bytes(pickle.dumps(model))
-        found = pictures.zip(labels).map_batches(
-            Classifier, fn_constructor_args=(str(path),), batch_size=100, concurrency=2
-        )
-        by_digit = found.groupby("digit").mean("is_right").materialize()
+    found = pictures.zip(labels).map_batches(
+        Classifier, fn_constructor_args=(pickle.dumps(model),), batch_size=100, concurrency=2
+    )
+    by_digit = found.groupby("digit").mean("is_right").materialize()
     for row in by_digit.iter_rows():
         print(f"{row['digit']}: {row['mean(is_right)']:6.1%}")
     print(
