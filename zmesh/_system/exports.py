@@ -40,6 +40,8 @@ def track_mappings(fd: int, path: bytes) -> bool:
         fcntl.fcntl(fd, set_lease, fcntl.F_RDLCK)
         fcntl.fcntl(fd, set_lease, fcntl.F_UNLCK)
     except BlockingIOError:
+        with contextlib.suppress(OSError):  # this waits for a write in progress, which has set the times already
+            os.lseek(fd, 0, os.SEEK_DATA)
         os.fsync(fd)
         return not _system.is_in_memory(os.fsdecode(path))
     except OSError:  # it belongs to another user, or its file system has no leases
