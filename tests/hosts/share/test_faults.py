@@ -125,6 +125,31 @@ def test_a_failed_write_fails_the_task_even_if_it_is_ignored(lab):
     finish(lab.program(program, share=".:/mnt/small"))
 
 
+def test_a_file_that_cannot_be_created_after_others_could_is_an_error(lab):
+    lab.as_root(0, "mkdir -p /mnt/few; mount -t tmpfs -o nr_inodes=4 none /mnt/few")
+    program = """
+        def create(path):
+            try:
+                fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+            except PermissionError:
+                return "refused"
+            inode = os.fstat(fd).st_ino
+            os.close(fd)
+            return inode
+        for path in "out/a", "out/b", "/mnt/few/a", "/mnt/few/b", "/mnt/few/c":
+            assert on(1, create, path) == os.stat(path).st_ino
+        assert on(1, create, "out/hidden") == "refused"
+        os.chmod("out", 0o555)
+        assert on(1, create, "out/c") == "refused"
+        assert "No space left" in error_on(1, write, "/mnt/few/d", "x")
+        assert "/mnt/few/e has failed: No space left" in error_on(1, os.system, ": >/mnt/few/e")
+        assert not on(1, os.path.exists, "/mnt/few/e")
+        os.remove("/mnt/few/a")
+        assert on(1, create, "/mnt/few/e") == os.stat("/mnt/few/e").st_ino
+    """
+    finish(lab.program(program, before="mkdir out; echo hidden >.zmeshignore", share=".:/mnt/few"))
+
+
 def test_a_block_comes_from_the_laptop_if_its_holder_has_lost_it_or_hangs(lab):
     process = lab.program("""
         texts = {name: os.urandom(300_000).hex() for name in "ab"}

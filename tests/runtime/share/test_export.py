@@ -104,6 +104,16 @@ def test_a_damaged_frame_ends_at_most_its_session(export, seed):
     assert export.read(export.root + b"/file") == b"public"
 
 
+def test_a_replaced_directory_is_noticed_within_a_frame_and_by_the_next(export):
+    old, new = export.root + b"/old", export.root + b"/new"
+    export.ask(["mkdir", 1, old, 0o700], ["mkdir", 2, old + b"/x", 0o700])
+    replies = export.ask(["stat", 1, old + b"/x"], ["rename", 2, old, new], ["stat", 3, old + b"/x"])
+    replies += export.ask(["stat", 4, new + b"/x"])
+    os.rename(new, old)
+    replies += export.ask(["stat", 5, new + b"/x"])
+    assert [kind for kind, *_ in replies] == ["reply", "reply", "error", "reply", "error"]
+
+
 def test_a_directory_that_turns_into_a_link_during_requests_leads_nowhere(export):
     shared, stop, outcomes = export.top / "shared", threading.Event(), set()
     (shared / "plain").mkdir()

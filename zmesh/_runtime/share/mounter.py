@@ -136,7 +136,7 @@ class Mounter:
         nodes = Nodes(map(os.fsencode, roots), map(os.fsencode, mount_points))
         files = Files(calls, device, self._cache, self._blocks, nodes)
         encoded = {os.fsencode(there): os.fsencode(here) for there, here in moved.items()}
-        names = Names(calls, nodes, files, (os.getuid(), os.getgid()), encoded)
+        names = Names(calls, device, nodes, files, (os.getuid(), os.getgid()), encoded)
         file_system = FileSystem(calls, device, nodes, names, files)
 
         def read() -> None:

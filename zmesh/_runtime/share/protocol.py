@@ -33,6 +33,7 @@ _OPTIONAL, _TIME = (int, NoneType), (int, str, NoneType)
 _OPERATIONS: Schema = {
     "begin": (),
     "stat": (_TARGET,),
+    "vacancy": (_BYTES,),
     "access": (_BYTES, _INT),
     "change": (_TARGET, _OPTIONAL, _OPTIONAL, _TIME, _TIME),
     "entries": (_INT, _BYTES, _BOOL),

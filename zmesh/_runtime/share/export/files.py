@@ -110,8 +110,8 @@ class Files:
             except OSError as error:
                 if error.errno == errno.ENOENT:
                     raise
-        with self._tree.parent(path) as (parent, name):
-            return Attributes.of(os.lstat(name, dir_fd=parent))
+        parent, name = self._tree.parent(path)
+        return Attributes.of(os.lstat(name, dir_fd=parent))
 
     def close(self, file: File, node: bytes = b"", handle: int = 0) -> None:
         """Close a file, and release the locks that were taken through this handle."""

@@ -14,6 +14,7 @@ from zmesh._runtime.share.protocol import BLOCK_BYTES, ExplainedError, error_mes
 
 POLL_S = 0.5
 FRAME_MESSAGES_MAX = 32
+_CHANGE_DIRECTORIES = ("change", "remove", "rename")
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
@@ -48,6 +49,9 @@ class Server:
                 self._sessions[node] = Session(node, self._tree, self._files)
             elif node in self._sessions:
                 self._handle(node, name, number, arguments, now)
+            if name in _CHANGE_DIRECTORIES:
+                self._tree.leave()
+        self._tree.leave()
         if requests and node not in self._sessions:
             self._send(node, b"")
 

@@ -54,12 +54,21 @@ class Session:
         """Return the status of an open file or a path."""
         return self.file(target).attributes() if isinstance(target, int) else self._files.look_up(target)
 
+    def vacancy(self, path: bytes) -> Attributes | bool:
+        """Like `stat`, but return True for a missing file that the rules and permissions allow to be created."""
+        with contextlib.suppress(OSError):
+            parent, name = self._tree.parent(path, changes=True)
+            is_taken = os.access(name, os.F_OK, dir_fd=parent, follow_symlinks=False)
+            if not is_taken and os.access(b".", os.W_OK, dir_fd=parent):
+                return True
+        return self.stat(path)
+
     def access(self, path: bytes, mode: int) -> None:
         """Check permissions, as `os.access` does."""
-        with self._tree.parent(path) as (parent, name):
-            os.lstat(name, dir_fd=parent)
-            if not os.access(name, mode, dir_fd=parent, follow_symlinks=False):
-                raise error_of(errno.EACCES)
+        parent, name = self._tree.parent(path)
+        os.lstat(name, dir_fd=parent)
+        if not os.access(name, mode, dir_fd=parent, follow_symlinks=False):
+            raise error_of(errno.EACCES)
 
     def change(self, target: int | bytes, size: int | None, mode: int | None, *times: Time) -> Attributes:
         """Set those of the size, the mode, and the times of access and modification that are not None."""
@@ -78,8 +87,8 @@ class Session:
             if isinstance(target, int):
                 os.utime(self.file(target).fd, None, dir_fd=None, follow_symlinks=True, **explicit)
             else:
-                with self._tree.parent(target, changes=True) as (parent, name):
-                    os.utime(name, None, dir_fd=parent, follow_symlinks=False, **explicit)
+                parent, name = self._tree.parent(target, changes=True)
+                os.utime(name, None, dir_fd=parent, follow_symlinks=False, **explicit)
         return self.stat(target)
 
     def _truncate(self, target: int | bytes, size: int) -> None:
@@ -96,8 +105,8 @@ class Session:
         if isinstance(target, int):
             os.fchmod(self.file(target).fd, mode)
         else:
-            with self._tree.parent(target, changes=True) as (parent, name):
-                exports.chmod_entry(parent, name, mode)
+            parent, name = self._tree.parent(target, changes=True)
+            exports.chmod_entry(parent, name, mode)
 
     def entries(self, handle: int, path: bytes, restart: bool) -> tuple[list[Entry], bool]:
         """Return the next entries of a directory, and whether they are the last."""
@@ -126,54 +135,55 @@ class Session:
 
     def mkdir(self, path: bytes, mode: int) -> Attributes:
         """Create a directory."""
-        with self._tree.parent(path, changes=True, is_directory=True) as (parent, name):
-            os.mkdir(name, mode & _DIRECTORY_MODES, dir_fd=parent)
-            return Attributes.of(os.lstat(name, dir_fd=parent))
+        parent, name = self._tree.parent(path, changes=True, is_directory=True)
+        os.mkdir(name, mode & _DIRECTORY_MODES, dir_fd=parent)
+        return Attributes.of(os.lstat(name, dir_fd=parent))
 
     def mknod(self, path: bytes, mode: int) -> Attributes:
         """Create the name of a pipe or socket. As in NFS, it connects only the processes of one host."""
         self._tree.refuse_roots(path)
         if not (stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)) or os.mknod not in os.supports_dir_fd:
             raise error_of(errno.EPERM)
-        with self._tree.parent(path, changes=True) as (parent, name):
-            os.mknod(name, stat.S_IFMT(mode) | mode & _FILE_MODES, dir_fd=parent)
-            return Attributes.of(os.lstat(name, dir_fd=parent))
+        parent, name = self._tree.parent(path, changes=True)
+        os.mknod(name, stat.S_IFMT(mode) | mode & _FILE_MODES, dir_fd=parent)
+        return Attributes.of(os.lstat(name, dir_fd=parent))
 
     def symlink(self, path: bytes, target: bytes) -> Attributes:
         """Create a symbolic link."""
         self._tree.refuse_roots(path)
-        with self._tree.parent(path, changes=True) as (parent, name):
-            os.symlink(target, name, dir_fd=parent)
-            self._tree.link_created(target)
-            return Attributes.of(os.lstat(name, dir_fd=parent))
+        parent, name = self._tree.parent(path, changes=True)
+        os.symlink(target, name, dir_fd=parent)
+        self._tree.link_created(target)
+        return Attributes.of(os.lstat(name, dir_fd=parent))
 
     def readlink(self, path: bytes) -> bytes:
         """Return the target of a symbolic link."""
-        with self._tree.parent(path) as (parent, name):
-            return self._tree.link_target(path, os.readlink(name, dir_fd=parent))
+        parent, name = self._tree.parent(path)
+        return self._tree.link_target(path, os.readlink(name, dir_fd=parent))
 
     def link(self, old: bytes, new: bytes) -> Attributes:
         """Create a hard link."""
         self._tree.refuse_roots(new)
-        with self._tree.parent(old, changes=True) as (source, name), self._tree.parent(new, changes=True) as (to, as_):
-            os.link(name, as_, src_dir_fd=source, dst_dir_fd=to, follow_symlinks=False)
-            return Attributes.of(os.lstat(as_, dir_fd=to))
+        source, name = self._tree.parent(old, changes=True)
+        to, as_ = self._tree.parent(new, changes=True)
+        os.link(name, as_, src_dir_fd=source, dst_dir_fd=to, follow_symlinks=False)
+        return Attributes.of(os.lstat(as_, dir_fd=to))
 
     def rename(self, old: bytes, new: bytes) -> None:
         """Rename a file or directory, replacing the destination."""
         self._tree.refuse_roots(old, new)
-        with self._tree.parent(old, changes=True) as (source, old_name):
-            is_directory = stat.S_ISDIR(os.lstat(old_name, dir_fd=source).st_mode)
-            with self._tree.parent(new, changes=True, is_directory=is_directory) as (destination, new_name):
-                if is_directory:
-                    self._tree.check_move(old, new)
-                os.rename(old_name, new_name, src_dir_fd=source, dst_dir_fd=destination)
+        source, old_name = self._tree.parent(old, changes=True)
+        is_directory = stat.S_ISDIR(os.lstat(old_name, dir_fd=source).st_mode)
+        destination, new_name = self._tree.parent(new, changes=True, is_directory=is_directory)
+        if is_directory:
+            self._tree.check_move(old, new)
+        os.rename(old_name, new_name, src_dir_fd=source, dst_dir_fd=destination)
 
     def remove(self, path: bytes, is_directory: bool) -> None:
         """Delete a file or an empty directory."""
         self._tree.refuse_roots(path)
-        with self._tree.parent(path, changes=True) as (parent, name):
-            (os.rmdir if is_directory else os.unlink)(name, dir_fd=parent)
+        parent, name = self._tree.parent(path, changes=True)
+        (os.rmdir if is_directory else os.unlink)(name, dir_fd=parent)
 
     def space(self, directory: bytes) -> list[int]:
         """Return a file system's block size, its total, free and available blocks, and its total and free files."""

@@ -9,7 +9,7 @@ import errno
 import os
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from time import monotonic
 
 from zmesh._options.ignore_files import IGNORE_FILES, Exclusions
@@ -21,6 +21,9 @@ from zmesh.exceptions import ConfigError
 
 RULES_S = 1.0  # ignore files are read again after this time
 OWN_TARGETS_MAX = 10_000
+ENTERED_MAX = 16
+VISIBLE_MAX = 1000
+_NO_NAMES = frozenset((b"", b".", b".."))
 _IGNORE_FILE = IGNORE_FILES[0]
 _WALK = exports.SEARCH | os.O_DIRECTORY | os.O_NOFOLLOW
 
@@ -41,48 +44,66 @@ class Tree:
             self._withheld[os.fsencode(path)] = "each host uses its own installed packages"
         self._identities: dict[tuple[int, int], str] = {}  # of those, which may have further names
         self._rules: dict[bytes, Exclusions] = {}
-        self._visible: set[bytes] = set()  # the directories that these rules have let pass
+        self._visible: set[tuple[bytes, bool]] = set()  # the latest arguments of `why_hidden` that these have let pass
         self._expiry_s = 0.0
+        self._entered: dict[bytes, int] = {}  # the descriptors that `parent` has returned, by path
 
-    @contextlib.contextmanager
-    def parent(self, path: bytes, *, changes: bool = False, is_directory: bool = False) -> Iterator[tuple[int, bytes]]:
-        """Yield a descriptor of the directory that contains a path, and its last name.
+    def parent(self, path: bytes, *, changes: bool = False, is_directory: bool = False) -> tuple[int, bytes]:
+        """Return a descriptor of the directory that contains a path, and its last name. `leave` closes it.
 
         Args:
             changes: Whether the caller will create, change or remove it.
             is_directory: Whether it will be a directory if it does not exist yet.
         """
         root = self._root_of(path)
-        walked = root.rpartition(b"/")[0]
-        *folders, name = names = path[len(walked) + 1 :].split(b"/")
-        if not {b"", b".", b".."}.isdisjoint(names):
+        directory, _, name = path.rpartition(b"/")
+        if not _NO_NAMES.isdisjoint(path.split(b"/")[1:]):
             raise error_of(errno.EINVAL)
         if changes and os.fsdecode(name).casefold() == _IGNORE_FILE:
             raise ExplainedError(errno.EACCES, f"Tasks on other hosts cannot change {shown(path)}")
-        fd = os.open(walked or b"/", _WALK)  # each time, since the program may replace any directory
+        fd = self._entered.pop(directory) if directory in self._entered else self._walk(root, directory)
+        self._entered[directory] = fd
+        if len(self._entered) > ENTERED_MAX:
+            os.close(self._entered.pop(next(iter(self._entered))))
         try:
-            for folder in folders:
+            status = os.lstat(name, dir_fd=fd)
+            is_directory = stat.S_ISDIR(status.st_mode)
+        except FileNotFoundError:
+            status = None
+        if status is not None or changes:
+            self._check(path, status, is_directory, errno.EACCES if changes else errno.ENOENT)
+        return fd, name
+
+    def leave(self) -> None:
+        """Walk each path anew from now on.
+
+        The program may replace any directory at any time. So a walk serves only the requests of one frame, which were
+        all made before it began, and only until one of them changes a directory.
+        """
+        while self._entered:
+            os.close(self._entered.popitem()[1])
+
+    def _walk(self, root: bytes, directory: bytes) -> int:
+        walked = root.rpartition(b"/")[0]
+        fd = os.open(walked or b"/", _WALK)
+        try:
+            for folder in directory[len(walked) :].split(b"/")[1:]:
                 walked += b"/" + folder
                 fd, above = _enter(folder, fd), fd
                 os.close(above)
                 self._check(walked, os.fstat(fd), True, errno.ENOENT)
-            status = None
-            with contextlib.suppress(FileNotFoundError):
-                status = os.lstat(name, dir_fd=fd)
-                is_directory = stat.S_ISDIR(status.st_mode)
-            if status is not None or changes:
-                self._check(path, status, is_directory, errno.EACCES if changes else errno.ENOENT)
-            yield fd, name
-        finally:
+        except BaseException:
             os.close(fd)
+            raise
+        return fd
 
     def open(self, path: bytes, flags: int, mode: int = 0) -> int:
         """Open a regular file or a directory."""
-        with self.parent(path, changes=bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT))) as (parent, name):
-            try:
-                fd = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, mode, dir_fd=parent)
-            except OSError as error:
-                raise _stale_if_replaced(error) from None
+        parent, name = self.parent(path, changes=bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)))
+        try:
+            fd = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, mode, dir_fd=parent)
+        except OSError as error:
+            raise _stale_if_replaced(error) from None
         if stat.S_IFMT(os.fstat(fd).st_mode) != (stat.S_IFDIR if flags & os.O_DIRECTORY else stat.S_IFREG):
             os.close(fd)
             raise error_of(errno.ESTALE)
@@ -97,10 +118,12 @@ class Tree:
         """Return why a path is not exported, or "". The directories above it are not checked."""
         if monotonic() >= self._expiry_s:
             self._reload()
-        if is_directory and path in self._visible:
+        if (path, is_directory) in self._visible:
             return ""
-        if not (reason := self._why_hidden(path, is_directory)) and is_directory:
-            self._visible.add(path)
+        if not (reason := self._why_hidden(path, is_directory)):
+            if len(self._visible) >= VISIBLE_MAX:
+                self._visible.clear()
+            self._visible.add((path, is_directory))
         return reason
 
     def _why_hidden(self, path: bytes, is_directory: bool) -> str:

@@ -4,7 +4,6 @@ A coroutine continues as soon as its reply is handled, before the next one is. S
 which the export has replied, which asyncio would not guarantee.
 """
 
-import contextlib
 import errno
 import itertools
 from collections.abc import Callable, Coroutine, Generator
@@ -14,7 +13,10 @@ from typing import Any
 from zmesh._core.timers import Timers
 from zmesh._runtime.share import protocol
 
-LINGER_S = 0.003  # how long a request may wait for others to share its frame
+# A frame costs far more than a request, so requests wait for each other. These are the longest waits:
+LINGER_S = 0.003  # of a request that nobody waits for
+UNANSWERED_S = 0.01  # for a reply to the previous frame
+GATHER_S = 0.003  # for the callers that this reply has released, and no longer than it has taken
 
 
 class Future:
@@ -53,8 +55,11 @@ class Future:
 
 def start(coroutine: Coroutine[Any, Any, None]) -> None:
     """Run a coroutine up to its next wait, and arrange for it to continue."""
-    with contextlib.suppress(StopIteration):
-        coroutine.send(None).then(lambda: start(coroutine))
+    try:
+        awaited = coroutine.send(None)
+    except StopIteration:
+        return
+    awaited.then(lambda: start(coroutine))
 
 
 class Calls:
@@ -75,12 +80,15 @@ class Calls:
         self._pending: dict[int, Future] = {}
         self._outbox: list[list[Any]] = [["begin", 0]]
         self._outbox_bytes = 0
-        self._due_s = inf
+        self._queued_s = inf  # of the oldest request in the outbox
+        self._sent_s = 0.0
         self._is_urgent = False
         self._awaits_reply = False  # whether nothing has arrived since urgent requests were sent
+        self._expected = 0  # how many more callers should make their next request before the frame is sent
+        self._expected_until_s = 0.0
 
     def call(self, name: str, *arguments: Any) -> Future:
-        """Send a request at once, or like `post` while the last frame is unanswered, so a busy export gets fewer."""
+        """Send a request that a caller waits for."""
         self.hurry()
         return self.post(name, *arguments)
 
@@ -99,6 +107,14 @@ class Calls:
         """Stop waiting for further requests."""
         self._is_urgent = True
 
+    def caller_released(self) -> None:
+        """Hold the next frame for a moment, since a caller that has got its reply usually makes another request."""
+        self._expected += 1
+
+    def caller_waits(self) -> None:
+        """Note that a caller has begun to wait for a reply."""
+        self._expected = max(0, self._expected - 1)
+
     def sleep(self, seconds: float) -> Future:
         """Return a future that is done after some time."""
         future = Future()
@@ -108,27 +124,38 @@ class Calls:
     def _queue(self, request: list[Any], nbytes: int) -> None:
         self._outbox.append(request)
         self._outbox_bytes += nbytes
-        self._due_s = min(self._due_s, self.now + LINGER_S)
+        self._queued_s = min(self._queued_s, self.now)
         if self._outbox_bytes >= protocol.BLOCK_BYTES:
             self._flush()
 
     def _flush(self) -> None:
         if self._outbox:
             self._send(protocol.encode(self._outbox))
-        self._outbox, self._outbox_bytes, self._due_s = [], 0, inf
-        self._awaits_reply, self._is_urgent = self._is_urgent, False
+        self._outbox, self._outbox_bytes, self._queued_s, self._sent_s = [], 0, inf, self.now
+        self._awaits_reply, self._is_urgent, self._expected = self._is_urgent, False, 0
 
     def poll(self) -> float | None:
         """Run timers and send what is due. Return the seconds after which to call this again, or None."""
         self.timers.tick(self.now)
-        if self._due_s <= self.now or (self._is_urgent and self._outbox and not self._awaits_reply):
+        if self._due_s() <= self.now:
             self._flush()
-        due_s = min(self._due_s, self.timers.next_deadline() or inf)
+        due_s = min(self._due_s(), self.timers.next_deadline() or inf)
         return None if due_s == inf else max(0.0, due_s - self.now)
+
+    def _due_s(self) -> float:
+        if self._awaits_reply:
+            return self._queued_s + UNANSWERED_S
+        due_s = self._queued_s + (0.0 if self._is_urgent else LINGER_S)
+        return max(due_s, self._expected_until_s) if self._expected else due_s
+
+    def _answered(self) -> None:
+        if self._awaits_reply:
+            self._awaits_reply = False
+            self._expected_until_s = self.now + min(self.now - self._sent_s, GATHER_S)
 
     def on_reply(self, number: int, value: Any) -> None:
         """Handle the reply to a request."""
-        self._awaits_reply = False
+        self._answered()
         if protocol.is_large_block(value):
             self.notify("received", number)
         if number in self._pending:
@@ -136,7 +163,7 @@ class Calls:
 
     def on_error(self, number: int, name: str, note: str, fails_task: bool) -> None:
         """Handle the failure of a request."""
-        self._awaits_reply = False
+        self._answered()
         # ENOSYS would make the kernel stop sending requests of that kind, and pretend that some succeed.
         code = getattr(errno, name, errno.EIO) if name.isupper() and name != "ENOSYS" else errno.EIO
         error = protocol.ExplainedError(code, note, fails_task=fails_task) if note else protocol.error_of(code)

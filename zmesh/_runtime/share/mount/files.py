@@ -7,6 +7,7 @@ import contextlib
 import errno
 import itertools
 import os
+import stat
 import struct
 from collections import deque
 from typing import NamedTuple
@@ -93,8 +94,13 @@ class Files:
         """Find a name. While a directory's files are read in turn, also open it and request its first block."""
         calls = self._calls
         self._drop_peek(thread)
+        parent.creatable = b""
         if not (parent.is_being_read and thread) or name in parent.children:
-            return self._nodes.found(parent, name, Attributes(*await calls.call("stat", parent.path(name))), calls.now)
+            fields = await calls.call("vacancy" if parent.is_being_filled else "stat", parent.path(name))
+            if fields is True:
+                parent.creatable = name
+                raise protocol.error_of(errno.ENOENT)
+            return self._nodes.found(parent, name, Attributes(*fields), calls.now)
         peeking = calls.call("peek", handle := next(self.handles), parent.path(name))
         first_block = self._blocks.fetch(handle, 0)
         fields, is_settled = await peeking
@@ -137,10 +143,31 @@ class Files:
     async def create(self, parent: Node, name: bytes, flags: int, mode: int, request: Request) -> tuple[Node, bytes]:
         """Create and open a file. Return its node, and the reply for its handle."""
         flags, handle = _portable(flags | os.O_CREAT), next(self.handles)
-        fields, is_settled = await self._calls.call("open", handle, parent.path(name), flags, mode, None)
+        opening = self._calls.call("open", handle, parent.path(name), flags, mode, None)
+        if name == parent.creatable and flags == WRITE | protocol.CREATE | protocol.TRUNCATE:
+            empty = Attributes(0, 0, stat.S_IFREG | mode, 1, 0, 0, 0, 0)
+            node = self._nodes.found(parent, name, empty, self._calls.now, is_new=True)
+            body = self._add(handle, node, flags, request)
+            self._confirm_later(self._files[handle], opening)
+            return node, body
+        fields, is_settled = await opening
+        parent.is_being_filled = True
         node = self._nodes.found(parent, name, Attributes(*fields), self._calls.now)
         self._refreshed(node, fields, is_settled)
         return node, self._add(handle, node, flags, request)
+
+    def _confirm_later(self, file: File, opening: Future) -> None:
+        """Treat a file's creation as its first write, since the kernel locks the directory until it has a reply."""
+        file.node.creation = file.last_write = file.worker.last_request = opening
+
+        def confirmed() -> None:
+            if opening.error is None:
+                file.node.creation = None
+                self._refreshed(file.node, *opening.value)
+            else:
+                _fail([file], opening.error)
+
+        opening.then(confirmed)
 
     def _refreshed(self, node: Node, fields: list[int], is_settled: bool) -> None:
         node.update(Attributes(*fields), self._calls.now)
@@ -376,6 +403,8 @@ def _portable(flags: int) -> int:
 def _fail(files: list[File], error: OSError) -> None:
     number = error.errno or errno.EIO
     for file in files:
+        if file.error is not None and number == errno.EBADF:  # it could not be created
+            continue
         file.error = protocol.error_of(number)
         note = f"A write to the shared file {protocol.shown(file.node.path())} has failed: {error.strerror}"
         file.worker.note(ExplainedError(number, note, fails_task=True))

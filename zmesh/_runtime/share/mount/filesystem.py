@@ -67,7 +67,10 @@ class FileSystem:
         if opcode in self._handlers:
             self._waiting[request.number] = request
             start(self._serve(request))
-            self._watch_for_deaths()
+            if request.number in self._waiting:
+                request.has_waited = True
+                self._calls.caller_waits()
+                self._watch_for_deaths()
         elif opcode == fuse.FORGET:
             self._nodes.forget(request.node, *request.fields("=Q"))
         elif opcode == fuse.BATCH_FORGET:
@@ -93,6 +96,8 @@ class FileSystem:
                 self._files.workers.of(request.thread).note(error)
         if self._waiting.pop(request.number, None) is not None:
             self._kernel.reply(fuse.reply(request.number, body, number))
+            if request.has_waited:
+                self._calls.caller_released()
         elif body and request.opcode in _GIVE_HANDLES:
             self._files.close(node, *struct.unpack("=Q8x", body[-16:]))
 

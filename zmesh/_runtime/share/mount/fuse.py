@@ -41,6 +41,7 @@ class Request:
     thread: int  # the ID of the calling thread, or 0
     body: bytes
     is_interrupted: bool = False  # whether that thread has received a signal
+    has_waited: bool = False
 
     def fields(self, layout: str) -> tuple[int, ...]:
         """Unpack the beginning of the body."""
@@ -82,9 +83,11 @@ def attributes_body(attributes: Attributes, owner: tuple[int, int]) -> bytes:
     return bytes(16) + _attributes(attributes, owner)
 
 
-def entry_body(node: int, lifetime_s: int, attributes: Attributes, owner: tuple[int, int]) -> bytes:
-    """Encode `fuse_entry_out`. The lifetime is that of the name."""
-    return struct.pack("=Q8xQ16x", node, lifetime_s) + _attributes(attributes, owner)
+def entry_body(
+    node: int, lifetime_s: int, attributes: Attributes, owner: tuple[int, int], attributes_s: int = 0
+) -> bytes:
+    """Encode `fuse_entry_out`, with the lifetimes of the name and of the attributes."""
+    return struct.pack("=Q8xQQ8x", node, lifetime_s, attributes_s) + _attributes(attributes, owner)
 
 
 def open_body(handle: int, flags: int = 0) -> bytes:
@@ -105,3 +108,8 @@ def space_body(block_bytes: int, *counts: int) -> bytes:
 def drop_pages(node: int) -> bytes:
     """Encode the notification that writes back a file's changed pages, and removes all from the page cache."""
     return reply(0, struct.pack("=Q16x", node), -_INVALIDATE_INODE)
+
+
+def drop_attributes(node: int) -> bytes:
+    """Encode the notification that ends the lifetime of a file's attributes. It locks no page, so it never blocks."""
+    return reply(0, struct.pack("=Qq8x", node, -1), -_INVALIDATE_INODE)

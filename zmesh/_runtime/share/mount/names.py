@@ -11,12 +11,13 @@ from zmesh._runtime.share.mount import fuse
 from zmesh._runtime.share.mount.calls import Calls
 from zmesh._runtime.share.mount.files import Files
 from zmesh._runtime.share.mount.fuse import Request
+from zmesh._runtime.share.mount.host import Kernel
 from zmesh._runtime.share.mount.nodes import Node, Nodes, is_same
 from zmesh._runtime.share.protocol import END, NOW, Attributes, ExplainedError, error_of, is_below, shown
 
 # The kernel looks up the name of a file at each use, so these two lifetimes concern only open files and the directories
 # on the way to a file. Requests carry whole paths, so the export notices if such a directory has gone.
-ATTRIBUTES_S = 1.0
+ATTRIBUTES_S = 1
 DIRECTORY_NAME_S = 1
 _FOREVER_S = 1 << 30
 
@@ -37,9 +38,16 @@ class Names:
     """
 
     def __init__(
-        self, calls: Calls, nodes: Nodes, files: Files, owner: tuple[int, int], moved: dict[bytes, bytes]
+        self,
+        calls: Calls,
+        kernel: Kernel,
+        nodes: Nodes,
+        files: Files,
+        owner: tuple[int, int],
+        moved: dict[bytes, bytes],
     ) -> None:
         self._calls = calls
+        self._kernel = kernel
         self._nodes = nodes
         self._files = files
         self._owner = owner
@@ -64,10 +72,19 @@ class Names:
             return fuse.entry_body(node.number, _FOREVER_S, node.attributes, self._owner)
         if not parent.is_exported:
             raise _not_shared(errno.ENOENT, parent.path(name))
-        return self._entry(await self._files.look_up(parent, name, request.thread))
+        node = await self._files.look_up(parent, name, request.thread)
+        if node.is_directory or node.handles:
+            return self._entry(node)
+        node.revoke = self._revoke
+        return fuse.entry_body(node.number, 0, node.attributes, self._owner, ATTRIBUTES_S)
+
+    def _revoke(self, number: int) -> None:
+        self._kernel.reply(fuse.drop_attributes(number))
 
     async def getattr(self, node: Node, request: Request) -> bytes:
         """Return the attributes."""
+        if node.creation is not None:
+            await node.creation
         is_current = self._calls.now < node.checked_s + ATTRIBUTES_S and node.writes == node.confirmed_writes
         if node.is_exported and (node.is_directory or not is_current):
             self._adopt(node, await self._calls.call("stat", _target(node)))

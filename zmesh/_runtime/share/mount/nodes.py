@@ -4,11 +4,12 @@ import errno
 import itertools
 import stat
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from math import inf
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.share.mount import fuse
+from zmesh._runtime.share.mount.calls import Future
 from zmesh._runtime.share.mount.host import Twin
 from zmesh._runtime.share.protocol import Attributes, error_of
 
@@ -28,6 +29,8 @@ class Node:
     is_exported: bool = True  # false above the shared directories
     checked_s: float = -inf  # when the export last reported the attributes
     is_being_read: bool = False  # a directory whose files are opened for reading as soon as they are looked up
+    is_being_filled: bool = False  # a directory in which this host has created a file
+    creatable: bytes = b""  # in such a directory, the name that was looked up last, if a file may get it
     lookups: int = 0  # the kernel's references
     children: dict[bytes, "Node"] = field(default_factory=dict)
     handles: list[int] = field(default_factory=list)
@@ -35,8 +38,10 @@ class Node:
         default_factory=object
     )  # the version and path if the file is settled, or else a unique token
     paged: object = None  # the contents of which the kernel is known to have no outdated page
+    creation: Future | None = None  # the export's reply, while it is outstanding or if it is an error
     writes: int = 0  # how many have been sent
     confirmed_writes: int = 0
+    revoke: Callable[[int], None] | None = None  # makes the kernel forget the attributes, if it may keep them
     twin: Twin | None = None
 
     @property
@@ -56,6 +61,9 @@ class Node:
         """Adopt what the export has reported."""
         if attributes.version != self.attributes.version:
             self.contents = object()
+        if self.revoke is not None and attributes != self.attributes:
+            self.revoke(self.number)
+            self.revoke = None
         self.attributes, self.checked_s = attributes, now
 
 
