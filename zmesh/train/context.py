@@ -98,6 +98,9 @@ class TrainSession:
         """Return rank 0's `data` on every rank."""
         raise NotImplementedError
 
+    def _claim(self, path: str) -> None:
+        """Declare that this rank keeps its model at a path, which no other Tune trial may use meanwhile."""
+
 
 class _ThreadState(threading.local):
     session: TrainSession | None = None
@@ -172,6 +175,8 @@ def report(
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
         checkpoint = None  # commonly, every rank passes a directory but only rank 0 writes to it
     if checkpoint is not None:
+        if checkpoint._path is not None and not checkpoint._was_received:
+            session._claim(checkpoint._path)
         if session.lend_dir and not checkpoint.is_shared:
             checkpoint = checkpoint.lent(session.lend_dir)
         else:

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
@@ -20,7 +19,6 @@ from zmesh.actor import kill
 from zmesh.exceptions import (
     ActorDiedError,
     ActorError,
-    MeshError,
     ObjectLostError,
     PlacementGroupUnschedulableError,
     TrainingFailedError,
@@ -32,8 +30,7 @@ from zmesh.train._execution.order import OrderCheck
 from zmesh.train._execution.placement import ProcessInfo, count_fitting_ranks, gpu_variables, rank_infos, rank_order
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import RunRecorder
-from zmesh.train._execution.trial_files import View
-from zmesh.train._execution.worker import BUSY, COLLECTIVE, ORDER, RAISED, RETURNED, RankWorker
+from zmesh.train._execution.worker import BUSY, CLAIM, COLLECTIVE, ORDER, RAISED, RETURNED, RankWorker
 from zmesh.train._execution.worker_group import (
     BROADCAST,
     LIST_CHECKPOINTS,
@@ -45,16 +42,15 @@ from zmesh.train._execution.worker_group import (
 )
 from zmesh.train.datasets import Datasets
 from zmesh.train.scaling import ScalingConfig
+from zmesh.tune import reporting
 from zmesh.tune._execution.session import checkpoint_of, metrics_of
-from zmesh.tune.reporting import get_context
 from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
-from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
+from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 TICK_S = 0.25  # the longest wait before the worker group's timers are checked
 # How often an elastic run checks whether more ranks fit. Resource figures can be 1 s old, so two checks must agree.
 CAPACITY_CHECK_INTERVAL_S = 5.0
 RESOURCE_WAIT_S = 5.0  # how long an elastic run waits for busy resources before starting fewer ranks
-CLOSE_VIEW_TIMEOUT_S = 600.0  # it may have to copy large files
 STOP_TIMEOUT_S = 5.0  # time for `finally` blocks after Ctrl-C or a callback error
 HOST_WAIT_S = 600.0  # how long to wait for a replacement host if the ranks no longer fit
 
@@ -98,7 +94,6 @@ class TrainController:
         self._order_check = OrderCheck()
         self._calls: dict[ObjectRef[Any], int] = {}  # {pending call: rank}
         self._source_lines: dict[int, str] = {}  # {rank: the source line at which it was last seen busy}
-        self._views: dict[str, View | None] = {}  # by node, if the run is part of a Tune trial
         self._capacity_checked_at = 0.0
         self._capacity = 0  # the number of ranks that fitted at the last check
         self._initial_total_capacity = 0  # how many ranks the whole cluster could fit when the ranks started
@@ -131,27 +126,13 @@ class TrainController:
         finally:
             self._stop()
             self._progress.finish()
-            self._close_views()
 
-    def _enter_views(self, processes: list[ProcessInfo]) -> None:
-        """Keep the files of a Tune trial's ranks apart from those of other trials."""
-        trial_dir = get_context().get_trial_dir()
-        if trial_dir is not None and os.environ.get("RAY_CHDIR_TO_TRIAL_DIR") != "0":
-            views = api.get([actor.enter_trial.remote(trial_dir) for actor in self._ranks])
-            self._views |= {process["node"]: view for process, view in zip(processes, views, strict=True)}
-
-    def _close_views(self) -> None:
-        """Close each view in a task on its host, since the ranks may have died."""
-        alive = {node["NodeID"] for node in cluster.nodes() if node["Alive"]} if self._views else set()
-        for node, view in self._views.items():
-            if view is not None and node in alive:
-                close = remote(num_cpus=0, scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))(
-                    View.close
-                )
-                try:
-                    api.get(close.remote(view), timeout=CLOSE_VIEW_TIMEOUT_S)
-                except (MeshError, OSError) as error:
-                    warn("tune.files_on_host", f"the files that a trial's ranks wrote stay in {view.home}: {error}")
+    def _enter_trial(self, processes: list[ProcessInfo]) -> None:
+        """Tell the ranks that they belong to a Tune trial, if they do. Those of zmesh 0.4 or earlier cannot be told."""
+        if (trial := reporting.current) is not None and trial.chdir_setting != "0":
+            directory = trial.own_directory() if trial.chdir_setting == "1" else ""
+            ranks = [rank for rank, info in zip(self._ranks, processes, strict=True) if info.get("protocol", 0) >= 3]
+            api.get([rank.enter_trial.remote(directory) for rank in ranks])
 
     def _interrupt(self) -> None:
         """Interrupt all ranks and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
@@ -229,8 +210,8 @@ class TrainController:
         shards = self._datasets.shards(len(processes), nodes=[process["node"] for process in processes])
         self._order_check = OrderCheck()
         is_current = all(process.get("protocol", 0) >= 3 for process in processes)
-        if is_current and (processes[0]["node"], processes[0]["pid"]) != own_process:
-            self._enter_views(processes)
+        if (processes[0]["node"], processes[0]["pid"]) != own_process:
+            self._enter_trial(processes)
         options = {"are_peers_current": True} if is_current else {}
         refs = []
         for actor, rank_info, process in zip(self._ranks, rank_infos(processes), processes, strict=True):
@@ -336,6 +317,10 @@ class TrainController:
                     self._order_check.check()
             elif event == ORDER:
                 self._order_check.add(rank, *payload)
+                self._calls[self._ranks[rank].advance.remote()] = rank
+            elif event == CLAIM:
+                if reporting.current is not None:
+                    reporting.current.claims.append(payload)
                 self._calls[self._ranks[rank].advance.remote()] = rank
             elif event == BUSY:
                 self._source_lines[rank] = payload

@@ -18,13 +18,13 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.interrupt import interrupt, is_clean_exit
 from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
-from zmesh.train._execution import network
+from zmesh.train._execution import network, trial_files
 from zmesh.train._execution.order import Fingerprint
 from zmesh.train._execution.placement import ProcessInfo
-from zmesh.train._execution.trial_files import View
 from zmesh.train._execution.worker_group import BROADCAST
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
+from zmesh.tune._execution.host_folder import HostFolder
 
 # A rank sends events as (kind, payload). They are plain tuples of fixed strings, because the controller may run another
 # release.
@@ -35,6 +35,7 @@ RAISED = "raised"  # the controller fetches the exception with `RankWorker.error
 BUSY = "busy"  # the function is still running; the payload is its current source line
 WAITING = "waiting"  # the reply to `RankWorker.ping`
 ORDER = "order"  # the payload is (dataset name, Fingerprint)
+CLAIM = "claim"  # the payload is (node, path); sent only after `RankWorker.enter_trial`
 
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
 
@@ -49,11 +50,16 @@ class _ActorSession(TrainSession):
         self.events: SimpleQueue[Event] = SimpleQueue()
         self.replies: SimpleQueue[Any] = SimpleQueue()
         self.is_waiting = False
+        self.is_in_trial = False
         self.drain_delay: object = None  # keeps the handle of this host's `DrainDelay` actor alive
         self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
 
     def record_order(self, name: str, fingerprint: Fingerprint) -> None:
         self.events.put((ORDER, (name, fingerprint)))
+
+    def _claim(self, path: str) -> None:
+        if self.is_in_trial:
+            self.events.put((CLAIM, trial_files.locate(path)))
 
     def collective_call(self, call: str, argument: Any) -> Any:
         self.is_waiting = True
@@ -91,7 +97,7 @@ class RankWorker:
         self._arguments = arguments
         self._error: BaseException | None = None
         self._has_started = False
-        self._view: View | None = None
+        self._is_in_trial = False
         self._test_listener: socket.socket | None = None
 
     def process_info(self) -> ProcessInfo:
@@ -122,14 +128,16 @@ class RankWorker:
         """Describe the first of the ranks' test ports that this host cannot reach, or return ""."""
         return network.first_unreachable(endpoints)
 
-    def enter_trial(self, trial_dir: str) -> View | None:
-        """Change to a trial's view of the working directory, and return it. Return None if there can be none."""
-        with contextlib.suppress(OSError):  # the directory was deleted, or the file system has no links
-            view = View(trial_dir)
-            if os.access(os.curdir, os.W_OK):
-                view.enter()
-                self._view = view
-        return self._view
+    def enter_trial(self, directory: str) -> None:
+        """Make this a rank of a Tune trial, and change to the trial's directory unless that is ""."""
+        self._is_in_trial = True
+        with contextlib.suppress(FileNotFoundError):  # the directory was deleted
+            os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
+        if directory:
+            sys.path[:] = map(os.path.abspath, sys.path)
+            directory = HostFolder(os.path.dirname(directory)).locate(directory)
+            os.makedirs(directory, exist_ok=True)
+            os.chdir(directory)
 
     def begin(
         self,
@@ -158,6 +166,7 @@ class RankWorker:
                 os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
         self._session = _ActorSession(*session_args, shards)
         self._session.are_peers_current = are_peers_current
+        self._session.is_in_trial = self._is_in_trial
         self._thread = threading.Thread(target=self._run_function, name="rank", daemon=True)
         self._thread.start()
         self._has_started = True
@@ -170,8 +179,8 @@ class RankWorker:
         try:
             if self.prepare is not None:
                 self.prepare()
-            if self._view is not None:
-                self._view.watch_torch()
+            if self._is_in_trial:
+                trial_files.watch_torch(session._claim)
             value = self.function(*self._arguments)
             event = RETURNED, value if session.rank_info.rank == 0 else None
         except BaseException as error:  # raised again by the method `error`

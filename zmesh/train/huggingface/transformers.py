@@ -36,6 +36,8 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Record the checkpoint files that exist already. Another host may write the new version of one."""
+        if args.save_strategy != "no" and (session := current()) is not None:
+            session._claim(args.output_dir)
         folders = glob.glob(os.path.join(glob.escape(args.output_dir), f"{PREFIX_CHECKPOINT_DIR}-*"))
         self._earlier = frozenset(version for folder in folders for version in _versions(folder).values())
 

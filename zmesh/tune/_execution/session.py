@@ -108,6 +108,9 @@ class TrialSession:
         replicas: The number of hosts that hold a copy of each checkpoint.
         lend_dir: The directory for lent checkpoints if all their readers are on this host, otherwise "".
         checkpoint_config: Which checkpoints the experiment retains.
+        claims: The (node, path) at which its ranks keep their model, until the slot sends them. See `Claims`.
+        is_repeated: Whether what an earlier attempt has saved may be another trial's, and must not be resumed from.
+        chdir_setting: See `Slot`.
         decisions: From the controller: the iteration up to which the trial may continue, or None to stop it.
         rows: Reports that have not been sent to the controller.
         last: The latest report.
@@ -131,6 +134,9 @@ class TrialSession:
     replicas: int = 1
     lend_dir: str = ""
     checkpoint_config: CheckpointConfig = field(default_factory=CheckpointConfig)
+    claims: deque[tuple[str, str]] = field(default_factory=deque)
+    is_repeated: bool = False
+    chdir_setting: str = "0"
     decisions: "SimpleQueue[float | None]" = field(default_factory=SimpleQueue)
     rows: "deque[Row]" = field(default_factory=deque)
     last: Row | None = None

@@ -57,9 +57,13 @@ class Slot:
 
     Attributes:
         function: The function to tune. Set by a subclass.
+        chdir_setting: The driver's RAY_CHDIR_TO_TRIAL_DIR. With "0" there are no claims, which 0.4 would not accept.
+        repeated: The IDs of the trials that start afresh because of a conflict of claims.
     """
 
     function: Callable[..., Any]
+    chdir_setting = "0"
+    repeated: frozenset[str] = frozenset()
 
     def __init__(
         self,
@@ -95,6 +99,7 @@ class Slot:
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
+        self._claims: deque[tuple[str, str]] = deque()
         self._errors: dict[str, BaseException] = {}
         self._collect_at = inf  # when garbage is collected, by time.monotonic()
         self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
@@ -104,7 +109,7 @@ class Slot:
         """Return the node ID, and the process details that are added to each result."""
         return get_runtime_context().get_node_id(), {"pid": os.getpid(), "hostname": self._host}
 
-    def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> tuple[list[Event], str]:
+    def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> tuple[Any, ...]:
         """Start running trials in sequence, and return as `advance` does. The slot must be idle.
 
         Args:
@@ -119,7 +124,7 @@ class Slot:
         self._thread.start()
         return self.advance()
 
-    def advance(self, decided: str = "", until: float | None = None) -> tuple[list[Event], str]:
+    def advance(self, decided: str = "", until: float | None = None) -> tuple[Any, ...]:
         """Wait until a trial needs a decision, all trials have finished, or there are reports to deliver.
 
         Args:
@@ -128,7 +133,8 @@ class Slot:
 
         Returns:
             (events, state). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
-            REPORTED if a trial is running, and RETIRED if this process must not run further trials.
+            REPORTED if a trial is running, and RETIRED if this process must not run further trials. New claims,
+            if there are any, follow as further items.
         """
         if decided:
             self._apply_decision(decided, until)
@@ -147,7 +153,8 @@ class Slot:
         rows = [] if running is None else running.take_rows()
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
             events.append((running.request.trial_id, rows, None))
-        return events, state
+        claims = [self._claims.popleft() for _ in range(len(self._claims))]
+        return events, state, *claims
 
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial
@@ -209,6 +216,9 @@ class Slot:
                     self._replicas,
                     self._lend_dir,
                     self._checkpoint_config,
+                    self._claims,
+                    request.trial_id in self.repeated,
+                    self.chdir_setting,
                 )
                 set_session(trial)
                 outcome = ENDED
