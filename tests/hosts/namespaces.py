@@ -258,6 +258,10 @@ class Hosts:
         """Plug the cable of host i in again."""
         self._ip(None, [f"link set p{range(self.count)[i]} up"])
 
+    def move(self, i: int) -> None:
+        """Replace the address of host i, as in another network. `address` still returns the first one."""
+        self._ip(i, ["addr flush dev eth0", f"addr add {self._subnet}.{200 + i}/24 dev eth0"])
+
     def throttle(self, i: int, bytes_per_s: float | None) -> None:
         """Limit each direction of host i's link, with a queue of 100 ms. None removes the limit."""
         ends = ((self._netns(i), "eth0"), (self._netns(None), f"p{i}"))

@@ -111,6 +111,37 @@ def test_every_interface_loses_nothing_while_the_client_is_away(site, sleeps):
         assert all("this machine is offline" in line and not sleeps for line in warnings), name
 
 
+MOVING = f"""
+import os, pathlib, subprocess, zmesh
+zmesh.init(share=".")
+@zmesh.remote
+class Keeper:
+    def draw(self):
+        self.value = os.urandom(1 << 20)
+        return self.value
+    def save(self):
+        subprocess.check_call({CALL!r}, shell=True, cwd="/")
+        pathlib.Path("saved").write_bytes(self.value)
+keeper = Keeper.remote()
+drawn = keeper.draw.remote()
+zmesh.get(keeper.save.remote())
+assert zmesh.get(drawn) == pathlib.Path("saved").read_bytes()
+assert zmesh.get(zmesh.remote(lambda value: len(value)).remote(zmesh.put(bytes(1 << 20)))) == 1 << 20
+"""
+
+
+@pytest.mark.parametrize("sleeps", [True, False], ids=["sleeps", "offline"])
+def test_actors_results_and_shared_directories_are_there_on_a_return_from_another_address(site, sleeps):
+    process = site.start("moving", sys.executable, "-c", MOVING)
+    until(lambda: site.count("started") or process.poll() is not None)
+    with site.away(sleeps=sleeps):
+        site.hosts.move(LAPTOP)
+        site.file("go").touch()
+    assert process.wait(HANGS_S) == 0, site.output("moving")[-1500:]
+    assert site.count("started") == 1
+    assert site.output("moving").count("0" * 990) == 300
+
+
 @pytest.mark.expects_warnings("connect.offline")
 def test_a_program_that_exceeds_its_limit_is_told_what_it_lost(site):
     process = site.start("actors", sys.executable, "main.py", "actors", ZMESH_OFFLINE_LIMIT="0")
