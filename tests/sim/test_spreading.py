@@ -102,6 +102,16 @@ def test_actors_are_spread_evenly(hosts: int, count: int, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(("delay_s", "expected"), [(4.0, [2, 2]), (25.0, [4, 0])])
+def test_actors_wait_a_while_for_a_host_that_is_slow_to_start_workers(delay_s, expected, seed):
+    sim, driver = mesh(seed, 2)
+    sim.stop(sim.hosts[other(1)].process, delay_s)
+    handles = actors(sim, driver, 4)
+    sim.run_until(lambda: all(handle.actor.peer for handle in handles), 20.0)
+    assert shares(sim, Creation) == expected
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_actors_are_spread_while_workers_are_still_assigned_to_the_driver(seed: int) -> None:
     sim, driver = mesh(seed, 3)
     plain = sim.spec(driver)

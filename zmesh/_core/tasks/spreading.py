@@ -23,6 +23,7 @@ from zmesh._wire.messages.waiting import NoRoom
 REASSIGN_AFTER_S = 0.05  # how long to wait before reassigning the tasks of a host that has no capacity
 FULL_S = 5.0  # how long a host without capacity is skipped
 REBALANCE_INTERVAL_S = 1.0  # tasks that wait longer than this are reassigned if other hosts are idle
+ACTOR_WAIT_S = 10.0  # the same for actors, whose host may just be slow to start a worker
 
 
 class Spreading:
@@ -48,6 +49,7 @@ class Spreading:
         # For each per-host queue, the seq of its newest task when `_rebalance` last ran. A task with this seq or a
         # lower one has been waiting since then.
         self._seen: dict[ShapeKey, int] = {}
+        self._queued_s: dict[ShapeKey, float] = {}  # since when each of those queues has been non-empty
         self._timer = 0
 
     def place(self, task: Task, now: float) -> None:
@@ -129,6 +131,7 @@ class Spreading:
         """If any hosts are idle, give them the tasks that have been waiting since this method last ran."""
         self._timer = 0
         seen, self._seen = self._seen, {}
+        self._queued_s = {queue.key: self._queued_s.get(queue.key, now) for queue in self._queues()}
         for queue in self._queues():
             self._seen[queue.key] = max(
                 level[-1].seq for tasks in queue.lists for level in tasks.levels.values() if level
@@ -143,9 +146,9 @@ class Spreading:
             self._timer = self._timers.set(now + REBALANCE_INTERVAL_S, self._rebalance)
 
     def _reassign(self, queue: TaskQueue, hosts: list[str], since: int, now: float) -> None:
-        moved = 0
+        moved, keeps_actors = 0, queue.thieves or now < self._queued_s[queue.key] + ACTOR_WAIT_S
         for task in self._victim.take_all(queue):
-            if task.seq <= since and not (type(task) is Creation and queue.thieves):
+            if task.seq <= since and not (type(task) is Creation and keeps_actors):
                 assert task.spec.round_robin is not None
                 task.spec = self._spec(task.spec.round_robin, hosts[moved % len(hosts)])
                 moved += 1
