@@ -24,7 +24,12 @@ from zmesh._runtime.session import session
 
 POINTS = 10
 BYTES_TOLERANCE, DESCRIPTORS_TOLERANCE = 4 << 20, 16
-PROGRAM = "import sys, zmesh; zmesh.init(sys.argv[1]); assert zmesh.get(zmesh.remote(lambda: 1).remote()) == 1"
+PROGRAM = """
+import sys, zmesh
+zmesh.init(sys.argv[1])
+assert zmesh.nodes()  # here the client is the first to use a link, and for a task the host is
+assert zmesh.get(zmesh.remote(lambda: 1).remote()) == 1
+"""
 
 
 @zmesh.remote

@@ -319,6 +319,18 @@ def test_link_is_reset_if_a_node_rejoins_after_its_link_state_was_evicted() -> N
     assert pair.sides[A].got == [b"old back", b"new back"]
 
 
+@pytest.mark.parametrize("may_return", [True, False])
+def test_a_new_node_loses_nothing_however_many_have_gone_before_it(may_return: bool) -> None:
+    pair = Pair()
+    side = pair.sides[B]
+    for number in range(links.CLOSED_MAX + links.EPOCHS_MAX + 5):
+        side.links.died(number.to_bytes(8, "big"), may_return=may_return)
+    assert len(side.links._epochs) == links.EPOCHS_MAX * may_return
+    pair.send(b"first")
+    pair.settle()
+    assert (side.got, pair.sides[A].ended) == ([b"first"], 0)
+
+
 def test_direct_link_starts_with_a_fresh_sequence_even_after_other_links_were_evicted() -> None:
     pair = Pair()
     side = pair.sides[B]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from zmesh._base.dataclass import dataclass, field
 from zmesh._core.effects import Effect, LinkEnded, Post, PostAck, Redial, Relay
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh._wire.ids import NodeID, PeerID
 
 if TYPE_CHECKING:
     from zmesh._core.links.detours import Detours
@@ -43,8 +43,8 @@ ROUND_TRIP_GAIN = 1 / 8  # the weight of a new sample in the smoothed round-trip
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
 RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest frames, plus the newest
-# Maximum number of dead nodes whose link epochs are remembered in case the nodes come back.
-CLOSED_MAX = 256
+CLOSED_MAX = 256  # how many ended links are kept
+EPOCHS_MAX = 10_000  # beyond those, the epochs of this many dead nodes are remembered, in case they come back
 
 
 @dataclass(slots=True)
@@ -65,6 +65,7 @@ class Link:
     node: NodeID
     epoch: int = 0
     open: bool = True
+    was_discarded: bool = False  # only its epoch was remembered, which the peer has yet to learn
     last_seq: int = 0  # the last sequence number assigned
     unsent: deque[Parcel] = field(default_factory=deque)
     unacked: deque[Parcel] = field(default_factory=deque)
@@ -118,18 +119,17 @@ class Links:
         # estimate.
         self.round_trip_s = 0.0
         self._links: dict[NodeID, Link] = {}
-        self._closed: dict[NodeID, bool] = {}  # the set of nodes whose links have ended, oldest first
+        self._closed: dict[NodeID, bool] = {}  # whether each node whose link has ended may return, oldest first
         self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose frames were dropped, oldest first
-        # The initial epoch of new links. It is higher than the epoch of every discarded link, so that old frames are
-        # ignored if a forgotten node returns.
-        self._epoch = 0
+        # The next epoch of each dead node whose link was discarded, oldest first. Any other link must start at 0,
+        # because a higher epoch tells the peer that it was declared dead.
+        self._epochs: dict[NodeID, int] = {}
 
     def _link(self, node: NodeID) -> Link:
         link = self._links.get(node)
         if link is None:
-            # A name that is not a NodeID belongs to a driver's direct link. Such a link always starts at epoch 0,
-            # because its name is never reused.
-            link = self._links[node] = Link(node, self._epoch if len(node) == NODE_ID_BYTES else 0)
+            epoch = self._epochs.pop(node, 0)
+            link = self._links[node] = Link(node, epoch, was_discarded=epoch > 0)
         return link
 
     # Sending.
@@ -322,23 +322,26 @@ class Links:
             self._close(link)
             self._closed.pop(node, None)
             link = self._links[node] = Link(node, epoch)
-        elif epoch < link.epoch == self._epoch and link.open and not (link.last_seq or link.delivered):
+        elif epoch < link.epoch and link.was_discarded and link.open and not (link.last_seq or link.delivered):
             # The peer is using an older epoch, perhaps of a link that this node has since forgotten. Send an
             # acknowledgement, which tells the peer the current epoch.
             self._send_ack(link)
         return link if link.open and epoch == link.epoch else None
 
-    def died(self, node: NodeID) -> None:
+    def died(self, node: NodeID, *, may_return: bool = True) -> None:
         """Close the link to a dead member, discard its queued frames, and advance its epoch."""
         link = self._link(node)
         if link.open:
             self._close(link)
             self._links[node] = Link(node, link.epoch + 1, open=False)
-            self._closed[node] = True
+            self._closed[node] = may_return
             while len(self._closed) > CLOSED_MAX:
                 oldest = next(iter(self._closed))
-                self._epoch = max(self._epoch, self._links[oldest].epoch)
+                if self._closed[oldest]:
+                    self._epochs[oldest] = self._links[oldest].epoch
                 self.forget(oldest)
+            if len(self._epochs) > EPOCHS_MAX:
+                del self._epochs[next(iter(self._epochs))]
 
     def came_back(self, node: NodeID) -> bool:
         """Open the link to a live member. Return whether this node had declared the member dead."""

@@ -85,7 +85,7 @@ from zmesh._wire.messages import (
 from zmesh._wire.messages.actors import GROUPS, KillActor, Outlive
 from zmesh._wire.messages.links import Carry, Switch
 from zmesh._wire.messages.monitoring import Query, QueryReply
-from zmesh._wire.messages.nodes import Expelled, PeersDied
+from zmesh._wire.messages.nodes import IT_LEFT, Expelled, PeersDied
 from zmesh._wire.messages.objects import HoldAtLeast, ListObjects, Objects, Recount, Uncounted
 from zmesh._wire.messages.store import SegmentsInUse
 from zmesh._wire.messages.waiting import Notice
@@ -558,7 +558,7 @@ class NodeCore:
     def member_down(self, node: NodeID, why: str, now: float) -> None:
         """Handle a member that has died or left: close its link, and treat its clients as dead."""
         if node in self.remote_nodes.totals:
-            self.links.died(node)
+            self.links.died(node, may_return=why != IT_LEFT)
             self.detours.forget(node)
             self._forget_member(node, why, now)
 
