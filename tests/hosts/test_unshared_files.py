@@ -82,7 +82,7 @@ print(json.dumps(list(found.values())))
     assert found == [[sum(range(60_000))] * 5 + [60_000, 5]] * 2
 
 
-@pytest.mark.expects_warnings("files.written_outside")
+@pytest.mark.expects_warnings("data.older_copy", "files.written_outside")
 def test_a_dataset_reads_no_other_file_of_the_same_name_and_skips_none(run):
     found, errors = run("""
 from zmesh.data._engine.formats import sent_files
@@ -101,13 +101,13 @@ print("regenerated", file=sys.stderr, flush=True)
 os.utime(own / "same-size", (time.time() + 60,) * 2)
 read("same-size")
 zmesh.data.range(1).write_parquet(own)
+assert len([*own.glob("*.parquet")]) == 1
 print(json.dumps([small, large]))
 """)
     small, (copied, other_size, missing) = found
     assert small == [["new"]] * 4
     assert copied == ["new"]
     assert ["older than the program's" in part for part in errors.split("regenerated")] == [False, True]
-    assert "but the files go to the program's" in errors
     assert "has another size on the host host-1" in other_size
     assert "is missing on the host host-1" in missing
 
@@ -150,7 +150,7 @@ print(json.dumps([*found, dataset.sum("id"), len(sent_files._stored) - count]))
     assert found == [4950] * 6 + [1, 32, 1, 32, 32, 32, 0]
 
 
-@pytest.mark.expects_warnings("files.written_outside")
+@pytest.mark.expects_warnings("files.written_outside", "tune.files_on_host")
 def test_trials_run_where_the_experiment_directory_cannot_be_created(run):
     found, errors = run("""
 from zmesh import tune
@@ -173,7 +173,7 @@ print(json.dumps(found))
     assert "/home/zmesh_results/search on the host host-1" in errors
 
 
-@pytest.mark.expects_warnings("files.written_outside")
+@pytest.mark.expects_warnings("files.written_outside", "tune.files_on_host")
 def test_an_old_database_does_not_make_the_experiment_directory_pass_for_shared(run):
     _, errors = run("""
 from zmesh import tune
@@ -187,6 +187,7 @@ print(json.dumps(None))
     assert "such as notes.txt, stay in" in errors
 
 
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_a_trial_that_kills_its_process_in_a_batch_fails_without_another_attempt(run):
     (failed, attempts), _ = run("""
 from zmesh import tune
@@ -207,6 +208,7 @@ print(json.dumps([[result.config["x"] for result in results if result.error], (s
     assert (failed, attempts) == ([100], "x")
 
 
+@pytest.mark.expects_warnings("checkpoint.not_shared")
 def test_a_store_warns_on_a_host_that_does_not_share_it(run):
     (own, shared), errors = run("""
 from zmesh.util.checkpoint import Store

@@ -215,7 +215,10 @@ def test_a_directory_inside_a_copied_project_is_live(lab):
     assert sorted(path.name for path in process.directory.glob("*.log")) == ["1.log", "2.log"]
 
 
-@pytest.mark.parametrize("setup", ["zmesh.init(runtime_env={'working_dir': '.'})", "os.chdir(f'{os.getcwd()}.run')"])
+@pytest.mark.parametrize(
+    "setup",
+    ["zmesh.init(runtime_env={'working_dir': '.'})", "os.chdir(f'{os.getcwd()}.run'), zmesh.init(share=['runs/data'])"],
+)
 def test_a_directory_inside_a_copied_working_directory_is_live(lab, setup):
     program = f"""
         {setup}
