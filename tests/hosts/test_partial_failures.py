@@ -82,7 +82,7 @@ def test_doctor_reports_that_the_host_no_longer_has_the_ip_address_of_its_node()
         assert f"{cluster.hosts.address(0)}, which this host no longer has" in done.stdout
 
 
-@pytest.mark.parametrize("rate_there", [1, 2])
+@pytest.mark.parametrize("rate_there", [pytest.param(1, marks=pytest.mark.expects_warnings("files.only_on_host")), 2])
 def test_tasks_see_the_drivers_files_even_if_their_host_has_different_files_at_that_path(rate_there):
     with Cluster(2) as cluster:
         cluster.start()
@@ -96,9 +96,10 @@ print(json.dumps(zmesh.get(read.options(scheduling_strategy=On("{cluster.node_id
 """
         done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", sys.executable, "-c", code])
         assert json.loads(done.stdout or "0") == [2, "RATE = 2\n", "large\n", rate_there == 2], done.stderr
-        assert done.stderr == ""
+        assert ("a task found /tmp/job/lab/local" in done.stderr) == (rate_there == 1)
 
 
+@pytest.mark.expects_warnings("program.different_module")
 def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_reported():
     with Cluster(2) as cluster:
         cluster.start()
@@ -106,7 +107,8 @@ def test_an_outdated_module_outside_the_working_directory_on_a_remote_host_is_re
             shell(cluster, host, f"mkdir /tmp/job /tmp/lib; cd /tmp/lib; echo RATE = {host} >rates.py; touch same.py")
         code = f"""{PREAMBLE}{FIREWALL}
 import same, rates
-zmesh.get(where.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=False)).remote())
+rate = zmesh.remote(lambda: rates.RATE)
+zmesh.get(rate.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=False)).remote())
 """
         done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", "PYTHONPATH=/tmp/lib", sys.executable, "-c", code])
         assert "/tmp/lib/rates.py on " in done.stderr

@@ -240,6 +240,7 @@ print(json.dumps([errors, zmesh.get(call.remote(uses[0], checkpoint.shared()))])
 
 
 @pytest.mark.parametrize(("host", "remedy"), [("127.0.0.1", "set `host`"), ("0.0.0.0", "use that address")])
+@pytest.mark.expects_warnings("serve.local_address")
 def test_a_remote_client_is_told_where_serve_listens(run, cluster, host, remedy):
     is_client, errors = run(f"""
 from zmesh import serve

@@ -15,6 +15,7 @@ from zmesh._runtime.values import change_detection, importability, main_module
 
 MODULES_MAX = 4096
 OBJECTS_MAX = 20_000  # that are searched for functions
+CODES_MAX = 2048  # whose instructions are cached
 ITEMS_MAX = 1000  # of one container
 _LITERAL = (
     r"""(?m)^(\w+)(?::[^=\n]+)? *= *(-?\d[\w.+-]*|"[^"\\\n]*"|'[^'\\\n]*'|True|False|None|[\[{].*[\]}]) *(?:#.*)?$"""
@@ -50,6 +51,18 @@ def _evaluate(text: str) -> Any:
         return ast.literal_eval(text)
     except (ValueError, SyntaxError, TypeError):
         return ...
+
+
+@functools.lru_cache(MODULES_MAX)
+def _code_of_import(path: str, _version: int) -> types.CodeType:
+    return compile(re.split(r"(?m)^if __name__ ==", _read(path))[0], path, "exec")
+
+
+@functools.lru_cache(CODES_MAX)
+def _instructions(code: types.CodeType) -> list[tuple[str, Any, bool]]:
+    import dis
+
+    return [(step.opname, step.argval, bool(step.starts_line)) for step in dis.get_instructions(code)]
 
 
 def _has_changed(value: Any, text: str) -> bool:
@@ -126,31 +139,27 @@ class _Uses:
         while names := self._imported.intersection(self._modules) - done:
             done |= names
             for module in map(self._modules.__getitem__, names):
-                source = re.split(r"(?m)^if __name__ ==", _read(str(module.__file__)))[0]
                 with contextlib.suppress(SyntaxError, ValueError):
-                    self._add_code(compile(source, str(module.__file__), "exec"), vars(module), {})
+                    self._add_code(_code_of_import(str(module.__file__), id(module.__spec__)), vars(module), {})
             self.add(None)
 
     def _is_own(self, module: Any) -> bool:
         return module == "__main__" or module in self._modules
 
     def _add_code(self, code: types.CodeType, namespace: dict[str, Any], local: dict[str, Any]) -> None:
-        import dis
-
         home, is_import = namespace["__name__"], code.co_name == "<module>"
         self._imported.add(home)
         top: Any = None  # the value that the last instruction has loaded
         imported: Any = None
         loaded: list[Name] = []  # the variables that the current line has read
-        for instruction in dis.get_instructions(code):
-            operation, name = instruction.opname, instruction.argval
+        for operation, name, starts_line in _instructions(code):
             if operation in ("EXTENDED_ARG", "PUSH_NULL"):
                 continue
             owner, top = imported if operation == "IMPORT_FROM" else top, None
             scope = namespace if operation.endswith(("_GLOBAL", "_NAME")) else {}
             if type(owner) is types.ModuleType and operation.endswith(("_ATTR", "_METHOD", "_FROM")):
                 scope = vars(owner)
-            loaded = [] if instruction.starts_line else loaded
+            loaded = [] if starts_line else loaded
             if operation == "IMPORT_NAME":
                 top = imported = self._modules.get(name) or self._modules.get(
                     f"{namespace.get('__package__')}.{name}".rstrip(".")
