@@ -56,8 +56,8 @@ PAUSE_S = (0.5, 4.0)  # between two faults
 REPEAT_S = 1.0  # between the strikes of a fault that repeats
 LATE_S = 200.0  # a program that has not ended by then hangs
 QUIET_S = 90.0  # until nothing is left
-SEQ = 200_000  # what a job counts to: over 1 MiB of text
-JOB = f"sleep 0.1; seq {{}} {SEQ}"
+SEQ = 5000  # what a job counts to: over 1 MiB of text, in few lines, because no fault ends while they are checked
+JOB = f"sleep 0.1; seq -f %0250g {{}} {SEQ}"
 INPUTS = [str(number) for number in range(12)]
 FILES_LEFT = 48  # descriptors that a node may still open when they are low: less than its reserve
 TOLD = ("node", "members", "names", "detached", "workers", "demands", "tables")  # of each node after a failure
@@ -512,7 +512,7 @@ class Chaos:
             argument, _, text = line.partition("\t")
             found.setdefault(argument, []).append(text)
         whole = sum(
-            found.get(argument) == [str(number) for number in range(int(argument), SEQ + 1)] for argument in INPUTS
+            found.get(argument) == [f"{number:0250}" for number in range(int(argument), SEQ + 1)] for argument in INPUTS
         )
         self.done["jobs of map"] += whole
         self.done["failed jobs of map"] += len(INPUTS) - whole
