@@ -28,9 +28,11 @@ def stack(name: str | None, what: str | None, everywhere: bool, as_json: bool) -
     With a task ID, print the stacks of the process that runs the task, on any host. With a PID, print only the stacks
     of that process on this host.
     """
+    from zmesh._api.internal import is_address
+
     dumps = (
         _mesh_stacks(name or "default", what)
-        if everywhere or (what and not _is_pid(what))
+        if everywhere or (not _is_pid(what) if what else is_address(name or ""))
         else _local_stacks(name, what)
     )
     if as_json:

@@ -78,6 +78,13 @@ def node_of_actor(actor: Any) -> str:
     return "" if record is None else str(record.peer[:NODE_ID_BYTES].hex())
 
 
+def is_address(name: str) -> bool:
+    """Return whether a value of ZMESH_NODE has the addresses of members, rather than the name of a local node."""
+    from zmesh._runtime.host import rundir
+
+    return rundir.is_address(name)
+
+
 def was_away(began_s: float, deadline: float) -> bool:
     """Return whether this machine was offline or asleep during a wait that has just timed out."""
     return auto_init().was_away(began_s, deadline)

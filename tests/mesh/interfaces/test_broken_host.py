@@ -116,6 +116,11 @@ def test_a_broken_host_takes_at_most_its_share_and_no_call_runs_twice(interface,
     assert f"(node {broken}) but succeeds elsewhere" in caplog.text
 
 
+def test_the_death_of_a_pools_worker_names_its_host(call):
+    with zmesh.Executor(1) as pool:
+        assert f" on {socket.gethostname()} " in str(pool.submit(os._exit, 1).exception())
+
+
 def test_the_retries_of_map_and_tune_go_to_another_host(call, tmp_path):
     assert list(zmesh.map(zmesh.remote(retry_exceptions=True, max_retries=1)(call), range(12))) == list(range(12))
     assert not tune(call, tmp_path, 12, retries=1).errors

@@ -5,6 +5,7 @@ from typing import ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Disconnect, Effect, Send, SendByNode
+from zmesh._core.host_names import host_name
 from zmesh._core.object_values import LAYOUT
 from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
@@ -299,7 +300,14 @@ class TaskLeases:
                 retries = self._tasks.retries_left(charged)
                 self._host_failures.failed(charged, host, reason, retries, now, blames_host=not has_served)
             self._tasks.worker_died(
-                charged, message.pid, exit_status, message.reason, message.tail, now, detail=message.detail
+                charged,
+                message.pid,
+                exit_status,
+                message.reason,
+                message.tail,
+                now,
+                detail=message.detail,
+                host=host_name(thief.host),
             )
         self._victim.thief_gone(thief, now)
         self._victim.serve(now)

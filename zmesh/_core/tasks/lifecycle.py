@@ -67,9 +67,10 @@ def _times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"
 
 
-def death_text(name: str, how: str, attempts: int, pid: int, tail: str) -> str:
+def death_text(name: str, how: str, attempts: int, pid: int, tail: str, host: str) -> str:
     """Return the text of a WorkerDiedError."""
-    text = f"the worker (pid {pid}) that ran {name} {how}; the task was started {_times(attempts)}"
+    where = f" on {host}" if host else ""
+    text = f"the worker (pid {pid}){where} that ran {name} {how}; the task was started {_times(attempts)}"
     if "SIGKILL" in how:
         text += ". A SIGKILL of unknown origin is often the kernel's out-of-memory killer: see dmesg"
     return f"{text}. The end of its stderr:\n{tail}" if tail else f"{text}. It wrote nothing to stderr."
@@ -416,12 +417,14 @@ class OwnedTasks:
         now: float,
         *,
         detail: str = "",
+        host: str = "",
     ) -> None:
         """Retry or fail a task that was running when its worker died. The interrupted run counts as an attempt.
 
         Args:
             reason: Why the node killed the worker, or "" if the node did not kill it.
             detail: A longer description of `reason`.
+            host: The name of the worker's host, if it is known.
         """
         if task.cancelled:
             self._cancelled(task)
@@ -450,7 +453,7 @@ class OwnedTasks:
                 "attempts": attempts,
                 "pid": pid,
             }
-            message = death_text(task.spec.name, text, attempts, pid, tail)
+            message = death_text(task.spec.name, text, attempts, pid, tail, host)
             self.resolve(task, ERROR, (name, message, attributes))
         self.announce(task, now)
 
