@@ -180,20 +180,28 @@ def fetch(job_id: str, name: str) -> None:
     else:
         if not record.is_finished:
             raise ConfigError(f"job {job_id} has not finished: wait for it with `zmesh job wait {job_id}`")
-        if (is_complete := _fetch(job_id, record.attempt, record.order.submitted_s)) is None:
+        if (is_complete := _fetch(job_id, record)) is None:
             raise MeshError(
                 f"no running host has files of job {job_id}: they were fetched already, its host is down, or it ran in "
                 "a directory of that host"
             )
+        if record.exit_code != 0:
+            click.echo(f"zmesh: the job is {record.state}, so its files may be incomplete", err=True)
     sys.exit(not is_complete)
 
 
-def _fetch(job_id: str, attempt: int | None = None, submitted_s: float = 0.0, node: str = "") -> bool | None:
+def _fetch(job_id: str, record: "Record | None" = None, node: str = "") -> bool | None:
     """Fetch a job's files. Return whether all have arrived, or None if no host has its directory."""
     from zmesh._api import job_files
     from zmesh._base.plural import plural
+    from zmesh._jobs.record import RETURNS_FILES
 
-    if (fetched := job_files.fetch(job_id, attempt, submitted_s, node)) is None:
+    if record is None:
+        fetched = job_files.fetch(job_id)
+    else:
+        root = record.order.metadata.get(RETURNS_FILES, "")
+        fetched = job_files.fetch(job_id, record.attempt, record.order.submitted_s, node, root)
+    if fetched is None:
         return None
     if fetched.files:
         click.echo(f"zmesh: fetched {plural(fetched.files, 'file')} into {fetched.directory}", err=True)
@@ -254,6 +262,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     \b
     zmesh run --num-cpus 4 --restarts 3 -- python train.py
     """
+    from zmesh._api import internal
     from zmesh._jobs.client import JobNotFoundError, new_id
     from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR
 
@@ -267,6 +276,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     job_id = new_id()  # chosen before the submission, so that a signal can stop the job at any moment
     # If both streams go to one place, such as a terminal, a single descriptor keeps their exact order.
     has_separate_stderr = not os.path.sameopenfile(1, 2)
+    is_remote = bool(internal.node_info().relay)
     advice = f"run `zmesh job fetch {job_id}` for any files that are still on its host"
     try:
         _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if has_separate_stderr else FOLLOWED: "1"}, **options)
@@ -274,12 +284,17 @@ def run(name: str, detach: bool, **options: Any) -> None:
         print_output(jobs, job_id, follow=True, consume=True)
         exit_code = _exit_code(record := jobs.wait(job_id))
         if _may_have_files(record) and record.started_s:
-            if (is_complete := _fetch(job_id, record.attempt, record.order.submitted_s, record.node)) is None:
+            if (is_complete := _fetch(job_id, record, record.node)) is None:
                 click.echo("zmesh: any files that the job has written stay on its host", err=True)
             elif not is_complete:
                 click.echo(f"zmesh: not all of the job's files are in place; {advice}", err=True)
                 exit_code = exit_code or 1
     except NodeDiedError:
+        if is_remote:
+            raise MeshError(
+                f"this machine has lost contact with the mesh, which does not stop the job. Once it is back, run "
+                f"`zmesh job logs -f {job_id}` and `zmesh job fetch {job_id}`"
+            ) from None
         text = (
             f"the node on this host died, but other hosts have a record of the job: run `zmesh job logs -f {job_id}` "
             "on one of them to keep following it"

@@ -13,6 +13,7 @@ from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
 from tests.until import until
 from zmesh._core.roles.waiting_files import CHECK_INTERVAL_S
+from zmesh._install import switch
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
@@ -72,12 +73,14 @@ def test_a_job_shares_its_copy_in_place_of_the_laptops_directory(cluster):
     assert project.texts() == ["1", "mine+job"]
 
 
+@pytest.mark.expects_warnings("jobs.omitted_files")
 def test_a_job_runs_in_the_directory_of_a_host_that_has_it(cluster):
     project = Project(cluster, "both")
     shutil.copytree(project.here, project.there)
     (project.here / "new.py").touch()
     project.zmesh("run", "--", "cp main.py new.py.tmp && mv new.py.tmp new.py && python new.py")
     assert [(side / "notes.txt").read_text() for side in (project.here, project.there)] == ["mine", "mine+job"]
+    assert "lacks your version of new.py, notes.txt," in project.zmesh("run", "--", "false", status=1)
 
 
 @pytest.mark.parametrize("options", [(), ("--working-dir", ".")])
@@ -168,3 +171,37 @@ def test_a_host_counts_as_busy_until_the_files_that_can_return_are_fetched():
         assert cluster.status(HOST)["members"][0]["busy"]
         project.zmesh("job", "fetch", job)
         until(lambda: not cluster.status(HOST)["members"][0]["busy"])
+
+
+def test_an_equal_directory_on_the_host_causes_no_warning(cluster):
+    project = Project(cluster, "equal")
+    shutil.copytree(project.here, project.there)
+    assert "lacks" not in project.zmesh("run", "--", "false", status=1)
+
+
+STUCK = """
+import pathlib, time, zmesh
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+write = zmesh.remote(num_cpus=0)(lambda name: pathlib.Path(name).write_text("x"))
+for i, node in enumerate(zmesh.nodes()):
+    there = NodeAffinitySchedulingStrategy(node["NodeID"], False)
+    zmesh.get(write.options(scheduling_strategy=there).remote(f"out{i}"))
+print("ready")
+time.sleep(1000)
+"""
+
+
+def test_a_stopped_job_returns_what_its_tasks_wrote_on_other_hosts():
+    with Cluster(3) as cluster:
+        cluster.up(HOST)
+        cluster.up(2, HOST)
+        project = Project(cluster, "stuck")
+        for folder in (".", "results"):
+            (project.here / folder / "stuck.py").write_text(STUCK)
+            job = project.zmesh("job", "submit", "--", f"cd {folder}; python stuck.py")
+            until(lambda job=job: "ready" in project.zmesh("job", "logs", job))
+            assert "== worker" in project.zmesh("stack")
+            assert job in str([switch._notes_on_jobs(cluster.pid(host)) for host in (HOST, 2)])
+            project.zmesh("job", "stop", job)
+            project.zmesh("job", "fetch", job)
+            assert sorted(path.name for path in (project.here / folder).glob("out*")) == ["out0", "out1"]

@@ -13,15 +13,18 @@ from typing import Any, NamedTuple
 
 from zmesh._api.cluster import host_name, members_of, other_python
 from zmesh._api.connection import require_running
+from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._core.effects import Send
 from zmesh._options import archives
 from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
+from zmesh._runtime.connect.write_order import Copy
 from zmesh._runtime.connect.written_files import Host, some
 from zmesh._runtime.files import copies, job_copies, layout, merge, outputs, sent
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.job_copies import lacks as lacks
+from zmesh._runtime.program.files import is_below
 from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import MeshError
 
@@ -98,6 +101,21 @@ def should_upload(directory: str, scripts: Sequence[str], has_files: bool) -> bo
     return bool(lacking) or any(result is None and _takes_jobs(member) for member, result in answers)
 
 
+def check_own_directories(root: str, command: str) -> None:
+    """Warn if a job may run in a host's own directory whose files differ from those here."""
+    selection = archives.select_beside(root, [os.path.join(root, name) for name in scripts_of(command)], as_ray=False)
+    files = {file.name: (file.nbytes, copies.digest_of(os.path.realpath(file.path))) for file in selection.files}
+    stamped = layout.encode(layout.Layout(0, {root: stamps.stamp(root)}))
+    answers = _ask_hosts(job_copies.differing, root, needs_of(command), stamped, files)
+    if by_host := {host_name(member): names for member, names in answers if names}:
+        warn(
+            "jobs.omitted_files",
+            f"on {some(by_host)} the job runs in that host's own {root}, which lacks your version of "
+            f"{some(name for names in by_host.values() for name in names)}, and its files stay there. To run it in a "
+            "copy of yours, pass `--working-dir .`",
+        )
+
+
 def shared_paths(root: str, shared: str) -> list[str]:
     """Return the absolute paths in a value of ZMESH_SHARE. Warn of those that a job in a copy of `root` would lack."""
     paths = [os.path.normpath(Path(root, os.path.expanduser(name))) for name in shared.split(os.pathsep) if name]
@@ -163,39 +181,59 @@ def create(job_id: str, attempt: int, package: bytes, root: str) -> str:
     return copy
 
 
-def fetch(job_id: str, attempt: int | None = None, submitted_s: float = 0.0, node: str = "") -> Fetched | None:
+def fetch(
+    job_id: str, attempt: int | None = None, submitted_s: float = 0.0, node: str = "", root: str = ""
+) -> Fetched | None:
     """Merge the files of a finished job into its directory, or into the current one if this machine lacks that.
 
     Args:
         attempt: The job's last attempt, or None if its record has expired.
         submitted_s: Untouched outputs from before this time may be replaced, even if they were not sent.
         node: The node on which that attempt has just ended. Without it, the newest attempt that is left is fetched.
+        root: The directory that was uploaded, if it is known.
 
     Returns:
-        None if no live host has the job's copy.
+        None if no live host has a copy of the job or its tasks.
     """
-    answers = _ask_hosts(job_copies.find, job_id)
-    found: list[Any] = [
-        (*copy, member) for member, own in answers for copy in own or () if not node or copy[0] == attempt
-    ]
-    if not found:
+    answers, of_tasks = _ask_hosts(job_copies.find, job_id), _ask_hosts(job_copies.find_of_tasks, job_id)
+    found, left = (
+        [(*copy, member) for member, own in each for copy in own or () if not node or copy[0] == attempt]
+        for each in (answers, of_tasks)
+    )
+    if not (found or left):
         return Fetched("", 0, False) if any(one["node"] == node and own is None for one, own in answers) else None
-    number, path, root, digests, member = max(found, key=lambda copy: copy[0])
+    number = max(copy[0] for copy in found + left)
+    _, path, root, digests, member = next((copy for copy in found if copy[0] == number), (number, "", root, {}, {}))
     tasks = PinnedTasks(require_running())
     if has_root := os.path.isdir(root):
         tasks.originals.add_digests(root, digests)
     else:  # it may be a colleague's job
         root, submitted_s = os.getcwd(), 0.0
-    tasks.roots = {root}
-    times_s = {os.path.join(root, name): output.mtime_ns / 1e9 for name, output in outputs.load(root).items()}
-    older = {local for local, time_s in times_s.items() if time_s < submitted_s and os.path.lexists(local)}
-    # An output that counts as read is replaced only if it was sent.
-    read = dict.fromkeys(times_s.keys() - older, inf)
-    host = Host(host_name(member), {path: root}, has_written=True, reports_reads=True, read=read)
-    (copy,) = returning_files.fetch(
-        tasks, {bytes.fromhex(member["node"]): host}, "", has_total_limit=False, releases=has_root
-    )
-    wanted = [version for version in copy.versions if version.change.holds_data and not version.is_excluded]
+    # The job's own files come first. Those of each program's tasks follow, as if that program had fetched them.
+    steps = {("", root): [(member, path)]} if path else {}
+    for its_attempt, its_path, folder, its_member in left:
+        directory = os.path.normpath(os.path.join(root, folder))
+        if its_attempt == number and is_below(os.path.realpath(directory), os.path.realpath(root)):
+            steps.setdefault((os.path.basename(its_path), directory), []).append((its_member, its_path))
+    merged: list[Copy] = []
+    older: set[str] = set()
+    for (_, directory), sources in steps.items():
+        with contextlib.suppress(OSError):  # the download reports it
+            os.makedirs(directory, exist_ok=True)
+        tasks.roots = {directory}
+        times_s = {os.path.join(directory, name): one.mtime_ns / 1e9 for name, one in outputs.load(directory).items()}
+        replaceable = {local for local, time_s in times_s.items() if time_s < submitted_s and os.path.lexists(local)}
+        older |= replaceable
+        # An output that counts as read is replaced only if it was sent.
+        read = dict.fromkeys(times_s.keys() - replaceable, inf)
+        hosts = {
+            bytes.fromhex(one["node"]): Host(
+                host_name(one), {source: directory}, has_written=True, reports_reads=True, read=read
+            )
+            for one, source in sources
+        }
+        merged += returning_files.fetch(tasks, hosts, "", has_total_limit=False, releases=has_root)
+    wanted = [one for copy in merged for one in copy.versions if one.change.holds_data and not one.is_excluded]
     placed, notes = [version for version in wanted if version.path and not version.conflict], []
     if replaced := [one.change.name for one in placed if one.local in older and one.is_news and not one.change.sent]:
         kept = os.path.join(cache_root(), copies.PROJECTS, merge.SUPERSEDED)
@@ -204,7 +242,10 @@ def fetch(job_id: str, attempt: int | None = None, submitted_s: float = 0.0, nod
         notes.append(
             f"these are the files of attempt {number + 1}, which was interrupted; no running host has later ones"
         )
-    return Fetched(root, len(placed), is_last and len(placed) == len(wanted) and not copy.problem, notes)
+    if not path:
+        notes.append("these are only the files of its tasks; the job's own were fetched already, or their host is down")
+    has_all = bool(path) and len(placed) == len(wanted) and not any(copy.problem for copy in merged)
+    return Fetched(root, len(placed), is_last and has_all, notes)
 
 
 def remove(job_id: str) -> list[str]:

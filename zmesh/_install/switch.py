@@ -71,6 +71,7 @@ def _switch(name: str, changes: dict[str, Any]) -> dict[str, Any]:
         return _restart(name, record, changes, old)
     if "/current/bin/zmesh" in parent_command and _systemctl("show", "--property=MainPID", "--value") == str(parent):
         notes = [f"its node takes its options from {UNIT}, not from this command"] * bool(changes)
+        notes += _notes_on_jobs(record["pid"])
         if not (error := _restart_unit(name, record)):
             return {"notes": notes, "restarted": True}
         _link(old)
@@ -94,19 +95,31 @@ def _restart(name: str, record: dict[str, Any], changes: dict[str, Any], old: st
     variables |= {key: os.environ[key] for key in _PYTHON_VARIABLES if key in os.environ}
     path = [*os.environ["PATH"].split(":"), *old_variables.get("PATH", "").split(":")]
     variables["PATH"] = ":".join(dict.fromkeys(filter(None, path)))
+    interrupted = _notes_on_jobs(record["pid"])
     try:
         settings = _settings_of(name, record)
         stopped = lifecycle.stop(name)
     except MeshError as failure:
         _link(old)
         return {"error": f"its node was not restarted: {failure}"}
-    notes = [*[f"{stopped.lost} object(s) were lost"] * bool(stopped.lost), *stopped.notes]
+    notes = [*[f"{stopped.lost} object(s) were lost"] * bool(stopped.lost), *stopped.notes, *interrupted]
     if old_variables.get("PYTHONPATH") and "PYTHONPATH" not in variables:
         notes.append(f"the new node does not get the old one's PYTHONPATH, {old_variables['PYTHONPATH']}")
     if not (error := _start(sys.executable, name, settings | changes, variables)):
         return {"notes": notes, "restarted": True}
     _link(old)
     return {"notes": notes} | _failure(error, _start(old_python, name, settings, old_variables))
+
+
+def _notes_on_jobs(node_pid: int) -> list[str]:
+    """Name the jobs that run below a node, which may be of any release."""
+    jobs = set()
+    for pid in _other_pids():
+        job, ancestor = _system.initial_environment(pid).get(b"ZMESH_JOB"), pid
+        while job and ancestor > 1:
+            if (ancestor := _system.parent_of(ancestor)) == node_pid:
+                jobs.add(os.fsdecode(job))
+    return [f"the restart has stopped job {job}; unless it has --restarts, submit it again" for job in sorted(jobs)]
 
 
 def _without_prefix(variables: dict[str, str], prefix: str) -> dict[str, str]:
@@ -186,12 +199,16 @@ def _systemctl(*arguments: str) -> str:
 
 
 def _other_commands() -> list[str]:
-    """Return the command lines of all other processes, or none if this host lacks `ps`."""
+    return [_system.command_of(pid, _COMMAND_BYTES_MAX) for pid in _other_pids()]
+
+
+def _other_pids() -> list[int]:
+    """Return all other processes, or none if this host lacks `ps`."""
     try:
         pids = subprocess.run(["ps", "-A", "-o", "pid="], capture_output=True, check=False).stdout.split()
     except FileNotFoundError:
         return []
-    return [_system.command_of(pid, _COMMAND_BYTES_MAX) for pid in map(int, pids) if pid != os.getpid()]
+    return [pid for pid in map(int, pids) if pid != os.getpid()]
 
 
 def _remove_unused() -> None:

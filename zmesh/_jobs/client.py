@@ -95,7 +95,8 @@ class Jobs:
             environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
         if returns_files and internal.node_info().relay and (upload := _for_return(command, working_dir, package)):
             package, details = upload
-            environment, metadata = {**environment, COPY_VARIABLE: details}, {**metadata, RETURNS_FILES: "1"}
+            environment = {**environment, COPY_VARIABLE: details}
+            metadata = {**metadata, RETURNS_FILES: os.path.abspath(working_dir or os.curdir)}
         job_id = check_id(job_id) if job_id else new_id()
         own_node = internal.node_info().id
         versions = cluster.python_versions()
@@ -307,6 +308,7 @@ def _for_return(command: str, working_dir: str | None, package: bytes) -> tuple[
         root, needs, directories = os.path.abspath(working_dir), None, []
     else:
         root, needs = os.getcwd(), job_files.needs_of(command)
+        job_files.check_own_directories(root, command)
         if not job_files.should_upload(root, *needs):
             return None
         selection = job_files.select(root, job_files.scripts_of(command))

@@ -19,7 +19,7 @@ COPIES = 3  # the number of hosts that hold each record
 TAIL_BYTES = 2000  # how much recent output is reported to monitoring
 SEPARATE_STDERR = "zmesh.separate_stderr"  # metadata key: record which parts of the log came from stderr
 FOLLOWED = "zmesh.followed"  # metadata key: a client prints the whole log, so keep what it has not read
-RETURNS_FILES = "zmesh.returns_files"  # metadata key: a remote client has sent its directory, and may fetch the changes
+RETURNS_FILES = "zmesh.returns_files"  # metadata key: the directory that a remote client has sent, and may fetch into
 # The variable with the details, as JSON: the client's directory, its shared directories, and the arguments of
 # `job_files.lacks` if the job should run at that path wherever it can.
 COPY_VARIABLE = "ZMESH_JOB_COPY"

@@ -1,16 +1,18 @@
 """The copy in which a remote client's job runs. It is in the host's cache, and stays there until its files are fetched.
 
-Clients of later releases call `lacks`, `find` and `remove` by name, so keep their names, arguments and results.
+Clients of later releases call `lacks`, `differing`, `find`, `find_of_tasks` and `remove` by name, so keep their names,
+arguments and results.
 """
 
 import functools
 import glob
 import io
 import os
+import re
 import tempfile
 import time
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from zmesh._options import archives
 from zmesh._options.job_directories import COPY_MARK
@@ -34,6 +36,25 @@ def lacks(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
     return not all(os.path.exists(os.path.join(directory, name)) for name in scripts)
 
 
+def differing(
+    directory: str, needs: tuple[Sequence[str], bool], stamped: bytes, files: Mapping[str, tuple[int, str]]
+) -> list[str]:
+    """Return the submitter's files that a command would not find as they are, if it ran in this host's own directory.
+
+    Args:
+        needs: The other arguments of `lacks`.
+        stamped: A layout with the stamp of the submitter's directory.
+        files: {name: (size, digest)}.
+    """
+
+    def is_same(path: str, nbytes: int, digest: str) -> bool:
+        return os.path.isfile(path) and os.path.getsize(path) == nbytes and copies.digest_of(path) == digest
+
+    if lacks(directory, *needs) or layout.decode(stamped).is_shared(directory):
+        return []
+    return [name for name, sent in files.items() if not is_same(os.path.realpath(os.path.join(directory, name)), *sent)]
+
+
 def _prefix(job_id: str) -> str:
     return f"{copies.WORK}{archives.digest_of(job_id.encode())}{COPY_MARK}"
 
@@ -54,12 +75,28 @@ def create(job_id: str, attempt: int, package: bytes, root: str) -> str:
 
 def find(job_id: str) -> list[tuple[int, str, str, dict[str, str]]]:
     """Return (attempt, path, the submitter's directory, {name: digest as sent}) of a job's copies on this host."""
-    top, found = glob.escape(os.path.join(cache_root(), copies.PROJECTS)), []
-    for folder in ("", "unlocked/*.*/"):
-        for path in glob.glob(f"{top}/{folder}{_prefix(job_id)}*{copies.AUTOMATIC}"):
-            record, attempt = copies.read_record(path), path.removesuffix(copies.AUTOMATIC).rpartition(COPY_MARK)[2]
-            found.append((int(attempt), path, record.root, {name: sent for name, (sent, _) in record.files.items()}))
+    found = []
+    for path in _copies(_prefix(job_id)):
+        record, attempt = copies.read_record(path), path.removesuffix(copies.AUTOMATIC).rpartition(COPY_MARK)[2]
+        found.append((int(attempt), path, record.root, {name: sent for name, (sent, _) in record.files.items()}))
     return found
+
+
+def find_of_tasks(job_id: str) -> list[tuple[int, str, str]]:
+    """Return (attempt, path, directory within the job's) of the copies that the job's programs have not fetched."""
+    pattern = rf".*/{_prefix(job_id)}(\d+){copies.AUTOMATIC}(?:/(.*))?"
+    return [
+        (int(match[1]), path, match[2] or "")
+        for path in _copies(copies.WORK)
+        if (match := re.fullmatch(pattern, copies.read_record(path).root)) and _has_files(path)
+    ]
+
+
+def _copies(prefix: str) -> list[str]:
+    top = glob.escape(os.path.join(cache_root(), copies.PROJECTS))
+    return [
+        path for folder in ("", "unlocked/*.*/") for path in glob.glob(f"{top}/{folder}{prefix}*{copies.AUTOMATIC}")
+    ]
 
 
 def awaits_fetch(copy: str) -> bool:
@@ -73,15 +110,19 @@ def awaits_fetch(copy: str) -> bool:
 @functools.lru_cache(maxsize=1024)
 def _awaits_fetch(copy: str, recorded_ns: int) -> bool:
     del recorded_ns  # a fetch rewrites the record
+    return _has_files(copy)
+
+
+def _has_files(copy: str) -> bool:
     return any(change.holds_data and not why_excluded(change) for change in copies.changes(copy))
 
 
 def remove(job_id: str) -> bool:
     """Delete a job's copies on this host, unless they are in use. Return whether none is left."""
     deadline = time.monotonic() + _EXIT_S
-    for _, path, _, _ in find(job_id):
+    for path in [copy[1] for copy in find(job_id)] + [copy[1] for copy in find_of_tasks(job_id)]:
         while not Cache(os.path.dirname(path)).remove(os.path.basename(path), with_data=True):
             if time.monotonic() > deadline:
                 break
             time.sleep(0.1)
-    return not find(job_id)
+    return not (find(job_id) or find_of_tasks(job_id))
