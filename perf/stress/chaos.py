@@ -94,7 +94,9 @@ class Run:
         self.was_offline = False  # only once, because two absences in a row could exceed its limit
         self._files = [pathlib.Path(cluster.hosts.directory, f"{next(_serial)}.{what}") for what in ("out", "err")]
         with self._files[0].open("w") as out, self._files[1].open("w") as err:
-            self.process = cluster.hosts.popen(host.number, argv, stdout=out, stderr=err)
+            self.process = cluster.hosts.popen(
+                host.number, argv, env={"PYTHONFAULTHANDLER": "1"}, stdout=out, stderr=err
+            )
 
     def has_begun(self) -> bool:
         """Whether it has written to its standard error."""
@@ -104,7 +106,8 @@ class Run:
         """Whether it has ended; one that is late is killed."""
         if time.monotonic() > self.must_end and self.process.poll() is None:
             self.late = True
-            self.process.kill()
+            self.process.send_signal(signal.SIGABRT)  # it prints its stacks
+            self.process.send_signal(signal.SIGCONT)
             self.process.wait()
         return self.process.poll() is not None
 
