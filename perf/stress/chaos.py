@@ -557,6 +557,8 @@ class Chaos:
         """Return what a node still has to do or to keep."""
         told = self.cluster.status(host.number)
         kept = {key: told["store"][key] for key in ("used", "spilled") if told["store"].get(key)}
+        if self.made["drain"] and 0 < told["tables"]["core.replicas._kept"] == told["tables"]["_segments._segments"]:
+            kept = {}  # what a drained node has handed over stays until the store needs the space
         return [
             what for what in (told["workers"], told["objects"], told["demands"], told.get("detached"), kept) if what
         ]
