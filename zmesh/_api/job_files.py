@@ -196,6 +196,8 @@ def fetch(
         None if no live host has a copy of the job or its tasks.
     """
     answers, of_tasks = _ask_hosts(job_copies.find, job_id), _ask_hosts(job_copies.find_of_tasks, job_id)
+    found: list[Any]
+    left: list[Any]
     found, left = (
         [(*copy, member) for member, own in each for copy in own or () if not node or copy[0] == attempt]
         for each in (answers, of_tasks)
