@@ -108,7 +108,7 @@ def test_every_interface_loses_nothing_while_the_client_is_away(site, sleeps):
     for name in processes:
         assert site.output(name).count("0" * 990) == 300, name
         warnings = [line for line in site.output(name).splitlines() if "[zmesh." in line and "outside" not in line]
-        assert all("this machine is offline" in line and not sleeps for line in warnings), name
+        assert all("this machine is offline" in line and not sleeps for line in warnings), f"{name}: {warnings}"
 
 
 MOVING = f"""

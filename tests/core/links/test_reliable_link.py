@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from zmesh._core import effects as fx
 from zmesh._core.links import reliable_link as links
+from zmesh._core.links.detours import Detours
 from zmesh._core.links.reliable_link import Links
 from zmesh._core.timers import Timers
 
@@ -341,3 +342,14 @@ def test_direct_link_starts_with_a_fresh_sequence_even_after_other_links_were_ev
     side.links.came_back(b"z" * 8)
     side.links.receive(b"z" * 8, 5, 1, 0, False, FROM, TO, b"frame", 0.0)
     assert side.ended == 0, "nothing was agreed on the link that was not used"
+
+
+def test_time_asleep_does_not_count_towards_a_stall() -> None:
+    timers, stalls = Timers(), []
+    detours = Detours(random.Random(0), {B: {}}, lambda node, now: None, lambda node, now: stalls.append(now))
+    own = Links([], timers, detours=detours)
+    own.send(B, FROM, TO, b"frame", 0.0)
+    for now in (1, *range(100, 130)):
+        own.is_paused = lambda name, now=now: now == 100
+        timers.tick(now)
+    assert 120 <= stalls[0] <= 122

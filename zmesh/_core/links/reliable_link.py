@@ -178,7 +178,9 @@ class Links:
     def _on_resend_timer(self, link: Link, now: float) -> None:
         """Retransmit the oldest frames after a timeout. Also resend the newest, so the receiver can detect a gap."""
         link.resend_timer = 0
-        due = (now if self.is_paused(link.node) else link.progress_s) + self._timeout_s(link)
+        if is_paused := self.is_paused(link.node):
+            link.stalled_s = now  # time offline says nothing about the link
+        due = (now if is_paused else link.progress_s) + self._timeout_s(link)
         if link.open and link.unacked and now < due - 1e-6:
             # The deadline has moved since the timer was set. It is cheaper to restart the timer here than to restart it
             # on every acknowledgement.
