@@ -196,12 +196,11 @@ def fetch(
         None if no live host has a copy of the job or its tasks.
     """
     answers, of_tasks = _ask_hosts(job_copies.find, job_id), _ask_hosts(job_copies.find_of_tasks, job_id)
-    found: list[Any]
-    left: list[Any]
-    found, left = (
-        [(*copy, member) for member, own in each for copy in own or () if not node or copy[0] == attempt]
-        for each in (answers, of_tasks)
-    )
+
+    def rows(replies: list[tuple[dict[str, Any], Any]]) -> list[Any]:
+        return [(*copy, member) for member, own in replies for copy in own or () if not node or copy[0] == attempt]
+
+    found, left = rows(answers), rows(of_tasks)
     if not (found or left):
         return Fetched("", 0, False) if any(one["node"] == node and own is None for one, own in answers) else None
     number = max(copy[0] for copy in found + left)
