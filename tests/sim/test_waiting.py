@@ -229,3 +229,17 @@ def test_waiting_for_a_bundle_causes_a_warning_regardless_of_which_node_holds_th
     sim.run(sim.now + 2 * LONG_S)
     (reported,) = sim.warnings
     assert "1 of 1 CPUs are held by tasks" in reported
+
+
+def test_a_worker_that_starts_slowly_is_not_blamed_on_the_holders_of_other_cpus():
+    sim = Simulation(0, cpus=2)
+    sim.warnings = []
+    handle = sim.create(sim.driver("colleague"), program("actor", lends=False))
+    sim.run_until(lambda: handle.actor.peer, 5.0)
+    spawn, driver = sim._spawn, sim.driver("d")
+    sim._spawn = lambda effect: sim.at(2 * LONG_S, lambda: spawn(effect))
+    task = sim.submit(driver, sim.spec(driver), program("work"))
+    wait(sim, driver, task)
+    sim.run_until(lambda: task.status, 5 * LONG_S)
+    assert sim.now > LONG_S
+    assert sim.warnings == []

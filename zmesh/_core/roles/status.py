@@ -21,7 +21,7 @@ from zmesh._core.scheduling.memory_monitor import MemoryMonitor
 from zmesh._core.scheduling.resource_users import rows
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.scheduling.stalled_programs import suspended_text
-from zmesh._core.scheduling.workers import SERVING, ClientDemand, Worker
+from zmesh._core.scheduling.workers import SERVING, STARTING, ClientDemand, Worker
 from zmesh._core.shapes import (
     BUNDLE,
     ShapeKey,
@@ -370,6 +370,8 @@ class NodeStatus:
         obstacle = self._matchmaking.start_problem or self._memory_monitor.shortage
         if obstacle and not why and self._resources.capacity_for(shape, {}, 1):
             why = f"on {node_text(self._node)}, {obstacle}"
+        if any(worker.state is STARTING for worker in workers) and self._resources.capacity_for(shape, {}, 1):
+            users = []  # there is room, and the worker may just be importing large packages
         self._effects.append(Send(peer, Booked(m.request, users, why)))
 
 
