@@ -211,7 +211,7 @@ def fetch(
     else:  # it may be a colleague's job
         root, submitted_s = os.getcwd(), 0.0
     # The job's own files come first. Those of each program's tasks follow, as if that program had fetched them.
-    steps = {("", root): [(member, path)]} if path else {}
+    steps: dict[tuple[str, str], list[Any]] = {("", root): [(member, path)]} if path else {}
     for its_attempt, its_path, folder, its_member in left:
         directory = os.path.normpath(os.path.join(root, folder))
         if its_attempt == number and is_below(os.path.realpath(directory), os.path.realpath(root)):
