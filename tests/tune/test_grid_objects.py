@@ -98,3 +98,31 @@ def test_resuming_with_other_numbers_in_the_objects_is_rejected(tmp_path, caplog
             search([5, 6, 7])
         assert sorted(result.metrics["size"] for result in search([1, 2, 3])) == [1, 2, 3]
     assert ("differ from" in caplog.text) == is_random
+
+
+class Ridge:
+    def __init__(self, alpha, seed=None):
+        self.alpha, self.seed = alpha, seed or random.random()
+
+
+@pytest.mark.expects_warnings("tune.interrupted")
+def test_a_changed_argument_is_named_and_restore_finishes_the_earlier_search(tmp_path):
+    class Interrupt(tune.Callback):
+        def on_trial_complete(self, *args, trial, **kwargs):
+            if trial.number == 0:
+                raise KeyboardInterrupt
+
+    def score(config):
+        return {"alpha": config["model"].alpha}
+
+    def search(alphas):
+        config = tune.RunConfig(name="alphas", storage_path=tmp_path, callbacks=[Interrupt()], verbose=0)
+        tune.Tuner(score, param_space={"model": tune.grid_search([*map(Ridge, alphas)])}, run_config=config).fit()
+
+    with zmesh.testing.mesh():
+        with pytest.raises(KeyboardInterrupt):
+            search([1 / 3, 2 / 3])
+        with pytest.raises(ConfigError, match=r"model\.1\.alpha was 0\.66.*Tuner\.restore"):
+            search([1 / 3, 2 / 7])
+        results = tune.Tuner.restore(tmp_path / "alphas", score).fit()
+        assert [result.metrics["alpha"] for result in results] == [1 / 3, 2 / 3]

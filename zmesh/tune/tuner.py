@@ -414,12 +414,6 @@ class Tuner:
         earlier_domains = metadata.get("drawn", domains)
         earlier_objects = metadata.get("objects", objects)  # earlier releases did not store them
         verdicts = {key: have_changed(earlier_objects.get(key, []), objects[key]) for key in objects}
-        for key, numbers in describe_settings(self._space).items():
-            earlier_numbers = metadata.get("numbers", {}).get(key, {})
-            if verdicts.get(key) is None and any(
-                earlier_numbers.get(place, now) != now for place, now in numbers.items()
-            ):
-                verdicts[key] = True
         changed = ", ".join(
             sorted(
                 key
@@ -432,6 +426,14 @@ class Tuner:
                 f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
                 "space or choose a different name"
             )
+        for key, numbers in describe_settings(self._space).items() if self._folder is None else ():
+            for place, before in metadata.get("numbers", {}).get(key, {}).items():
+                if verdicts.get(key) is None and numbers.get(place, before) != before:
+                    raise ConfigError(
+                        f"the experiment in {db.folder} has a search space that differs in {key}: {key}.{place} was "
+                        f"{before}, and is {numbers[place]}. Choose a different name, or finish the earlier search "
+                        f"with Tuner.restore({db.folder!r}, {self._called}).fit()"
+                    )
         if uncertain := [key for key in objects if verdicts[key] is None and earlier_objects.get(key) != objects[key]]:
             warn(
                 "tune.changed_space",

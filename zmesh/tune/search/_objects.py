@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import math
 import os
 import sys
 from collections import deque
@@ -31,7 +32,10 @@ def describe_objects(space: Any) -> dict[str, list[Description]]:
 
 
 def describe_settings(space: Any) -> dict[str, dict[str, float]]:
-    """Return {parameter: {place: number}} for the short numbers in its objects, such as a model's depth."""
+    """Return {parameter: {place: number}} for the settings of its objects, such as a model's depth.
+
+    Those are the short numbers, and any that a partial or a constructor takes as an argument.
+    """
     return {
         "/".join(map(str, path)): {
             place: number
@@ -43,17 +47,30 @@ def describe_settings(space: Any) -> dict[str, dict[str, float]]:
 
 
 def _settings(name: str, root: Any) -> Iterator[tuple[str, float]]:
-    todo = deque([(name, root)])
+    todo = deque([(name, root, False)])
     for _ in range(PARTS_MAX):
         if not todo:
             return
-        place, value = todo.popleft()
+        place, value, is_argument = todo.popleft()
         value = plain(value) if isinstance(value, Number) else value
         if type(value) in (bool, int, float):
-            if abs(value) < 10**DIGITS_MAX and float(f"{value:.{DIGITS_MAX}g}") == value:
+            is_short = abs(value) < 10**DIGITS_MAX and float(f"{value:.{DIGITS_MAX}g}") == value
+            if is_short or (is_argument and abs(value) < math.inf):
                 yield place, value
-        else:
-            todo += ((f"{place}.{key}", part) for key, part in _members(value).items() if type(key) in (str, int))
+        elif members := _members(value):
+            arguments = members if isinstance(value, functools.partial) else _parameters(type(value))
+            todo += (
+                (f"{place}.{key}", part, key in arguments) for key, part in members.items() if type(key) in (str, int)
+            )
+
+
+def _parameters(cls: type) -> set[str]:
+    """Return the parameters of a constructor, except those whose value it may make up, as with `seed=None`."""
+    try:
+        parameters = inspect.signature(cls).parameters.values()
+    except (TypeError, ValueError):
+        return set()
+    return {each.name for each in parameters if each.default is each.empty or isinstance(each.default, Number)}
 
 
 def _members(value: Any) -> dict[Any, Any]:
