@@ -49,3 +49,27 @@ def test_a_collated_batch_is_moved_and_keeps_its_classes(device):
     Pair = namedtuple("Pair", "inputs label")
     batches = data.range(1).iter_torch_batches(device=device, collate_fn=lambda _: Pair(UserDict(x=torch.ones(1)), 1))
     assert [batch.inputs.data["x"].device.type for batch in batches] == [device]
+
+
+class Wrapper:
+    def __init__(self, values, **labels):
+        vars(self).update(labels, values=values)
+
+    def __array__(self, dtype=None, copy=None):
+        return np.array(self.values, dtype)
+
+
+class Quantity(Wrapper):
+    units = "m"
+
+    def __len__(self):
+        return len(self.values)
+
+    def __getitem__(self, index):
+        return Quantity(self.values[index])
+
+
+def test_a_value_becomes_an_array_unless_it_is_more_than_that():
+    batch = {"plain": [Wrapper([1, 2])], "named": [Wrapper([1], name="a")], "length": Quantity([[3]])}
+    (row,) = data.range(1).map_batches(lambda _: batch).take_all()
+    assert (row["plain"].tolist(), row["named"].name, row["length"].units) == ([1, 2], "a", "m")

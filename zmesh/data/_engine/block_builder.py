@@ -162,7 +162,7 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     values = list(values)
     types = set(map(type, values))
     if tensors := set(filter(_is_tensor, types)):
-        values = [to_numpy(value) if type(value) in tensors else value for value in values]
+        values = [to_numpy(value) if type(value) in tensors and not _has_labels(value) else value for value in values]
     if "numpy.ma" in sys.modules and any(issubclass(kind, np.ma.MaskedArray) for kind in types):
         values = [_unmasked(value, name, caller) if is_masked(value) else value for value in values]
     first = next((value for value in values if value is not None), None)
@@ -211,7 +211,7 @@ def build_column(values: Any, name: str, caller: str) -> Column:
 
 def _is_foreign_array(cls: type) -> bool:
     """Return whether NumPy can convert instances. Those of table libraries would lose their nulls and types."""
-    if not (hasattr(cls, "__array__") or hasattr(cls, "__array_interface__")):
+    if not (hasattr(cls, "__array__") or hasattr(cls, "__array_interface__")) or hasattr(cls, "units"):
         return False
     return not any(
         base.__module__.partition(".")[0] in ("numpy", "pandas", "polars", "pyarrow") for base in cls.__mro__
@@ -219,8 +219,16 @@ def _is_foreign_array(cls: type) -> bool:
 
 
 def _is_tensor(cls: type) -> bool:
-    """Return whether a cell is just an array. An image, or an array with labels or units, remains an object."""
-    return _is_foreign_array(cls) and hasattr(cls, "__dlpack__")
+    """Return whether cells of a class are just arrays. Those with other methods, such as images, remain objects."""
+    return _is_foreign_array(cls) and (
+        hasattr(cls, "__dlpack__") or all(name.startswith("_") or hasattr(np.ndarray, name) for name in dir(cls))
+    )
+
+
+def _has_labels(cell: Any) -> bool:
+    """Return whether a wrapper of an array has attributes besides its values, which a conversion would lose."""
+    names = () if hasattr(cell, "__dlpack__") else getattr(cell, "__dict__", ())
+    return len({*names} - {"shape", "dtype", "ndim"}) > 1
 
 
 def _is_narrow_float(dtype: Any) -> bool:
