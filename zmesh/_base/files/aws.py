@@ -1,7 +1,11 @@
 """What a worker on another host knows of its program's settings for S3. The endpoint is sent, but no credentials."""
 
+import functools
 import os
 import re
+from typing import Any
+
+from zmesh.exceptions import ConfigError
 
 _ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")  # in order of precedence
 _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
@@ -11,19 +15,75 @@ _REFUSAL = (
     r"|Generic S3 error"
 )
 
-sent_endpoint = ""
+sent_endpoint: str | None = None  # "" if the program has none; None if it has not told, as before zmesh 0.5
+of_host: dict[str, str | None] = {}  # the endpoint variables that neither the program nor a runtime_env has set
 unsent: dict[str, str | None] = {}  # this host's value of each AWS variable that differs in the program's shell
 
 
+def note_host(differing: dict[str, str | None]) -> None:
+    """Record the settings of a worker's host, given its values of the variables that differ in the program's shell."""
+    global unsent, of_host
+    unsent = {name: own for name, own in differing.items() if name.startswith("AWS_")}
+    of_host = {name: os.environ.get(name) for name in _ENDPOINTS}
+
+
 def own_endpoint() -> str:
-    """Return the endpoint that this process's variables select, or "" if there is none or it holds a password."""
-    endpoint = next(filter(None, map(os.environ.get, _ENDPOINTS)), "")
+    """Return the endpoint of this process's variables or profile, or "" if there is none or it holds a password."""
+    if os.environ.get("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "").lower() == "true":
+        return ""
+    endpoint = next(filter(None, map(os.environ.get, _ENDPOINTS)), "") or _profile_endpoint()
     return "" if "@" in endpoint else endpoint
+
+
+def _profile_endpoint() -> str:
+    path = os.path.expanduser(os.environ.get("AWS_CONFIG_FILE", "~/.aws/config"))
+    try:
+        return _read_endpoint(path, os.environ.get("AWS_PROFILE", "default"), os.stat(path).st_mtime_ns)
+    except OSError:
+        return ""
+
+
+@functools.lru_cache(maxsize=1)
+def _read_endpoint(path: str, name: str, modified_ns: int) -> str:
+    import configparser
+
+    config = configparser.RawConfigParser(strict=False)
+    try:
+        config.read(path)
+    except (configparser.Error, ValueError):  # the client reports it
+        return ""
+    profile = f"profile {name}" if name != "default" or "profile default" in config else name
+    service = config.get(f"services {config.get(profile, 'services', fallback='')}", "s3", fallback="")
+    match = re.search(r"endpoint_url\s*=\s*(\S+)", service)
+    return match[1] if match else config.get(profile, "endpoint_url", fallback="")
 
 
 def program_endpoint() -> str:
     """Return the program's endpoint if this host would use another, unless a task or runtime_env has chosen that."""
-    return sent_endpoint if any(name in _ENDPOINTS for name in _differing()) else ""
+    return sent_endpoint if sent_endpoint and _has_other_endpoint() else ""
+
+
+def check_endpoint(url: str, arrow_filesystem: Any = None) -> None:
+    """Raise ConfigError if this host would use its own endpoint for a URL, where the program would use Amazon's.
+
+    Either may be meant, and the host's keys and the data must not go to the wrong one.
+    """
+    if sent_endpoint != "" or "endpoint_override=" in url or not _has_other_endpoint():
+        return
+    if getattr(arrow_filesystem, "type_name", "") == "s3":
+        is_default = not arrow_filesystem.__reduce__()[1][0]["endpoint_override"]
+    else:
+        is_default = url.startswith(("s3://", "s3a://"))
+    if is_default:
+        raise ConfigError(
+            f"the host {os.uname().nodename} has the S3 endpoint {own_endpoint()}, but the program has none, so they "
+            "would see different data. Start the program with AWS_ENDPOINT_URL set to the endpoint that both should use"
+        )
+
+
+def _has_other_endpoint() -> bool:
+    name = next(filter(os.environ.get, _ENDPOINTS), _ENDPOINTS[-1])
+    return (name, os.environ.get(name)) in of_host.items() and own_endpoint() != sent_endpoint
 
 
 def explain(error: BaseException) -> str:

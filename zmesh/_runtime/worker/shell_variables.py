@@ -51,7 +51,7 @@ def watch(checksums: Mapping[bytes, int], report: Callable[[str], None]) -> None
             continue  # its activation has set the variable to the right path for this host
         if (value is None or checksum(value) != theirs) and not describes_host(os.fsdecode(name)):
             _differing[os.fsdecode(name)] = None if value is None else os.fsdecode(value)
-    aws.unsent = {name: own for name, own in _differing.items() if name.startswith("AWS_")}
+    aws.note_host(_differing)
     if _differing and type(os.environ) is _Environ:
         os.environ.__class__ = _WatchedEnviron
 
@@ -61,6 +61,7 @@ def ignore(names: Iterable[str | bytes]) -> None:
     for name in names:
         _differing.pop(os.fsdecode(name), None)
         aws.unsent.pop(os.fsdecode(name), None)
+        aws.of_host.pop(os.fsdecode(name), None)
 
 
 def check_interpreter() -> None:
