@@ -50,7 +50,14 @@ def test_a_table_is_copied_with_its_nulls_and_nans(connect):
     assert execute(connect, "(table items except all table copy) union (table copy except all table items)") == []
 
 
-@pytest.mark.parametrize("then", [lambda rows: rows.sort("id"), lambda rows: rows.materialize().split(1)[0]])
+@pytest.mark.parametrize(
+    "then",
+    [
+        lambda rows: rows.sort("id"),
+        lambda rows: rows.materialize().split(1)[0],
+        lambda rows: rows.streaming_split(1)[0].materialize(),
+    ],
+)
 def test_computed_nulls_and_arrays_arrive(connect, then):
     def double(batch):
         return {name: 2 * values for name, values in batch.items()} | {"list": np.outer(batch["count"], [1, 2])}
@@ -106,6 +113,31 @@ def test_an_added_column_has_nulls(connect):
     rows = data.read_sql("select price from items", connect).add_column("x", lambda frame: frame.price.to_numpy() * 2)
     rows.select_columns("x").write_sql("insert into copy (price) values (%s)", connect)
     assert execute(connect, "select sum(price) from copy") == execute(connect, "select 2 * sum(price) from items")
+
+
+@pytest.mark.parametrize("kind", ["float8", "float4"])
+@pytest.mark.parametrize("how", ["union", "join", "zip"])
+@pytest.mark.parametrize(
+    "then", [lambda rows: rows, lambda rows: rows.sort("id").map(dict), lambda rows: rows.split(1)[0].random_shuffle()]
+)
+def test_the_untouched_side_keeps_its_nans(connect, kind, how, then):
+    execute(connect, "update items set price = 'NaN' where id % 9 = 0")
+    untouched = f"select id, price::{kind}, array[coalesce(price, 0)] as list from items order by id"
+    names = ("id", "price", "list") if how == "union" else ("id", "count", "other")
+    mapped = "select id {}, count::float8 as {}, array[1::float8] {} from items order by id".format(*names)
+    left, right = data.read_sql(untouched, connect), data.read_sql(mapped, connect)
+    right = right.map_batches(lambda batch: batch | {names[1]: batch[names[1]] + 1})
+    mapped = mapped.replace("count::float8", "count::float8 + 1")
+    if how == "union":
+        rows, expected = left.union(right), f"({untouched}) union all ({mapped})"
+        assert rows.materialize().groupby("price").count().count() == rows.groupby("price").count().count()
+        assert len(rows.materialize().unique("price")) == len(rows.unique("price"))
+    else:
+        rows = left.join(right, "inner", on=("id",)) if how == "join" else left.zip(right.drop_columns("id"))
+        expected = f"select * from ({untouched}) a join ({mapped}) b using (id)"
+    execute(connect, f"drop table copy; create table copy as {expected} with no data")
+    then(rows).write_sql(f"insert into copy values (%s{', %s' * (2 if how == 'union' else 4)})", connect)
+    assert execute(connect, f"({expected}) except all table copy") == []
 
 
 PROGRAM = """

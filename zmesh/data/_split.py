@@ -20,6 +20,7 @@ from zmesh.data._engine.execution.dependencies import PANDAS_MODULES
 from zmesh.data._engine.execution.executor import execute
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.pieces import Block, split_blocks
+from zmesh.data._engine.plan import Materialized, result_of
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
 from zmesh.data.context import DataContext
 from zmesh.data.iterator import DataIterator
@@ -263,11 +264,16 @@ def streaming_split(
     hosts = locality.hosts_of_hints(hints, count)
     arguments = (dataset, count, equal, DataContext.get_current(), *([hosts] if hosts else []))
     coordinator = actor.options(num_cpus=0).remote(*arguments)
-    return [DataIterator(_SplitSource(coordinator, number)) for number in range(count)]
+    sources = [_SplitSource(coordinator, number) for number in range(count)]
+    for source in sources:
+        source._node = result_of(dataset._node, ())
+    return [DataIterator(source) for source in sources]
 
 
 class _SplitSource:
     """The block source of one reader. Each call of `_run` starts an epoch."""
+
+    _node = Materialized(())  # stands for the plan in `result_of`
 
     def __init__(self, coordinator: Any, number: int, is_sent: bool = False) -> None:
         self._coordinator, self._number = coordinator, number
@@ -277,7 +283,7 @@ class _SplitSource:
         self._finalizer: weakref.finalize[..., Any] | None = None
 
     def __reduce__(self) -> Any:
-        return _SplitSource, (self._coordinator, self._number, True)
+        return _SplitSource, (self._coordinator, self._number, True), {"_node": self._node}
 
     def schema(self) -> Schema | None:
         """See Dataset.schema."""

@@ -36,7 +36,7 @@ from zmesh.data._engine.formats.paths import check_url, refuse_write_into_table,
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
 from zmesh.data._engine.lazy_modules import fs, pq
 from zmesh.data._engine.pieces import Block, Piece
-from zmesh.data._engine.plan import Exchange, has_nan_for_null, is_uneven
+from zmesh.data._engine.plan import Exchange, has_nan_for_null, is_uneven, marking_real_nans
 from zmesh.data._engine.schemas import is_flat
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.data._types import (
@@ -85,7 +85,8 @@ def write_sql(
     options = dict(options)
     options = {"max_retries": 0, **(options.pop("ray_remote_args", None) or {}), **options}
     # The exchange separates the write from the upstream tasks, so that those can still be retried.
-    source = dataset._derive(Exchange("columns in one order", (dataset._node,), _align_columns, needs_rows=False))
+    rows = marking_real_nans(dataset._node)
+    source = dataset._derive(Exchange("columns in one order", (rows,), _align_columns, needs_rows=False))
     insert = partial(insert_rows, statement, connection_factory, is_nan_null=has_nan_for_null(dataset._node))
     written = source._add_step("write_sql", insert, options, whole=True, converts_objects=True)
     try:

@@ -762,10 +762,12 @@ class Dataset:
     @shortened
     def materialize(self) -> "MaterializedDataset":
         """Execute the dataset. The blocks stay in the object store for as long as the returned dataset exists."""
-        node = plan.result_of(self._node, self._run(retains_blocks=True))
+        marked = self._derive(plan.marking_real_nans(self._node))  # a later `write_sql` will lack the plan
+        source = self if marked._node is self._node else marked
+        node = plan.result_of(self._node, source._run(retains_blocks=True))
         plan.inherit_table_versions(node, self._node)
         materialized = MaterializedDataset(node, self.name)
-        materialized._report = self._report
+        materialized._report = self._report = source._report
         return materialized
 
     def num_blocks(self) -> int:

@@ -242,7 +242,7 @@ class DataIterator:
         from zmesh.data._engine.plan import Materialized, result_of
         from zmesh.data.dataset import MaterializedDataset
 
-        source = getattr(self._source, "_node", Materialized(()))  # a reader of `streaming_split` has no plan
+        source = getattr(self._source, "_node", Materialized(()))
         return MaterializedDataset(result_of(source, self._source._run()))
 
 

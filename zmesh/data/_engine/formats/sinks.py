@@ -15,9 +15,10 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base import stamps
+from zmesh._base.files import aws
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
-from zmesh.data._engine import arrow_numpy, blocks, kernels
+from zmesh.data._engine import arrow_numpy, blocks, kernels, real_nans
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import column_to_numpy, to_rows
 from zmesh.data._engine.block_builder import from_rows
@@ -125,6 +126,7 @@ class FileSink:
         path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
         final_path = "/".join(part for part in (path, folder, name) if part)
         if is_object_store(filesystem):  # closing an upload publishes it, even after an error, so encode first
+            aws.check_endpoint(self.path, filesystem)
             with pa.BufferOutputStream() as encoded:
                 write(encoded)
                 with filesystem.open_output_stream(final_path, compression=None) as stream:
@@ -364,7 +366,7 @@ def insert_rows(
                 value = value.tolist()
             if is_nan_null and type(value) is list:
                 return [*map(parameter, value)]
-            return None if is_nan_null and isinstance(value, float | np.floating) and value != value else value
+            return None if is_nan_null and real_nans.is_missing(value) else value
 
         cursor.executemany(statement, [tuple(map(parameter, dict.values(row))) for row in to_rows(table)])
         connection.commit()

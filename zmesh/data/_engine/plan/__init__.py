@@ -3,14 +3,15 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import is_
 from typing import Any
 
 from zmesh._base.plural import plural
-from zmesh.data._engine import columns, polars_expressions
+from zmesh.data._engine import columns, polars_expressions, real_nans
 from zmesh.data._engine.blocks import check_names
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.joins import Join
-from zmesh.data._engine.operations import Compute, Drop, Filter, Operation, Rename, Select
+from zmesh.data._engine.operations import Compute, Drop, Filter, Inspect, Operation, Rename, Select
 from zmesh.data._engine.options import UDF_OPTIONS, Resources, check_options, parse_resources
 from zmesh.data._engine.pieces import Block, Piece, SizeHints
 from zmesh.data._engine.report import SourceWarnings
@@ -420,11 +421,36 @@ def inherit_table_versions(result: Materialized, source: Node) -> None:
 
 def has_nan_for_null(node: Node) -> bool:
     """Return whether a plan's rows have passed through a function that receives missing numbers as NaN."""
-    return any(
-        vars(operator).get("has_nan_for_null")
-        or (isinstance(operator, Apply) and getattr(operator.step, "batch_format", "") not in ("", "pyarrow", None))
-        for operator in walk(node)
-    )
+    return any(map(_makes_nan_of_null, walk(node)))
+
+
+def _makes_nan_of_null(node: Node) -> bool:
+    if isinstance(node, Apply):
+        return getattr(node.step, "batch_format", "") not in ("", "pyarrow", None)
+    return "has_nan_for_null" in vars(node)
+
+
+def marking_real_nans(root: Node) -> Node:
+    """Return a plan that marks the NaNs that pass through no batch function, if others do. See `real_nans`."""
+    step = Step("keep NaN", real_nans.mark, keeps_rows=True)
+    todo = [root]
+    rewritten: dict[int, Node | None] = {}  # by id(); None for a part without such a function
+    while todo:
+        node = todo[-1]
+        inputs = inputs_of(node)
+        if _makes_nan_of_null(node):
+            rewritten[id(todo.pop())] = node
+        elif unvisited := [child for child in inputs if id(child) not in rewritten]:
+            todo += unvisited
+        elif not any(rewritten[id(child)] for child in inputs):
+            rewritten[id(todo.pop())] = None
+        else:
+            marked = [
+                rewritten[id(child)] or Apply(child, step, names=known_columns(child), operation=Inspect(()))
+                for child in inputs
+            ]
+            rewritten[id(todo.pop())] = node if all(map(is_, marked, inputs)) else with_inputs(node, marked)
+    return rewritten[id(root)] or root
 
 
 def result_of(source: Node, blocks: Iterable[Block]) -> Materialized:
