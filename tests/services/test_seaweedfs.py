@@ -112,6 +112,7 @@ zmesh.get(zmesh.remote(lambda: {}).remote())
     [
         "Store(url).save('state', 7)",
         "zmesh.get(zmesh.remote(memo=url)(lambda: 8).remote())",
+        "zmesh.data.range(1).write_parquet(url + '?region=us-east-1')",
     ],
 )
 def test_a_host_refuses_its_own_endpoint_if_the_program_has_none(server, tmp_path, monkeypatch, use):
