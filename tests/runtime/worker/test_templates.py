@@ -1,5 +1,6 @@
 """Heavy modules are imported once per host, by a process that workers are forked from."""
 
+import gc
 import os
 import pathlib
 import sys
@@ -213,3 +214,12 @@ def test_transformers_is_heavy_before_it_has_imported_its_modules(monkeypatch):
     lazy.__file__ = "/env/site-packages/transformers/__init__.py"
     monkeypatch.setitem(sys.modules, "transformers", lazy)
     assert heavy_modules([lazy]) == ["transformers"]
+
+
+def test_the_time_limit_of_preloading_starts_again_with_each_module(package: Package) -> None:
+    package("zfirst", "import signal; signal.alarm(1000)")
+    package("zsecond", "import signal; left_s = signal.getitimer(signal.ITIMER_REAL)[0]")
+    zmesh.init(num_cpus=1, preload=["zfirst", "zsecond"])
+    left_s, is_collecting = zmesh.get(zmesh.remote(lambda: (sys.modules["zsecond"].left_s, gc.isenabled())).remote())
+    assert 0 < left_s <= 60
+    assert is_collecting

@@ -139,7 +139,7 @@ def preload_modules(order: dict[str, Any]) -> bool:
                 importlib.import_module(name)
                 for deferred in DEFERRED.get(name, ()):
                     importlib.import_module(f"{name}.{deferred}")
-    gc.collect()
+    gc.collect()  # garbage may hold descriptors, and workers must not inherit it
     return not with_ids and _system.open_descriptors() == before and not _has_threads()
 
 

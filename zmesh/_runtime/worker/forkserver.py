@@ -38,7 +38,7 @@ _MESSAGE_BYTES_MAX = 64 * 1024
 # The number of exited workers whose pids are remembered. Processes that a task started are marked with their worker's
 # pid, and are killed once that worker has exited.
 _EXITED_MAX = 1024
-# A child forkserver is killed if preloading takes longer than this. The workers then import the modules themselves.
+# A child forkserver is killed if one import takes longer than this. The workers then import the modules themselves.
 PREPARE_S_MAX = 60
 _SHUTDOWN_TIMEOUT_S = 1.0  # how long to wait for killed processes to exit
 _OOM_SCORE = 800  # the OOM killer should choose a worker, never the node
@@ -243,6 +243,13 @@ class ForkServer:
 _REPORTS: dict[str, Callable[..., Report]] = {"started": Started, "ended": Ended, "prepared": Prepared}
 
 
+class _ImportWatchdog:
+    """Postpones the alarm at each import. On a slow disk or a busy host, each worker would take as long again."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        signal.alarm(PREPARE_S_MAX)
+
+
 class _Server:
     """The main loop of the forkserver process, or of a child forkserver."""
 
@@ -345,14 +352,16 @@ class _Server:
     def prepare(self, settings: dict[str, Any]) -> bool:
         """Preload the modules of this child forkserver, and return whether it is still safe to fork.
 
-        This process has no workers to clean up yet, so SIGTERM simply kills it. So does the alarm that fires after
-        PREPARE_S_MAX seconds.
+        This process has no workers to clean up yet, so SIGTERM simply kills it. So does the alarm that fires if
+        no further import begins for PREPARE_S_MAX seconds.
         """
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.alarm(PREPARE_S_MAX)
+        gc.disable()  # until `serve`; imports create many objects and little garbage
+        sys.meta_path.insert(0, watchdog := _ImportWatchdog())
         if not self._prepare(settings):
             return False
-        gc.collect()  # free the garbage that the imports have left, so that workers do not inherit it
+        sys.meta_path.remove(watchdog)
         signal.alarm(0)
         signal.signal(signal.SIGTERM, self._on_term)
         self._report(("prepared", b"", self._pid))

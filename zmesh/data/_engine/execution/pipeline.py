@@ -97,6 +97,11 @@ class Pipeline:
         if self._settings.pool_cpus:
             internal.watch_backlog(self._backlogs)
         try:
+            pools = [worker for worker in self._workers if isinstance(worker, ActorPool)]
+            if self._source_name and pools and pools[0] is not self._workers[0]:
+                # Starting actors hold CPUs. One suffices to begin the imports, and the source is read meanwhile.
+                pools[0].add_actor()
+                self._submit()
             while not self._scheduler.is_finished:
                 startup_refs = self._grow()
                 self._collect_results(ready)

@@ -150,9 +150,7 @@ class ActorPool:
             else size + (is_saturated and not self._starting and size < self._max_size)
         )
         for _ in range(target_size - size):
-            actor = self._create_actor()
-            self._starting[actor.__zmesh_ready__.remote()] = actor
-            self._hosts[actor] = UNKNOWN_HOST
+            self.add_actor()
         if self._starting:
             for ref in api.wait(list(self._starting), num_returns=len(self._starting), timeout=0)[0]:
                 api.get(ref)
@@ -166,6 +164,12 @@ class ActorPool:
             ):
                 self.slots = self._calls_per_actor * len(self._usable())
         return list(self._starting)
+
+    def add_actor(self) -> None:
+        """Start another actor."""
+        actor = self._create_actor()
+        self._starting[actor.__zmesh_ready__.remote()] = actor
+        self._hosts[actor] = UNKNOWN_HOST
 
     def _running_hosts(self) -> list[str]:
         hosts = [self._hosts.get(actor, "") for actor in self._calls.copy().values()]
