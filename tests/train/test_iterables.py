@@ -99,7 +99,7 @@ def test_random_augmentation_is_allowed():
 def test_tensors_are_compared_by_value():
     def fingerprint(rows):
         recorded = []
-        list(fingerprinted(map(Rows, rows), recorded.append, pytest.fail))
+        list(fingerprinted(map(Rows, rows), recorded.append))
         return recorded[-1]
 
     rows = pytest.importorskip("torch").arange(9)

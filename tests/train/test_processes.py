@@ -137,6 +137,7 @@ def test_more_ranks_than_the_cluster_can_fit_raise_an_error(mesh: None) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("train.restart")
 def test_an_elastic_run_shrinks_after_a_host_loss_and_grows_with_a_new_host(
     nodes: Nodes,  # noqa: F811
     tmp_path: pathlib.Path,

@@ -93,6 +93,7 @@ def test_an_interrupted_run_matches_an_uninterrupted_one(tmp_path, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("framework", ["Torch", "XGBoost", "LightGBM", "Jax", "Tensorflow"])
+@pytest.mark.expects_warnings("train.interrupted", "train.restart")
 def test_the_trainer_of_each_framework_resumes(tmp_path, framework, seed):
     trainer = getattr(pytest.importorskip(f"zmesh.train.{framework.lower()}"), f"{framework}Trainer")
     assert outcome(trainer, tmp_path / "resumed", seed, 3) == outcome(trainer, tmp_path / "whole", seed, 0)

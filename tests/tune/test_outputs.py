@@ -220,6 +220,7 @@ def test_an_interrupted_trial_resumes_from_its_latest_checkpoint() -> None:
 
 
 @pytest.mark.slow  # needs an optional dependency, which CI installs only for slow tests
+@pytest.mark.expects_warnings("tune.failed_trials", "tune.unused_checkpoint")
 def test_a_search_resumes_from_remote_storage_without_a_local_copy(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("fsspec", reason="in the extra `tune`")
     broken = [True]

@@ -411,6 +411,7 @@ tune.Tuner(train, run_config=run).fit()
 @pytest.mark.slow
 @pytest.mark.parametrize("interval_s", [0, 600])
 @pytest.mark.parametrize("resumes", [True, False])
+@pytest.mark.expects_warnings("tune.changed_code")
 def test_num_to_keep_is_enforced_after_the_driver_is_killed(
     resumes: bool, interval_s: int, tmp_path: pathlib.Path
 ) -> None:
@@ -467,6 +468,7 @@ tune.Tuner(train, tune_config=config, run_config=tune.RunConfig(name="study", st
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("tune.changed_code")
 def test_trials_pruned_while_paused_keep_their_checkpoints_after_the_driver_is_killed(tmp_path: pathlib.Path) -> None:
     def train(config: dict[str, Any]) -> None:
         """Report nothing, so that the results come only from the killed program."""
@@ -577,6 +579,7 @@ def test_the_first_ctrl_c_is_deferred_and_the_second_is_immediate() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_the_train_workers_of_a_killed_trial_release_their_cpus() -> None:
     class KillProcess(zmesh.train.UserCallback):
         def after_report(self, run_context: Any, metrics: Any, checkpoint: Any) -> None:
