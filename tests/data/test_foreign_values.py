@@ -73,3 +73,10 @@ def test_a_value_becomes_an_array_unless_it_is_more_than_that():
     batch = {"plain": [Wrapper([1, 2])], "named": [Wrapper([1], name="a")], "length": Quantity([[3]])}
     (row,) = data.range(1).map_batches(lambda _: batch).take_all()
     assert (row["plain"].tolist(), row["named"].name, row["length"].units) == ([1, 2], "a", "m")
+
+
+@pytest.mark.parametrize("other", [{"a": 2.5}, {"a": 2.5, "b": 1}])
+def test_a_boolean_in_a_dict_does_not_become_a_float(other):
+    for values in [{"a": True}, other], [other, {"a": True}]:
+        rows = data.from_items([{"v": value} for value in values], override_num_blocks=1).take_all()
+        assert [repr(row["v"]["a"]) for row in rows] == [repr(value["a"]) for value in values]

@@ -93,3 +93,11 @@ def test_an_append_copies_nothing_and_a_failed_overwrite_keeps_its_rows(server, 
     with pytest.raises(UnicodeDecodeError):
         zmesh.data.from_items([{"id": b"a"}, {"id": b"\xff"}]).write_json(url, mode="overwrite")
     assert zmesh.data.read_json(url).sum("id") == 6
+
+
+def test_an_object_is_read_as_bytes_and_is_not_written_into(server):
+    server.put("single/6.csv", b"id\n6\n")
+    url = server.url("single/6.csv")
+    with pytest.raises(FileExistsError, match="is a file"):
+        zmesh.data.range(2).write_csv(url)
+    assert zmesh.data.read_binary_files([url] * 2).take_all() == [{"bytes": b"id\n6\n"}] * 2

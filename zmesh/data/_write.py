@@ -173,13 +173,16 @@ def write_files(
     if filesystem is None:
         aws.check_endpoint(sink.path)
     target_fs, root = resolve_path(sink.path, filesystem)
-    is_new = target_fs.get_file_info(root).type == fs.FileType.NotFound
+    existing = target_fs.get_file_info(root)
+    is_new = existing.type == fs.FileType.NotFound
     if not is_new and mode == "error":
         raise FileExistsError(
             f"{sink.path} already exists; choose another path, or pass mode='append' or mode='overwrite'"
         )
     if not is_new and mode == "ignore":
         return
+    if is_object_store(target_fs) and existing.is_file and existing.size:  # it would hide the new files, or they it
+        raise FileExistsError(f"{redact(sink.path)} is a file, but a dataset is written to a directory")
     folder = OutputDirectory(target_fs, root.rstrip("/"))
     if ending == "parquet" or mode == "overwrite":
         refuse_write_into_table(target_fs, root, redact(sink.path))

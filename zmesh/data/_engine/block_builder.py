@@ -197,7 +197,7 @@ def build_column(values: Any, name: str, caller: str) -> Column:
             names = " and ".join(sorted(kind.__name__ for kind in kinds))
             raise SchemaError(f"{caller}: the column {name!r} cannot hold {names}: {error}") from None
         return object_column(values)
-    if _has_time_offsets(values, array.type):
+    if _needs_objects(values, array.type):
         return object_column(values)
     if not _contains_dict(first) and _has_uneven_keys(values, array.type):
         return _dict_column(values, array.type)
@@ -303,17 +303,20 @@ def _has_uneven_keys(values: list[Any], kind: pa.DataType) -> bool:
     )
 
 
-def _has_time_offsets(values: list[Any], kind: pa.DataType) -> bool:
-    """Return whether any time of day has a UTC offset, which Arrow would drop."""
-    parts = _nested_values(values, kind)
-    return any(
-        pa.types.is_time(part_type) and any(getattr(cell, "tzinfo", None) for cell in cells)
-        for cells, part_type in parts
-    )
+def _needs_objects(values: list[Any], kind: pa.DataType) -> bool:
+    """Return whether Arrow would drop the UTC offset of a time of day, or make a float of a boolean in a dict."""
+    is_in_dict = False
+    for cells, part_type in _nested_values(values, kind):
+        is_in_dict |= pa.types.is_struct(part_type)
+        if pa.types.is_time(part_type) and any(getattr(cell, "tzinfo", None) for cell in cells):
+            return True
+        if is_in_dict and pa.types.is_floating(part_type) and {bool, np.bool_} & set(map(type, cells)):
+            return True
+    return False
 
 
 def _dict_column(values: list[Any], kind: pa.DataType) -> Column:
-    return object_column(values, None if _has_time_offsets(values, kind) else Dicts(kind))
+    return object_column(values, None if _needs_objects(values, kind) else Dicts(kind))
 
 
 def _describe_coercion(values: list[Any], kind: pa.DataType) -> str | None:

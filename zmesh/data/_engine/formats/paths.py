@@ -110,7 +110,7 @@ class File:
 
         if self.is_local:
             return opened()
-        return pa.PythonFile(_RemoteFile(self.path, opened), "r")
+        return (pa.PythonFile if seekable else _Stream)(_RemoteFile(self.path, opened), "r")
 
 
 @dataclass(frozen=True)
@@ -197,6 +197,14 @@ def current_infos(files: Sequence[File]) -> list[Any]:
 def changed_error(file: File) -> ConfigError:
     """Return the error for a file that no longer matches its detected layout or inferred schema."""
     return ConfigError(f"{file.path} has changed since it was first examined; create the dataset again")
+
+
+class _Stream(pa.PythonFile):  # type: ignore[misc]  # pyarrow has no types
+    """A file that cannot seek, as Arrow would to find out how much is left to read."""
+
+    def read(self, nbytes: int | None = None) -> Any:
+        read = super().read
+        return b"".join(iter(lambda: read(16 << 20), b"")) if nbytes is None else read(nbytes)
 
 
 class _RemoteFile(io.RawIOBase):
