@@ -111,10 +111,13 @@ def loop(config):
 
 print(*(result.metrics["name"] for result in search(train.DataParallelTrainer(loop))))
 """
+RENAMED = READ_BACK.replace(', "best.pt")', ', config["name"]); os.replace(config["name"], "best.pt")')
 
 
 @pytest.mark.expects_warnings("tune.shared_path")
-@pytest.mark.parametrize("program", [SAME_PATH, LATE, NESTED, READ_BACK], ids=["plain", "late", "nested", "torch"])
+@pytest.mark.parametrize(
+    "program", [SAME_PATH, LATE, NESTED, READ_BACK, RENAMED], ids=["plain", "late", "nested", "torch", "renamed"]
+)
 def test_trials_that_keep_their_models_at_one_path_take_turns(project, program):
     for _ in range(2):
         done = project.run(PRELUDE + program)

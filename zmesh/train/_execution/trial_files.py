@@ -7,11 +7,14 @@ Nothing is redirected: a lock or a log of all trials cannot be told from a file 
 import functools
 import os
 import sys
+import time
 from collections.abc import Callable
 from typing import Any
 
 from zmesh._api import internal
 from zmesh.runtime_context import get_runtime_context
+
+CLOCK_ERROR_S = 0.02  # the times of files come from a coarse clock
 
 
 def locate(path: str) -> tuple[str, str]:
@@ -25,6 +28,11 @@ def watch_torch(claim: Callable[[str], None]) -> None:
     if (torch := sys.modules.get("torch")) is None:
         return
     original_save, original_load, saved = torch.save, torch.load, set[str]()
+    began_at = time.time() - CLOCK_ERROR_S
+
+    def is_renamed_save(path: str) -> bool:  # an atomic save writes a temporary file beside the final one
+        beside = (other for other in [*saved] if os.path.dirname(other) == os.path.dirname(path))
+        return not all(map(os.path.exists, beside)) and os.path.getmtime(path) >= began_at
 
     @functools.wraps(original_save)
     def save(obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
@@ -33,7 +41,7 @@ def watch_torch(claim: Callable[[str], None]) -> None:
 
     @functools.wraps(original_load)
     def load(f: Any, *args: Any, **kwargs: Any) -> Any:
-        if (path := _path_of(f)) and path in saved:
+        if (path := _path_of(f)) and (path in saved or is_renamed_save(path)):
             claim(path)
         return original_load(f, *args, **kwargs)
 

@@ -441,7 +441,8 @@ class TuneController:
         self._progress.hide()
         warn(
             "tune.shared_path",
-            f"{problem}. {len(trials)} trials start again, and the search goes on with one at a time. {remedy}",
+            f"{problem}. {len(trials)} trials start again, and the search goes on with one at a time. The files "
+            f"that they have written remain, and may hold wrong results. {remedy}",
             key=self._db.folder,
         )
 

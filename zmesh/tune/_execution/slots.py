@@ -246,7 +246,8 @@ class Slot:
                     state = RETIRED
                     break
                 _reset_process_state()
-        self._signals.put(state)
+        with suppress(TrialStopped):  # or as this call returns
+            self._signals.put(state)
 
     def _has_leftover_thread(self) -> bool:
         """Return whether a thread started by a trial is still alive and might report."""
