@@ -9,7 +9,6 @@ import struct
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine.blocks import Table
 from zmesh.data._engine.task_context import TaskContext
 
 _MARKED = bytes.fromhex("7ffda40000000000")  # a quiet NaN whose payload fits into floats of any width
@@ -20,7 +19,7 @@ def is_missing(value: object) -> bool:
     return isinstance(value, float | np.floating) and value != value and struct.pack(">d", abs(value)) != _MARKED
 
 
-def mark(table: Table, task: TaskContext) -> Table:
+def mark(table: pa.Table, task: TaskContext) -> pa.Table:
     """Mark the NaNs in columns of floats, lists and tensors."""
     for index, field in enumerate(table.schema):
         table = table.set_column(index, field, pa.chunked_array(map(_marked, table[index].chunks), field.type))
