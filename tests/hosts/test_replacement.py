@@ -111,6 +111,7 @@ def test_actors_jobs_and_deployments_survive_the_replacement_of_every_host(how):
         assert len(counts) - HOSTS <= counts[-1] - 1 <= len(counts) + failed
 
 
+@pytest.mark.expects_warnings("connect.actor_replaced")
 def test_one_instance_of_a_detached_actor_remains_after_a_partition():
     def add(host):
         call = 'zmesh.get_actor("counter").add.options(max_task_retries=-1).remote()'
