@@ -12,6 +12,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from zmesh._base import record_locks
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
 from zmesh._base.log import warn
@@ -437,7 +438,7 @@ def pack(files: list[File]) -> tuple[str, bytes]:
             info = zipfile.ZipInfo(file.name)  # with a constant time, so that the digest depends on the contents only
             info.external_attr = (0o444 | (file.mode & _EXECUTABLE and _EXECUTABLE)) << 16
             try:
-                with open(file.path, "rb") as source:
+                with record_locks.reading(file.path) as source:
                     archive.writestr(info, source.read())
             except FileNotFoundError:
                 continue  # it was deleted since it was listed

@@ -292,6 +292,15 @@ def open_descriptors() -> dict[int, str]:
     return found
 
 
+def may_be_locked(fd: int) -> bool:
+    """Return False if no process, including this one, has a record lock on a file."""
+    query = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)  # struct flock
+    with contextlib.suppress(OSError):
+        reply = fcntl.fcntl(fd, getattr(fcntl, "F_OFD_GETLK", 36), query)
+        return bool(struct.unpack_from("h", reply)[0] != fcntl.F_UNLCK)
+    return True
+
+
 def is_written_by_group(path: str) -> bool:
     """Return whether a process of this group, such as a shell's pipeline, has a file open for writing only."""
     real_path, group = os.path.realpath(path), os.getpgrp()

@@ -247,6 +247,11 @@ def open_descriptors() -> dict[int, str]:
     return dict.fromkeys(map(int, os.listdir("/dev/fd")), "")
 
 
+def may_be_locked(fd: int) -> bool:
+    """Always True, because F_GETLK does not report the locks of this process."""
+    return True
+
+
 def is_written_by_group(path: str) -> bool:
     """Only this process counts, because psutil does not tell how another has opened a file."""
     for fd in open_descriptors():

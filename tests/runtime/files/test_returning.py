@@ -6,6 +6,7 @@ import pathlib
 import random
 import shutil
 import sqlite3
+import subprocess
 import sys
 import time
 import types
@@ -13,6 +14,7 @@ import types
 import pytest
 
 from tests.runtime.files.test_edits import held_open
+from zmesh._base import record_locks
 from zmesh._options import archives
 from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.written_files import Host
@@ -715,3 +717,25 @@ def test_a_journal_that_a_host_has_applied_stays_with_an_open_database(tmp_path)
     (copy / "a.db-wal").unlink()
     with open(lab.root / "a.db", "r+"):
         assert visible(lab.fetch()) == sent
+
+
+def test_sending_a_database_keeps_the_locks_of_its_connection(tmp_path):
+    lab = Lab(tmp_path, {})
+    path = lab.root / "study.db"
+
+    def in_another_process(statement):
+        code = f"import sqlite3; db = sqlite3.connect({str(path)!r}, isolation_level=None); "
+        code += f"print(db.execute({statement!r}).fetchall()); db.close()"
+        return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.strip()
+
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as database:
+        database.executescript("pragma journal_mode=wal; create table t(x)")
+        for row in range(3):
+            lab.send("h0")
+            in_another_process("select * from t")  # as the last user of the database, it would delete the log
+            database.execute("insert into t values (?)", (row,))
+        assert in_another_process("select count(*) from t") == "[(3,)]"
+        assert len(record_locks._kept) == 2
+    write(lab.send("h0") / "study.db", "replaced")
+    assert lab.fetch() == {"study.db": "replaced"}
+    assert not record_locks._kept

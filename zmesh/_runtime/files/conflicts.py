@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 
 from zmesh import _system
+from zmesh._base import record_locks
 from zmesh._runtime.files import copies, outputs, related
 from zmesh._runtime.files.downloads import Version
 from zmesh._runtime.files.originals import Originals
@@ -45,6 +46,7 @@ class Conflicts:
         self._sidecars: dict[str, dict[str, list[str]]] = {}  # {folder: {name of a main file: names}}
         self._written_by_others = _system.files_open_for_writing()
         self._open: dict[tuple[int, int], bool] = {}  # {(device, inode): whether this process can write to it}
+        record_locks.close_unneeded()
         for fd in _system.open_descriptors():
             with contextlib.suppress(OSError):
                 status, is_writable = os.fstat(fd), bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE)

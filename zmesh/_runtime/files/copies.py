@@ -18,6 +18,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from zmesh._base import record_locks
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
 from zmesh._runtime.files import related, wal
@@ -148,7 +149,7 @@ def digest_of(path: str, nbytes: int = sys.maxsize) -> str:
             return f"-> {os.readlink(path)}"
         if stat.S_ISREG(mode):
             digest = blake2b(digest_size=16)
-            with open(path, "rb") as file:
+            with record_locks.reading(path) as file:
                 while chunk := file.read(min(nbytes, 1 << 20)):
                     digest.update(chunk)
                     nbytes -= len(chunk)
