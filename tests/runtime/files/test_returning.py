@@ -739,3 +739,14 @@ def test_sending_a_database_keeps_the_locks_of_its_connection(tmp_path):
     write(lab.send("h0") / "study.db", "replaced")
     assert lab.fetch() == {"study.db": "replaced"}
     assert not record_locks._kept
+
+
+@pytest.mark.parametrize("host", ["h0", pytest.param("h1", marks=pytest.mark.expects_warnings("files.conflict"))])
+def test_a_sidecar_comes_back_if_its_host_had_the_current_main_file(tmp_path, host):
+    lab = Lab(tmp_path, {"data.csv": "old"})
+    hosts = {name: lab.send(name) for name in ("h0", "h1")}
+    write(lab.root / "data.csv", "regenerated")
+    lab.send("h0")
+    write(hosts[host] / "data.csv.gz", "packed")
+    name = "data.csv.gz" if host == "h0" else ".zmesh-returned/h1/data.csv.gz"
+    assert lab.fetch() == {"data.csv": "regenerated", name: "packed"}

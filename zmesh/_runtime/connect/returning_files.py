@@ -5,6 +5,7 @@ the driver has the files on disk. Every wait has a timeout, and the user is told
 """
 
 import contextlib
+import os
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from time import monotonic
@@ -17,7 +18,7 @@ from zmesh._runtime.connect.pinned_tasks import DISCONNECTED, PinnedTasks
 from zmesh._runtime.connect.return_report import report_merge
 from zmesh._runtime.connect.write_order import Copy, missed_by_tasks, order_against_program
 from zmesh._runtime.connect.written_files import Host, some, warn_read_too_early
-from zmesh._runtime.files import host_tasks, program_accesses
+from zmesh._runtime.files import host_tasks, program_accesses, related
 from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.downloads import Downloads, Version
 from zmesh._runtime.files.merge import Merge
@@ -55,6 +56,8 @@ def fetch(
         with Downloads() as downloads:
             runs_in_place = tasks.has_own_cpus() or any(not host.copies for host in hosts.values())
             _list(tasks, unsettled, copies, downloads, runs_in_place)
+            for copy in copies:
+                _ask_for_main_files(tasks, copy)
             missed["the program"] = [
                 version for copy in copies for version in order_against_program(tasks, copy, last_calls)
             ]
@@ -134,6 +137,18 @@ def _list(
                 else:
                     copy.versions.append(Version(host.name, "", change, "it is in a working_dir"))
             copy.problem = ""
+
+
+def _ask_for_main_files(tasks: PinnedTasks, copy: Copy) -> None:
+    """Find out which version a host had of each file that has changed here, and beside which tasks wrote a sidecar."""
+    root, originals = copy.host.copies[copy.path], tasks.originals
+    paths = {main: os.path.join(root, main) for one in copy.versions for main in related.main_files(one.change.name)}
+    if names := [name for name, path in paths.items() if originals.was_sent(path) and originals.is_changed(path)]:
+        with contextlib.suppress(MeshError):  # the sidecars then conflict
+            request = tasks.submit(copy.node, host_tasks.sent_digests(), copy.path, names)
+            digests = tasks.result(request, monotonic() + TIMEOUT_S)
+            for version in copy.versions:
+                version.main_digests = digests
 
 
 def _download_all(tasks: PinnedTasks, copies: Sequence[Copy]) -> None:

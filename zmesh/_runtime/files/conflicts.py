@@ -133,9 +133,15 @@ class Conflicts:
             if other not in files and os.path.isfile(path := os.path.join(self._root, other)):
                 if self._is_open(other, for_writing=True):
                     reasons.append(f"the related file {other} is still open here")
-                elif self._originals.is_changed(path) or not self._originals.was_sent(path):
+                elif not self._is_as_on_hosts(other, files[name]):
                     reasons.append(f"the hosts did not have this version of the related file {other}")
         return reasons
+
+    def _is_as_on_hosts(self, name: str, sidecars: Sequence[Version]) -> bool:
+        path = os.path.join(self._root, name)
+        if not self._originals.is_changed(path):
+            return self._originals.was_sent(path)
+        return {version.main_digests.get(name) for version in sidecars} == {copies.digest_of(os.path.realpath(path))}
 
     def _sidecars_of(self, name: str) -> list[str]:
         """Return those with a dash. One with a dot, such as `table.csv.png`, is no reason to keep an old table."""

@@ -6,9 +6,9 @@ import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
-from zmesh._base.dataclass import dataclass
+from zmesh._base.dataclass import dataclass, field
 from zmesh._runtime.files import copies
 from zmesh._runtime.files.copies import Change, Kind
 
@@ -31,6 +31,7 @@ class Version:
     may_have_rival: bool = False  # whether tasks also run in the program's directory, and the program did not write it
     precedes_deletion: bool = False  # whether it was certainly written before the program deleted its path
     follows_deletion: bool = False  # whether it was certainly written after that
+    main_digests: Mapping[str, str] = field(default_factory=dict)  # of its host's main files that have changed here
     staged: str = ""  # the temporary file into which it is downloaded
     digest: str = ""  # set when the download is complete
     path: str = ""  # where it is now; set when it is on disk

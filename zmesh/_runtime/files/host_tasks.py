@@ -73,6 +73,17 @@ def change_times() -> Callable[[str, Sequence[str]], tuple[int, list[tuple[int, 
     return change_times
 
 
+def sent_digests() -> Callable[[str, Sequence[str]], dict[str, str]]:
+    """Return a task that is pickled by value, so that hosts of 0.4.0 can run it."""
+
+    def sent_digests(copy: str, names: Sequence[str]) -> dict[str, str]:
+        """Return the digests with which a copy last received these files."""
+        files = copies.read_record(copy).files
+        return {name: files[name][0] for name in names if name in files}
+
+    return sent_digests
+
+
 def _all_copies() -> list[str]:
     roots = [glob.escape(cache_root()), f"{glob.escape(cache_root())}/{copies.PROJECTS}"]
     patterns = [f"{root}/{folder}{copies.WORK}*" for root in roots for folder in ("", "unlocked/*.*/")]
