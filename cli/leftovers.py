@@ -57,7 +57,8 @@ def leftovers(name: str, remove: bool) -> None:
         host, path, _ = rows[0]
         click.echo(plain(f"To fetch a file:  scp {shlex.quote(f'{host}:{path}')} ."), err=True)
         click.echo(plain(f"To remove it:     zmesh exec {shlex.quote(host)} -- rm {shlex.quote(path)}"), err=True)
-        click.echo("To remove all:    zmesh leftovers --remove", err=True)
+        node = "" if name == "default" else f" --node {shlex.quote(name)}"
+        click.echo(plain(f"To remove all:    zmesh leftovers --remove{node}"), err=True)
     elif not problems:
         click.echo("no files of tasks were found", err=True)
     for problem in problems:

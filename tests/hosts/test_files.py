@@ -231,6 +231,17 @@ zmesh.get(on(1, large).remote())
     assert pathlib.Path(listed["killed"][1]).read_text() == "task"
 
 
+def test_leftovers_of_a_running_program_survive_a_removal_through_another_node_of_the_host(cluster):
+    project = Project(cluster)
+    code = "zmesh.get(zmesh.remote(max_calls=1, resources={'h1': 1})(save).remote('wanted'))"
+    with project.start(f"{code}; print(flush=True); input()") as process:
+        process.stdout.readline()
+        for words in (["up", "--name", "own"], ["leftovers", "--remove", "--node", "own"], ["down", "--name", "own"]):
+            cluster.hosts.run(1, [ZMESH, *words], cwd="/").check_returncode()
+        process.communicate("\n", timeout=120)
+    assert project.files() == {"wanted": "task"}
+
+
 def test_leftovers_are_removed_except_those_of_a_running_program(cluster):
     Project(cluster).run("zmesh.get(on(2, save).remote('orphan')); os.kill(os.getpid(), 9)", -signal.SIGKILL)
     project = Project(cluster)

@@ -1,14 +1,17 @@
 """Finds and removes the files that tasks wrote in copies of a directory, and that stayed on their hosts."""
 
+import contextlib
 from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Any
 
 from zmesh._api.cluster import host_name
 from zmesh._api.connection import require_running
+from zmesh._runtime.connect import connect
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
 from zmesh._runtime.files import host_tasks
-from zmesh.exceptions import MeshError
+from zmesh._runtime.host import rundir
+from zmesh.exceptions import MeshError, NotRunningError
 
 TIMEOUT_S = 60.0
 
@@ -18,7 +21,7 @@ Row = tuple[str, str, int]  # (host, path, size)
 def on_this_host(*, remove: bool = False) -> list[Row]:
     """Return each such file in this user's cache, after removing those that are not in use if `remove` is set."""
     if remove:
-        host_tasks.remove_leftovers(())
+        host_tasks.remove_leftovers(running_jobs())
     return _rows(host_tasks.leftovers())
 
 
@@ -35,7 +38,7 @@ def in_mesh(*, remove: bool = False) -> tuple[list[Row], list[str]]:
         # Hosts may share a cache, so each must spare the programs of all.
         jobs, problems = _run([(member, running_jobs) for member in current])
         if not problems:
-            running = sorted({job for listed in jobs for job in listed})
+            running = sorted({job for listed in (*jobs, running_jobs()) for job in listed})
             _, problems = _run([(member, host_tasks.remove_leftovers) for member in current], running)
             host_tasks.remove_leftovers(running)
     found, failures = _run(
@@ -47,8 +50,17 @@ def in_mesh(*, remove: bool = False) -> tuple[list[Row], list[str]]:
 
 
 def running_jobs() -> list[str]:
-    """Return the IDs of the programs that will fetch files from this task's node. Later releases call this by name."""
-    return list(require_running().status(brief=True).get("jobs_with_files", ()))
+    """Return the IDs of the programs that will fetch files from this host. Later releases call this by name.
+
+    All nodes of a user share one cache, even if they belong to different meshes.
+    """
+    jobs = []
+    for record in rundir.list_running():
+        with contextlib.suppress(NotRunningError), contextlib.ExitStack() as stack:  # it has just stopped
+            session = connect.observe(record["name"], any_release=True)
+            stack.callback(session.shutdown)
+            jobs += session.status(brief=True).get("jobs_with_files", ())
+    return jobs
 
 
 def _rows(listed: host_tasks.Leftovers) -> list[Row]:
