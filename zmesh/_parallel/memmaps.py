@@ -176,7 +176,7 @@ def written_copies() -> list[str]:
                 warnings.append(
                     f"a call wrote to a view of the numpy.memmap of {copy.path} on a host that cannot share that file, "
                     "so the file lacks the write. Add its directory to ZMESH_SHARE, or return the results from the "
-                    "calls. If the array is only scratch space, pass a copy of it"
+                    "calls. If the array is only scratch space, pass a copy of it or open it with mode='c'"
                 )
             copy.due_s = began_s + (monotonic() - began_s) / CHECK_SHARE_MAX
     return warnings

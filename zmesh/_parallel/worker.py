@@ -8,12 +8,13 @@ from multiprocessing import process
 from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
+from zmesh._base.log import warn
 from zmesh._parallel.callables import Pickled, Rest, Restorer
 from zmesh._parallel.memmaps import written_copies
 from zmesh._runtime.program import warning_filters
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import main_module, pool_globals
-from zmesh.exceptions import ConfigError, SerializationError, StoreFullError
+from zmesh.exceptions import ConfigError, StoreFullError
 
 
 class WorkerExit(Exception):
@@ -72,8 +73,8 @@ class Worker:
             result = self._restorer.restore()(*args, **kwargs)
         except SystemExit as error:
             raise WorkerExit(error.code) from error
-        if lost := written_copies():
-            raise SerializationError(lost[0])
+        for text in written_copies():
+            warn("pool.lost_write", text)
         return result
 
     def call_with(

@@ -149,9 +149,12 @@ def test_serve_keeps_a_copy(lab):
     finish(lab.program(use))
 
 
+@pytest.mark.expects_warnings("pool.lost_write")
 def test_a_pool_writes_to_an_inherited_memmap_only_in_a_shared_directory(lab):
     program = """
-        import numpy
+        import io, logging, numpy
+        logging.getLogger("zmesh").addHandler(logging.StreamHandler(warnings := io.StringIO()))
+        logging.getLogger("zmesh").propagate = False
         from zmesh.util.multiprocessing import Pool
         inside, outside = (numpy.memmap(path, int, "w+", shape=8) for path in ("inside", "/tmp/outside"))
         outside[:] = range(8)
@@ -163,6 +166,7 @@ def test_a_pool_writes_to_an_inherited_memmap_only_in_a_shared_directory(lab):
             pool.map(copy, range(8))
             assert inside.tolist() == [*range(8)]
         with Pool(4) as pool:
-            assert "Add its directory to ZMESH_SHARE" in error_on(0, pool.map, clear, range(8))
+            pool.map(clear, range(8))
+        assert "Add its directory to ZMESH_SHARE" in warnings.getvalue()
     """
     finish(lab.program(program))
