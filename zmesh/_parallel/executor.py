@@ -105,6 +105,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         # Only libraries read these, and a subclass may have properties of the same names.
         vars(self).update(_processes={}, _pending_work_items={}, _work_ids=queue.Queue())
         vars(self).update(_shutdown_lock=Lock(), _idle_worker_semaphore=Semaphore(0))
+        # An initializer may take one of `max_workers` things from a queue, so it runs again only if that is expected.
+        self._replaces_leaking = initializer is None or max_tasks_per_child is not None
         self._destination = by_value.Pool()
         with by_value.for_pool(self._destination, is_initializer=True), memmaps.inheriting():
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
@@ -465,6 +467,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 call.future.set_exception(error)
             return False
         worker.record_batch(count, monotonic() - started_s)
+        if worker.is_leaking and self._replaces_leaking:
+            worker.retire()
         return is_alive
 
     def _send(self, worker: WorkerProxy, calls: list[Call], sent: dict[int, Call]) -> "list[ObjectRef[Any]]":

@@ -133,6 +133,11 @@ class WorkerProxy:
         self._calls_left = self.batch_size = 0
 
     @property
+    def is_leaking(self) -> bool:
+        """Whether its node has found that its memory grows from call to call."""
+        return self._record is not None and bool(self._record.is_leaking)
+
+    @property
     def is_up(self) -> bool:
         """Whether the worker is ready for calls. Any thread may read this."""
         return self._record is not None and bool(self._record.peer)
@@ -159,8 +164,6 @@ class WorkerProxy:
         """Adjust the batch size, given the size and duration of the last batch."""
         self.locate()
         self.has_replied = True
-        if self._record is not None and self._record.is_leaking:
-            self.retire()
         if self._limited:
             self._calls_left -= calls
         self.batch_size = max(1, calls // 2) if seconds > STALL_S else max(self.batch_size, min(4 * calls, BATCH_MAX))

@@ -111,6 +111,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             initargs = tuple(ByReference(arg) if writable_map_of(arg) is None else FileView(arg) for arg in initargs)
             self._workers = Executor(workers, initializer=initializer, initargs=initargs, options=options)
             self._workers._initial.is_wanted = False  # loky's workers are not forked either
+            self._workers._replaces_leaking = True  # as loky does
         return count
 
     def start_call(self) -> None:
