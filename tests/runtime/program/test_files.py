@@ -152,3 +152,22 @@ def test_tasks_inherit_the_drivers_umask(tmp_path: pathlib.Path) -> None:
     finally:
         os.umask(before)
     assert (tmp_path / "made").stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize("is_same_directory", [False, True])
+def test_an_installed_environment_precedes_another_checkout_of_an_editable_package(
+    project, tmp_path_factory, monkeypatch, is_same_directory
+):
+    top = tmp_path_factory.mktemp("host")
+    for name in ("library", "other"):
+        (top / name).mkdir()
+    (top / "zmesh.json").touch()
+    own_paths = sys.path.copy()
+    monkeypatch.setattr(sys, "path", [*own_paths, str(top / "library")])
+    config = job_config()
+    if not is_same_directory:
+        (top / "other").replace(top / "library")
+    monkeypatch.setattr(sys, "path", ["/built/site-packages"])
+    monkeypatch.setattr(sys, "prefix", str(top))
+    ProgramFiles().take_over(elsewhere(config))
+    assert (sys.path.index(str(top / "library")) < sys.path.index("/built/site-packages")) == is_same_directory

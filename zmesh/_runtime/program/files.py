@@ -5,10 +5,12 @@ another job. In that case, workers use a copy of the files in the script's direc
 """
 
 import contextlib
+import itertools
 import os
 import re
 import stat
 import sys
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from zmesh import _system
@@ -33,6 +35,7 @@ def program_context() -> dict[str, Any]:
         "cwd": _encode_path(cwd),
         "sys_path": [*map(_encode_path, paths)],
         "owners": {_encode_path(path): _owner_of(path) for path in (cwd, *paths)},
+        "editable": {_encode_path(path): _inode_of(path) for path in _editable_paths(paths)},
         "files": _system.file_view_id(),
         "umask": _system.umask(),
         **state.process_state(),
@@ -50,6 +53,25 @@ def _owner_of(path: str) -> int:
         return os.stat(path).st_uid
     except OSError:
         return -1
+
+
+def _inode_of(path: str) -> int:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return -1
+
+
+def _editable_paths(paths: Iterable[str]) -> list[str]:
+    """Return the entries after the installed packages, where editable ones are, unless they belong to the program."""
+    later, root = itertools.dropwhile(lambda path: not is_installed(f"{path}/"), paths), program_root()
+    return [path for path in later if not (re.search(_INTERPRETER_PATH, path) or (root and is_below(path, root)))]
+
+
+def _other_checkouts(inodes: Mapping[str | bytes, int]) -> list[str]:
+    """Return those of a driver's directories at whose path this host has another one."""
+    paths = {os.fsdecode(path): inode for path, inode in inodes.items()}
+    return [path for path in paths if not shared.contains(shared.locate(path)) and _inode_of(path) != paths[path]]
 
 
 def program_root() -> str:
@@ -107,9 +129,10 @@ class ProgramFiles:
         paths = [*map(os.fsdecode, context["sys_path"])]
         # What `zmesh up --install` has built comes first. This host may have anything at the paths of the driver's.
         prefers_own = context.get("files", "") != self._files and os.path.exists(f"{sys.prefix}/zmesh.json")
-        last = (
-            [path for path in paths if is_installed(f"{path}/")] if prefers_own and not self.has_own_interpreter else []
-        )
+        last = []
+        if prefers_own and not self.has_own_interpreter:
+            others = _other_checkouts(context.get("editable", {}))
+            last = [path for path in paths if is_installed(f"{path}/") or path in others]
         if self.has_own_interpreter or prefers_own:
             paths = [path for path in paths if not re.search(_INTERPRETER_PATH, path)]
         self._context = context | {"cwd": os.fsdecode(context["cwd"]), "sys_path": paths, "owners": owners}
@@ -121,7 +144,8 @@ class ProgramFiles:
             shared.extend_command_path(context["environment"].get(b"PATH"))
         else:
             extensions.take_over(context.get("extensions", {}))
-        self._import_first([path for path in map(_import_location, paths) if self._may_use(path)])
+        first = [path for path in paths if path not in last]
+        self._import_first([path for path in map(_import_location, first) if self._may_use(path)])
         if self._copy is not None:
             self.use_copy(*self._copy)
         last = [path for path in last if path not in sys.path and self._may_use(path)]
