@@ -15,7 +15,7 @@ import click
 from zmesh import _system
 from zmesh.exceptions import ConfigError, MeshError, NodeDiedError
 
-from .formatting import ago, table
+from .formatting import ago, plain, table
 from .options import JSON, NODE, Duration
 
 if TYPE_CHECKING:
@@ -78,7 +78,12 @@ def _jobs(name: str) -> "Jobs":
 
 
 def _submit(jobs: "Jobs", job_name: str, words: tuple[str, ...], **options: Any) -> str:
-    return jobs.submit(words[0] if len(words) == 1 else shlex.join(words), name=job_name, returns_files=True, **options)
+    command = words[0] if len(words) == 1 else shlex.join(words)
+    return jobs.submit(command, name=job_name, returns_files=True, on_upload=_note, **options)
+
+
+def _note(line: str) -> None:
+    click.echo(plain(f"zmesh: {line}"), err=True)
 
 
 @click.group()
@@ -190,7 +195,9 @@ def fetch(job_id: str, name: str) -> None:
     sys.exit(not is_complete)
 
 
-def _fetch(job_id: str, record: "Record | None" = None, node: str = "") -> bool | None:
+def _fetch(
+    job_id: str, record: "Record | None" = None, node: str = "", *, allows_conflicts: bool = False
+) -> bool | None:
     """Fetch a job's files. Return whether all have arrived, or None if no host has its directory."""
     from zmesh._api import job_files
     from zmesh._base.plural import plural
@@ -200,14 +207,16 @@ def _fetch(job_id: str, record: "Record | None" = None, node: str = "") -> bool 
         fetched = job_files.fetch(job_id)
     else:
         root = record.order.metadata.get(RETURNS_FILES, "")
-        fetched = job_files.fetch(job_id, record.attempt, record.order.submitted_s, node, root)
+        fetched = job_files.fetch(
+            job_id, record.attempt, record.order.submitted_s, node, root, has_succeeded=record.exit_code == 0
+        )
     if fetched is None:
         return None
     if fetched.files:
         click.echo(f"zmesh: fetched {plural(fetched.files, 'file')} into {fetched.directory}", err=True)
     for note in fetched.notes:
-        click.echo(f"zmesh: {note}", err=True)
-    return fetched.is_complete
+        _note(note)
+    return fetched.has_all and (allows_conflicts or not fetched.has_conflicts)
 
 
 def _may_have_files(record: "Record") -> bool:
@@ -284,7 +293,8 @@ def run(name: str, detach: bool, **options: Any) -> None:
         print_output(jobs, job_id, follow=True, consume=True)
         exit_code = _exit_code(record := jobs.wait(job_id))
         if _may_have_files(record) and record.started_s:
-            if (is_complete := _fetch(job_id, record, record.node)) is None:
+            is_complete = _fetch(job_id, record, record.node, allows_conflicts=options["working_dir"] is not None)
+            if is_complete is None:
                 click.echo("zmesh: any files that the job has written stay on its host", err=True)
             elif not is_complete:
                 click.echo(f"zmesh: not all of the job's files are in place; {advice}", err=True)

@@ -80,7 +80,26 @@ def test_a_job_runs_in_the_directory_of_a_host_that_has_it(cluster):
     (project.here / "new.py").touch()
     project.zmesh("run", "--", "cp main.py new.py.tmp && mv new.py.tmp new.py && python new.py")
     assert [(side / "notes.txt").read_text() for side in (project.here, project.there)] == ["mine", "mine+job"]
-    assert "lacks your version of new.py, notes.txt," in project.zmesh("run", "--", "false", status=1)
+    (project.here / "input.txt").write_text("2")
+    os.utime(project.there / "new.py", (0, 0))
+    assert "lacks your version of input.txt, new.py, and" in project.zmesh("run", "--", "false", status=1)
+
+
+def test_absolute_paths_in_the_command_lead_into_the_copy(cluster):
+    project = Project(cluster, "absolute")
+    project.zmesh("run", "--", "python", f"{project.path}/main.py")
+    command = f"echo {project.path}2 host:{project.path} | cat - '{project.path}/input.txt' >{project.path}/out"
+    project.zmesh("run", "--", command)
+    assert project.texts() == ["1", "mine+job"]
+    assert (project.here / "out").read_text() == f"{project.path}2 host:{project.path}\n1"
+
+
+def test_an_upload_names_the_inputs_that_gitignore_excludes(cluster):
+    project = Project(cluster, "ignored")
+    (project.here / ".gitignore").write_text("input.txt\nresults\n")
+    assert "and input.txt, which .gitignore" in project.zmesh("run", "--", "cat input.txt", status=1)
+    (project.here / ".zmeshignore").write_text("notes.txt")
+    assert ".gitignore" not in project.zmesh("run", "--", "cat input.txt && cat notes.txt; exit 3", status=3)
 
 
 @pytest.mark.parametrize("options", [(), ("--working-dir", ".")])
@@ -97,7 +116,9 @@ def test_run_fails_without_its_files_unless_they_never_return(cluster):
     project = Project(cluster, "incomplete")
     project.zmesh("run", "--", "mkdir .git; touch .git/HEAD")
     (project.here / ".mine").write_text("mine")
+    (project.here / ".zmeshignore").write_text(".mine")
     assert "zmesh job fetch job-" in project.zmesh("run", "--", "echo job > .mine", status=1)
+    project.zmesh("run", "--working-dir", ".", "--", "echo job > .mine")
     command = ["sh", "-c", f"{ZMESH} run -- 'while echo; do sleep 0.1; done' | true"]
     done = cluster.hosts.run(LAPTOP, command, cwd=project.path, env={"ZMESH_NODE": cluster.hosts.address(HOST)})
     assert "zmesh job fetch job-" in done.stderr
@@ -205,3 +226,23 @@ def test_a_stopped_job_returns_what_its_tasks_wrote_on_other_hosts():
             project.zmesh("job", "stop", job)
             project.zmesh("job", "fetch", job)
             assert sorted(path.name for path in (project.here / folder).glob("out*")) == ["out0", "out1"]
+
+
+def test_a_fetch_fails_until_the_host_of_a_stopped_jobs_tasks_is_back():
+    with Cluster(3) as cluster:
+        cluster.up(HOST)
+        project = Project(cluster, "down")
+        (project.here / "stuck.py").write_text(STUCK)
+        job = project.zmesh("job", "submit", "--", "echo; until [ -e /tmp/go ]; do sleep 0.1; done; python stuck.py")
+        until(lambda: "running" in project.zmesh("job", "list").lower())
+        cluster.up(2, HOST)
+        cluster.await_members(HOST, 2)
+        (project.there.parent / "go").touch()
+        until(lambda: "ready" in project.zmesh("job", "logs", job))
+        project.zmesh("job", "stop", job)
+        os.kill(cluster.pid(2), signal.SIGKILL)
+        assert "may have further files" in project.zmesh("job", "fetch", job, status=1)
+        cluster.up(2, HOST)
+        cluster.await_members(HOST, 2)
+        project.zmesh("job", "fetch", job)
+        assert sorted(path.name for path in project.here.glob("out*")) == ["out0", "out1"]

@@ -30,10 +30,10 @@ def test_silent_hosts_get_files_and_what_cannot_be_sent_is_named(monkeypatch, ca
     members, answers = [host], [(host, None)]
     monkeypatch.setattr(job_files, "_members", lambda: members)
     monkeypatch.setattr(job_files, "_ask_hosts", lambda *_: answers)
-    assert job_files.should_upload("/project", [], True)
+    assert job_files.should_upload("/project", "true")
     members.append(host | {"version": "0.4.0"})
     answers[0] = host, True
-    assert not job_files.should_upload("/project", [], True)
+    assert not job_files.should_upload("/project", "true")
     assert "older zmesh" in caplog.text
     monkeypatch.setenv("HOME", "/me")
     assert job_files.shared_paths("/me/a", "~/a:../b") == ["/me/a", "/me/b"]

@@ -15,8 +15,10 @@ from zmesh._api.cluster import host_name, members_of, other_python
 from zmesh._api.connection import require_running
 from zmesh._base import stamps
 from zmesh._base.log import warn
+from zmesh._base.plural import plural
 from zmesh._core.effects import Send
 from zmesh._options import archives
+from zmesh._options.ignore_files import Exclusions
 from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
 from zmesh._runtime.connect.write_order import Copy
@@ -36,8 +38,9 @@ class Fetched(NamedTuple):
 
     directory: str
     files: int
-    is_complete: bool  # False if files stay on the host, have lost a conflict, or are of an earlier attempt
+    has_all: bool  # False if files may stay on a host, or are of an earlier attempt
     notes: Sequence[str] = ()
+    has_conflicts: bool = False
 
 
 def _members() -> list[dict[str, Any]]:
@@ -67,18 +70,13 @@ def _ask_hosts(function: Callable[..., Any], *args: Any) -> list[tuple[dict[str,
 def scripts_of(command: str) -> list[str]:
     """Return the files in the current directory that a command runs."""
     words = re.findall(r"""[^\s'";&|<>()=]+""", command)
-    names = [
-        one for one in words if one.endswith(archives.SCRIPT_SUFFIXES) or (os.sep in one and os.access(one, os.X_OK))
-    ]
+    commands = [word for word in words if os.sep in word and not os.path.isabs(word) and os.access(word, os.X_OK)]
+    names = [word for word in words if word.endswith(archives.SCRIPT_SUFFIXES) or word in commands]
     for module in re.findall(r"\s-m\s+([\w.]+)", command):
         names += [module.replace(".", os.sep) + suffix for suffix in (".py", "/__main__.py")]
     if "make" in words:
         names += sorted({"GNUmakefile", "makefile", "Makefile"}.intersection(os.listdir()))
-    return [
-        name
-        for name in map(os.path.normpath, names)
-        if os.path.isfile(name) and not name.startswith((os.sep, os.pardir))
-    ]
+    return [name for name in map(os.path.relpath, names) if os.path.isfile(name) and not name.startswith(os.pardir)]
 
 
 def needs_of(command: str) -> tuple[list[str], bool]:
@@ -86,27 +84,29 @@ def needs_of(command: str) -> tuple[list[str], bool]:
     return scripts_of(re.split(r"&&|\|\||[;\n]", command.strip())[0]), archives.has_entries(os.curdir)
 
 
-def should_upload(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
+def should_upload(root: str, command: str) -> bool:
     """Return whether `lacks` may hold on a host, and all hosts can choose between their directory and a copy."""
-    answers = _ask_hosts(lacks, directory, scripts, has_files)
+    answers = _ask_hosts(lacks, root, *needs_of(command))
+    if any(result is False for _, result in answers):
+        _check_own_directories(root, command)
     lacking = [host_name(member) for member, result in answers if result]
     if old := [host_name(member) for member in _members() if _is_old(member) and _takes_jobs(member)]:
         if lacking:
             warn(
                 "jobs.omitted_files",
-                f"the job's files in {directory} are missing on {some(lacking)}, and are not sent because of the older "
+                f"the job's files in {root} are missing on {some(lacking)}, and are not sent because of the older "
                 f"zmesh on {some(old)}. Upgrade it, or pass --working-dir",
             )
         return False
     return bool(lacking) or any(result is None and _takes_jobs(member) for member, result in answers)
 
 
-def check_own_directories(root: str, command: str) -> None:
-    """Warn if a job may run in a host's own directory whose files differ from those here."""
+def _check_own_directories(root: str, command: str) -> None:
+    """Warn if a job may run in a host's own directory whose files are older than those here."""
     selection = archives.select_beside(root, [os.path.join(root, name) for name in scripts_of(command)], as_ray=False)
-    files = {file.name: (file.nbytes, copies.digest_of(os.path.realpath(file.path))) for file in selection.files}
+    files = {file.name: (file.changed_ns, copies.digest_of(os.path.realpath(file.path))) for file in selection.files}
     stamped = layout.encode(layout.Layout(0, {root: stamps.stamp(root)}))
-    answers = _ask_hosts(job_copies.differing, root, needs_of(command), stamped, files)
+    answers = _ask_hosts(job_copies.outdated, root, needs_of(command), stamped, files)
     if by_host := {host_name(member): names for member, names in answers if names}:
         warn(
             "jobs.omitted_files",
@@ -161,6 +161,21 @@ def select(root: str, scripts: Sequence[str]) -> archives.Selection:
     return selection
 
 
+def describe_upload(root: str, selection: archives.Selection) -> str:
+    """Return a line about what is uploaded. It names the files that the user has not excluded for zmesh's sake."""
+    earlier, own_rules = outputs.load(root), Exclusions(root, gitignore=False)
+    ignored = [
+        name
+        for name, reason in selection.omitted.items()
+        if reason == archives.IGNORED and (name in selection.emptied or os.path.isfile(os.path.join(root, name)))
+        if not (name in earlier or own_rules.excludes(name))
+    ]
+    line = f"uploading {plural(len(selection.files), 'file')} of {root}, without hidden ones"
+    if ignored:
+        line += f" and {some(ignored)}, which .gitignore lists. A .zmeshignore would take its place"
+    return line
+
+
 def _unsent_imports(root: str, files: Sequence[archives.File]) -> list[str]:
     names = set()
     for file in (file for file in files if file.name.endswith(".py")):
@@ -182,7 +197,13 @@ def create(job_id: str, attempt: int, package: bytes, root: str) -> str:
 
 
 def fetch(
-    job_id: str, attempt: int | None = None, submitted_s: float = 0.0, node: str = "", root: str = ""
+    job_id: str,
+    attempt: int | None = None,
+    submitted_s: float = 0.0,
+    node: str = "",
+    root: str = "",
+    *,
+    has_succeeded: bool = False,
 ) -> Fetched | None:
     """Merge the files of a finished job into its directory, or into the current one if this machine lacks that.
 
@@ -191,16 +212,16 @@ def fetch(
         submitted_s: Untouched outputs from before this time may be replaced, even if they were not sent.
         node: The node on which that attempt has just ended. Without it, the newest attempt that is left is fetched.
         root: The directory that was uploaded, if it is known.
+        has_succeeded: Whether the job is known to have exited with 0.
 
     Returns:
         None if no live host has a copy of the job or its tasks.
     """
-    answers, of_tasks = _ask_hosts(job_copies.find, job_id), _ask_hosts(job_copies.find_of_tasks, job_id)
-
-    def rows(replies: list[tuple[dict[str, Any], Any]]) -> list[Any]:
-        return [(*copy, member) for member, own in replies for copy in own or () if not node or copy[0] == attempt]
-
-    found, left = rows(answers), rows(of_tasks)
+    answers = _ask_hosts(job_copies.find_all, job_id)
+    found, left = (
+        [(*copy, member) for member, own in answers if own for copy in own[kind] if not node or copy[0] == attempt]
+        for kind in range(2)
+    )
     if not (found or left):
         return Fetched("", 0, False) if any(one["node"] == node and own is None for one, own in answers) else None
     number = max(copy[0] for copy in found + left)
@@ -243,10 +264,13 @@ def fetch(
         notes.append(
             f"these are the files of attempt {number + 1}, which was interrupted; no running host has later ones"
         )
-    if not path:
-        notes.append("these are only the files of its tasks; the job's own were fetched already, or their host is down")
-    has_all = bool(path) and len(placed) == len(wanted) and not any(copy.problem for copy in merged)
-    return Fetched(root, len(placed), is_last and has_all, notes)
+    # The programs of a job that has succeeded have brought the files of their tasks into its copy.
+    answered = {host_name(one) for one, own in answers if own is not None}  # a host may have a new node
+    silent = {host_name(one) for one, _ in answers if one["state"] != "left"} - answered
+    if may_lack := bool(silent) and not (path and has_succeeded):
+        notes.append(f"{some(silent)} did not respond, and may have further files of the job; fetch again later")
+    has_arrived = all(version.path for version in wanted) and not any(copy.problem for copy in merged)
+    return Fetched(root, len(placed), is_last and has_arrived and not may_lack, notes, len(placed) < len(wanted))
 
 
 def remove(job_id: str) -> list[str]:

@@ -1,8 +1,8 @@
 """Reads a user's files without releasing the record locks that this process holds on them.
 
-Closing any descriptor of a file releases all of the process's `fcntl` locks on it. SQLite relies on those: without them,
-another process deletes the log of a database that is in use. So a locked file stays open here, until no other descriptor
-of this process refers to it.
+Closing any descriptor of a file releases all of the process's `fcntl` locks on it. SQLite relies on those: without
+them, another process deletes the log of a database that is in use. So a locked file stays open here, until no other
+descriptor of this process refers to it.
 
 Source: https://www.sqlite.org/howtocorrupt.html, section 2.2
 """

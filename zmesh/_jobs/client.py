@@ -59,6 +59,7 @@ class Jobs:
         runtime_env: Mapping[str, Any] | None = None,
         first_node: str = "",
         returns_files: bool = False,
+        on_upload: Callable[[str], None] = lambda line: None,
     ) -> str:
         """Submit a command, and return the job ID once it is recorded on three hosts (or on all, if there are fewer).
 
@@ -78,6 +79,7 @@ class Jobs:
             first_node: ID of the node for its first attempt. By default, any node with free resources is chosen.
             returns_files: On a remote client, keep what the job writes for `job_files.fetch`, and upload the current
                 directory if a host lacks it.
+            on_upload: Called with a description of that upload.
 
         Raises:
             ConfigError: An argument is invalid, or the directory is unreadable or too large.
@@ -93,7 +95,8 @@ class Jobs:
         package = _pack(working_dir, excludes, runtime_env or {}, as_ray=internal.has_ray_semantics())
         if working_dir is None:
             environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
-        if returns_files and internal.node_info().relay and (upload := _for_return(command, working_dir, package)):
+        is_remote = returns_files and internal.node_info().relay
+        if is_remote and (upload := _for_return(command, working_dir, package, on_upload)):
             package, details = upload
             environment = {**environment, COPY_VARIABLE: details}
             metadata = {**metadata, RETURNS_FILES: os.path.abspath(working_dir or os.curdir)}
@@ -300,7 +303,9 @@ class Jobs:
         return list(cluster.python_versions())
 
 
-def _for_return(command: str, working_dir: str | None, package: bytes) -> tuple[bytes, str] | None:
+def _for_return(
+    command: str, working_dir: str | None, package: bytes, on_upload: Callable[[str], None]
+) -> tuple[bytes, str] | None:
     """Return a job's package and COPY_VARIABLE, or None if it is to run at the current path."""
     from zmesh._api import job_files
 
@@ -308,10 +313,10 @@ def _for_return(command: str, working_dir: str | None, package: bytes) -> tuple[
         root, needs, directories = os.path.abspath(working_dir), None, []
     else:
         root, needs = os.getcwd(), job_files.needs_of(command)
-        job_files.check_own_directories(root, command)
-        if not job_files.should_upload(root, *needs):
+        if not job_files.should_upload(root, command):
             return None
         selection = job_files.select(root, job_files.scripts_of(command))
+        on_upload(job_files.describe_upload(root, selection))
         package, directories = archives.pack(selection.files)[1], selection.directories
     shared = job_files.shared_paths(root, os.environ.get(SHARE_VARIABLE, ""))
     return job_files.with_layout(package, root, directories), json.dumps([root, shared, needs])

@@ -4,7 +4,9 @@ import contextlib
 import io
 import json
 import os
+import re
 import select
+import shlex
 import signal
 import sys
 import tempfile
@@ -88,13 +90,15 @@ class JobRunner:
             environment = {key: value for key, value in environment.items() if key not in GPUS}
             environment |= {key: os.environ[key] for key in GPUS if key in os.environ}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
-        directory = ""
+        directory, command = "", order.command
         if (details := environment.pop(COPY_VARIABLE, None)) and order.package:
             from zmesh._api import job_files
 
             root, shared, needs, *_ = json.loads(details)
             if needs is None or job_files.lacks(root, *needs):
                 directory = job_files.create(order.job_id, attempt, order.package, root)
+                if job_files.lacks(root, (), True):
+                    command = _with_paths_of_copy(command, root, directory)
                 if SHARE_VARIABLE in environment:
                     environment[SHARE_VARIABLE] = _shared_here(shared, root, directory)
         elif order.package:
@@ -121,7 +125,7 @@ class JobRunner:
             os.write(stderr, os.fsencode(outdated_scripts.warning(directory, scripts, order.submitted_s)))
         self._pid = os.posix_spawn(
             "/bin/sh",
-            ["sh", "-c", order.command],
+            ["sh", "-c", command],
             environment,
             file_actions=[
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
@@ -182,6 +186,13 @@ def _activation(submitted: dict[str, str]) -> dict[str, str]:
     prefix, theirs = os.environ.get("CONDA_PREFIX"), submitted.get("CONDA_PREFIX")
     of_user = {key for key, value in submitted.items() if not (theirs and theirs in value)}
     return {key: value for key, value in os.environ.items() if prefix and prefix in value and key not in of_user}
+
+
+def _with_paths_of_copy(command: str, root: str, copy: str) -> str:
+    """Redirect the absolute paths in a command line from a directory that this host lacks to its copy."""
+    if shlex.quote(copy) != copy:  # its quoting would depend on that of each word
+        return command
+    return re.sub(rf"""(?<![^\s'"=<>(]){re.escape(root)}(?![^\s'"/;&|)])""", copy, command)
 
 
 def _shared_here(shared: list[str], root: str, copy: str) -> str:

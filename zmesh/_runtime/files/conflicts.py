@@ -130,7 +130,7 @@ class Conflicts:
         )
         reasons = []
         for other in (*mains, *(self._sidecars_of(name) if may_have_journal else ())):
-            if other not in files and os.path.isfile(path := os.path.join(self._root, other)):
+            if other not in files and os.path.isfile(os.path.join(self._root, other)):
                 if self._is_open(other, for_writing=True):
                     reasons.append(f"the related file {other} is still open here")
                 elif not self._is_as_on_hosts(other, files[name]):

@@ -1,7 +1,7 @@
 """The copy in which a remote client's job runs. It is in the host's cache, and stays there until its files are fetched.
 
-Clients of later releases call `lacks`, `differing`, `find`, `find_of_tasks` and `remove` by name, so keep their names,
-arguments and results.
+Clients of later releases call `lacks`, `outdated`, `find_all` and `remove` by name, so keep their names, arguments and
+results.
 """
 
 import functools
@@ -36,23 +36,24 @@ def lacks(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
     return not all(os.path.exists(os.path.join(directory, name)) for name in scripts)
 
 
-def differing(
+def outdated(
     directory: str, needs: tuple[Sequence[str], bool], stamped: bytes, files: Mapping[str, tuple[int, str]]
 ) -> list[str]:
-    """Return the submitter's files that a command would not find as they are, if it ran in this host's own directory.
+    """Return the submitter's files that this host's own directory lacks, or of which it has an older version.
 
     Args:
         needs: The other arguments of `lacks`.
         stamped: A layout with the stamp of the submitter's directory.
-        files: {name: (size, digest)}.
+        files: {name: (mtime, digest)}.
     """
 
-    def is_same(path: str, nbytes: int, digest: str) -> bool:
-        return os.path.isfile(path) and os.path.getsize(path) == nbytes and copies.digest_of(path) == digest
+    def is_current(name: str, modified_ns: int, digest: str) -> bool:
+        path = os.path.realpath(os.path.join(directory, name))
+        return os.path.isfile(path) and (os.stat(path).st_mtime_ns > modified_ns or copies.digest_of(path) == digest)
 
     if lacks(directory, *needs) or layout.decode(stamped).is_shared(directory):
         return []
-    return [name for name, sent in files.items() if not is_same(os.path.realpath(os.path.join(directory, name)), *sent)]
+    return [name for name, sent in files.items() if not is_current(name, *sent)]
 
 
 def _prefix(job_id: str) -> str:
@@ -90,6 +91,11 @@ def find_of_tasks(job_id: str) -> list[tuple[int, str, str]]:
         for path in _copies(copies.WORK)
         if (match := re.fullmatch(pattern, copies.read_record(path).root)) and _has_files(path)
     ]
+
+
+def find_all(job_id: str) -> tuple[list[tuple[int, str, str, dict[str, str]]], list[tuple[int, str, str]]]:
+    """Return the results of `find` and `find_of_tasks`."""
+    return find(job_id), find_of_tasks(job_id)
 
 
 def _copies(prefix: str) -> list[str]:
