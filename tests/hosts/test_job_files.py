@@ -228,7 +228,7 @@ def test_a_stopped_job_returns_what_its_tasks_wrote_on_other_hosts():
             assert sorted(path.name for path in (project.here / folder).glob("out*")) == ["out0", "out1"]
 
 
-def test_a_fetch_fails_until_the_host_of_a_stopped_jobs_tasks_is_back():
+def test_a_second_fetch_gets_the_files_of_a_host_that_was_down():
     with Cluster(3) as cluster:
         cluster.up(HOST)
         project = Project(cluster, "down")
@@ -240,8 +240,9 @@ def test_a_fetch_fails_until_the_host_of_a_stopped_jobs_tasks_is_back():
         (project.there.parent / "go").touch()
         until(lambda: "ready" in project.zmesh("job", "logs", job))
         project.zmesh("job", "stop", job)
-        os.kill(cluster.pid(2), signal.SIGKILL)
-        assert "may have further files" in project.zmesh("job", "fetch", job, status=1)
+        cluster.hosts.run(2, [ZMESH, "down"]).check_returncode()
+        project.zmesh("job", "fetch", job)
+        assert len([*project.here.glob("out*")]) == 1
         cluster.up(2, HOST)
         cluster.await_members(HOST, 2)
         project.zmesh("job", "fetch", job)

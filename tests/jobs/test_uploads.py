@@ -1,5 +1,7 @@
 """What a job takes along from a remote client, without a mesh."""
 
+from unittest import mock
+
 import pytest
 
 from zmesh._api import job_files
@@ -58,3 +60,15 @@ def test_conda_leaves_the_users_variables(monkeypatch):
     assert runner._activation(submitted).keys() == {"CONDA_PREFIX", "GDAL_DATA", "PROJ_DATA"}
     variables = {"LD_LIBRARY_PATH": "/env/lib:/cuda", "CATALOG": "file:///env/xml", "EMPTY": ""}
     assert switch._without_prefix(variables, "/env") == {"LD_LIBRARY_PATH": "/cuda", "EMPTY": ""}
+
+
+@pytest.mark.parametrize(("state", "has_all"), [("suspect", False), ("left", True)])
+def test_a_fetch_is_incomplete_while_a_member_does_not_respond(tmp_path, monkeypatch, state, has_all):
+    host = {"node": "00", "host": "a", "name": "", "address": "a:1", "state": "alive", "version": "0.5.0"}
+    answers = [(host, ([(0, "copy", str(tmp_path), {})], [])), (host | {"host": "b", "state": state}, None)]
+    monkeypatch.setattr(job_files, "_ask_hosts", lambda *_: answers)
+    monkeypatch.setattr(job_files, "require_running", lambda: None)
+    monkeypatch.setattr(job_files, "PinnedTasks", lambda session: mock.Mock())
+    monkeypatch.setattr(job_files.returning_files, "fetch", lambda *_, **__: [])
+    assert job_files.fetch("job", 0).has_all == has_all
+    assert job_files.fetch("job", 0, has_succeeded=True).has_all
