@@ -19,12 +19,12 @@ from zmesh._options import archives
 from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.written_files import Host
 from zmesh._runtime.files import cache as caches
-from zmesh._runtime.files import copies, downloads, host_tasks, merge
+from zmesh._runtime.files import copies, downloads, host_tasks, merge, outputs
 from zmesh._runtime.files.cache import Cache
 from zmesh._runtime.files.copies import Change, Kind
 from zmesh._runtime.files.layout import Layout
 from zmesh._runtime.files.originals import Originals
-from zmesh._runtime.files.sent import _folders_of, links_of
+from zmesh._runtime.files.sent import _add_outputs, _folders_of, links_of
 from zmesh._runtime.worker.environments import unzip
 from zmesh.exceptions import MeshError
 
@@ -750,3 +750,16 @@ def test_a_sidecar_comes_back_if_its_host_had_the_current_main_file(tmp_path, ho
     write(hosts[host] / "data.csv.gz", "packed")
     name = "data.csv.gz" if host == "h0" else ".zmesh-returned/h1/data.csv.gz"
     assert lab.fetch() == {"data.csv": "regenerated", name: "packed"}
+
+
+def test_small_outputs_are_sent_again_although_their_neighbors_are_too_large(tmp_path, monkeypatch):
+    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    lab = Lab(tmp_path, {})
+    copy = lab.send("h")
+    for name, size in {"energies.txt": 6, "edited": 1, "trajectory": 200, "large.db": 200, "large.db-wal": 1}.items():
+        write(copy / "out" / name, "x" * size)
+    lab.fetch()
+    write(lab.root / "out/edited", "mine")
+    selection = archives.select_beside(str(lab.root), [])
+    _add_outputs(str(lab.root), outputs.load(str(lab.root)), selection)
+    assert [file.name for file in selection.files] == ["out/energies.txt"]

@@ -24,7 +24,7 @@ def report_merge(versions: Sequence[Version]) -> None:
             "files.conflict",
             f"tasks on {_hosts(lost)} wrote {_names(lost)}, but {some(version.conflict for version in lost)}. Your "
             f"files stay as they are, and those of the tasks are kept as {some(map(_local_name, lost))}. Let either "
-            "the program or its tasks write a file, close it here before they end, and delete old outputs first. "
+            "the program or its tasks write a file, close it here before they end, and move old outputs away first. "
             f"{SHARE_ADVICE}",
         )
     if renamed := [version for version in placed if version.is_renamed]:

@@ -14,7 +14,7 @@ from zmesh._options import archives
 from zmesh._options.environments import Package
 from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE
 from zmesh._options.limits import is_text
-from zmesh._runtime.files import layout, outputs, program_accesses
+from zmesh._runtime.files import layout, outputs, related, program_accesses
 from zmesh._runtime.files.edits import Edits
 from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.host.processes import current_directory
@@ -123,18 +123,31 @@ class SentDirectories:
 
 
 def _add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: archives.Selection) -> None:
-    """Also select the untouched files that earlier runs have returned, if all fit, so that tasks can add to them."""
-    selected, files = {file.name for file in selection.files}, list(selection.files)
-    for name, output in earlier.items():
-        path = os.path.join(root, name)
-        if output.origin == name and name not in selected and outputs.is_untouched(path, output):
-            if len(files) >= archives.BESIDE_FILES_MAX:
-                return
-            with contextlib.suppress(OSError):
-                if stat.S_ISREG(mode := os.lstat(path).st_mode) and is_text(name) and os.access(path, os.R_OK):
-                    files.append(archives.File(name, path, output.size, output.mtime_ns, mode))
-    if sum(file.nbytes for file in files) <= archives.BESIDE_BYTES_MAX:
-        selection.files = sorted(files)
+    """Also select the untouched files that earlier runs have returned, so that tasks can add to them.
+
+    The smallest groups of related files are selected first, for as long as they fit.
+    """
+    selected = {file.name for file in selection.files}
+    names = [name for name, output in earlier.items() if output.origin == name and name not in selected]
+    sized = [(sum(earlier[name].size for name in group), group) for group in related.groups(dict.fromkeys(names))]
+    room_bytes = archives.BESIDE_BYTES_MAX - sum(file.nbytes for file in selection.files)
+    for nbytes, group in sorted(sized):
+        if nbytes > room_bytes or len(selection.files) + len(group) > archives.BESIDE_FILES_MAX:
+            break
+        files = [_output_file(root, name, earlier[name]) for name in group if os.path.lexists(os.path.join(root, name))]
+        if all(files):
+            selection.files += filter(None, files)
+            room_bytes -= nbytes if files else 0
+    selection.files.sort()
+
+
+def _output_file(root: str, name: str, output: outputs.Output) -> archives.File | None:
+    path = os.path.join(root, name)
+    with contextlib.suppress(OSError):
+        is_regular = stat.S_ISREG(mode := os.lstat(path).st_mode)
+        if is_regular and outputs.is_untouched(path, output) and is_text(name) and os.access(path, os.R_OK):
+            return archives.File(name, path, output.size, output.mtime_ns, mode)
+    return None
 
 
 def links_of(root: str, selection: archives.Selection) -> dict[str, str]:
