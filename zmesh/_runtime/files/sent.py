@@ -14,7 +14,7 @@ from zmesh._options import archives
 from zmesh._options.environments import Package
 from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE
 from zmesh._options.limits import is_text
-from zmesh._runtime.files import layout, outputs, related, program_accesses
+from zmesh._runtime.files import layout, outputs, program_accesses, related
 from zmesh._runtime.files.edits import Edits
 from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.host.processes import current_directory
