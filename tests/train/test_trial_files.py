@@ -30,7 +30,8 @@ def save(config, folder="out"):
 def search(trainable, **settings):
     space = {"train_loop_config": {"name": tune.grid_search([*"abc"])}}
     config = tune.TuneConfig(metric="loss", mode="min", **settings)
-    results = tune.Tuner(trainable, param_space=space, tune_config=config, run_config=tune.RunConfig(verbose=0)).fit()
+    run = tune.RunConfig(verbose=0, stop={"training_iteration": 3})
+    results = tune.Tuner(trainable, param_space=space, tune_config=config, run_config=run).fit()
     assert not results.errors, results.errors
     return results
 
@@ -71,22 +72,6 @@ def test_trials_share_inputs_locks_and_logs(project):
     assert sorted((project.path / "log").read_text()) == [*"aabbcc"]
 
 
-LATE = """
-def loop(config):  # a is stopped with the weights of b, and c has started, before b reports
-    name, is_first_attempt = config["name"], not (marks / "c").exists()
-    os.makedirs("out", exist_ok=True)
-    if not is_first_attempt or name == "b":
-        Path("out/weights").write_text(name)
-    meet(name)
-    while name == "b" and not (marks / "c").exists():
-        time.sleep(0.05)
-    while True:
-        train.report({"loss": 1}, train.Checkpoint.from_directory("out"))
-
-results = search(train.DataParallelTrainer(loop), scheduler=tune.schedulers.ASHAScheduler(max_t=2))
-assert [result.metrics["training_iteration"] for result in results] == [2, 2, 2]
-show(tune.Tuner.restore(results.experiment_path, train.DataParallelTrainer(loop)).get_results())
-"""
 NESTED = """
 from zmesh.tune.integration.ray_train import TuneReportCallback
 
@@ -102,37 +87,125 @@ def trial(config):
 show(search(tune.with_resources(trial, {"cpu": 0})))
 """
 READ_BACK = """
-import torch
-
 def loop(config):
-    torch.save(config["name"], "best.pt")
-    meet(config["name"])
-    train.report({"loss": 0, "name": torch.load(Path("best.pt"))})
+    name, path = config["name"], Path("best.npy")
+    {}
+    {}
+    meet(name)
+    with open("log", "a") as log:
+        log.write(name + {})
+    train.report({{"loss": 0}})
 
-print(*(result.metrics["name"] for result in search(train.DataParallelTrainer(loop))))
+Path("log").write_text("")
+search(train.DataParallelTrainer(loop))
+print(*sorted(Path("log").read_text()))
 """
-RENAMED = READ_BACK.replace(', "best.pt")', ', config["name"]); os.replace(config["name"], "best.pt")')
+FORMATS = {
+    "pickle": ("import pickle", "path.write_bytes(pickle.dumps(name))", "pickle.loads(path.read_bytes())"),
+    "numpy": ("import numpy", "numpy.save(path, name)", "str(numpy.load(path))"),
+    "renamed": ("", "Path(name).write_text(name); os.replace(name, path)", "path.read_text()"),
+    "torch": ("from torch import load, save", "save(name, path)", "load(path)"),
+    "safetensors": (
+        "import numpy; from safetensors.numpy import load_file, save_file",
+        "save_file({name: numpy.ones(1)}, path)",
+        "min(load_file(path))",
+    ),
+}
+PAUSING = """
+def loop(config):
+    train.get_checkpoint()
+    while True:
+        save(config)
+
+mutations = {"train_loop_config": {"x": [1]}}
+pbt = tune.schedulers.PopulationBasedTraining(
+    "training_iteration", perturbation_interval=1, quantile_fraction=0, hyperparam_mutations=mutations
+)
+show(search(train.DataParallelTrainer(loop), scheduler=pbt))
+"""
 
 
 @pytest.mark.expects_warnings("tune.shared_path")
-@pytest.mark.parametrize(
-    "program", [SAME_PATH, LATE, NESTED, READ_BACK, RENAMED], ids=["plain", "late", "nested", "torch", "renamed"]
-)
-def test_trials_that_keep_their_models_at_one_path_take_turns(project, program):
+@pytest.mark.parametrize("program", [SAME_PATH, NESTED, PAUSING], ids=["plain", "nested", "pausing"])
+def test_trials_that_report_one_directory_take_turns(project, program):
     for _ in range(2):
         done = project.run(PRELUDE + program)
         assert done.stdout == "a b c\n"
         assert done.stderr.count("one at a time") == 1
 
 
+@pytest.mark.expects_warnings("tune.shared_path")
+@pytest.mark.parametrize("kind", FORMATS)
+def test_no_attempt_reads_back_the_file_of_another_trial(project, kind):
+    for _ in range(2):
+        assert project.run(PRELUDE + READ_BACK.format(*FORMATS[kind])).stdout == "a a b b c c\n"
+
+
+LOCKED = """
+def loop(config):
+    os.makedirs("out", exist_ok=True)
+    meet(config["name"])
+    for _ in range(3):
+        with open("lock", "w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            count = int(Path("count").read_text()) if os.path.exists("count") else 0
+            Path("count").write_text(str(count + 1))
+            Path("out/weights").write_text(config["name"])
+            train.report({"loss": 0}, train.Checkpoint.from_directory("out"))
+
+show(search(train.DataParallelTrainer(loop)))
+"""
+CACHED = """
+def loop(config):
+    Path(config["name"]).write_text("rows")
+    os.replace(config["name"], "cache")
+    meet(config["name"])
+    assert Path("cache").read_text() == "rows"
+    save(config, "out/" + config["name"])
+
+show(search(train.DataParallelTrainer(loop)))
+"""
+
+
+@pytest.mark.parametrize("program", [LOCKED, CACHED], ids=["locked", "cached"])
+def test_trials_that_share_a_path_safely_are_left_alone(project, program):
+    assert [project.run(PRELUDE + program).stdout for _ in range(2)] == ["a b c\n"] * 2
+
+
+OWN_DISKS = """
+import os, time, zmesh
+from pathlib import Path
+from zmesh import train, tune
+
+@zmesh.remote(num_cpus=0)
+class Hosts(set):
+    def meet(self, name):
+        self.add(name)
+        return len(self)
+
+def loop(config):
+    os.makedirs("/run/model", exist_ok=True)
+    Path("/run/model/weights").write_text(config["name"])
+    while zmesh.get(hosts.meet.remote(os.uname().nodename)) < 2:
+        time.sleep(0.05)
+    train.report({}, train.Checkpoint.from_directory("/run/model"))
+
+zmesh.init(num_cpus=2)
+hosts, space = Hosts.remote(), {"train_loop_config": {"name": tune.grid_search([*"ab"])}}
+results = tune.Tuner(train.DataParallelTrainer(loop), param_space=space, run_config=tune.RunConfig(verbose=0)).fit()
+print(*(Path(result.checkpoint.path, "weights").read_text() for result in results))
+"""
+
+
+@pytest.mark.expects_warnings("files.written_outside")
+def test_one_path_on_the_disks_of_two_hosts_is_no_conflict(tmp_path):
+    project = Project(tmp_path, "laptop")
+    assert [project.run(OWN_DISKS).stdout for _ in range(2)] == ["a b\n"] * 2
+
+
 def test_trials_that_do_not_overlap_may_use_one_path(project):
     program = "(marks / 'x').touch(); show(search(train.DataParallelTrainer(save), max_concurrent_trials=1))"
     assert project.run(PRELUDE + program).stdout == "a b c\n"
-
-
-def test_a_scheduler_that_pauses_trials_refuses_one_path(project):
-    program = "search(train.DataParallelTrainer(save), scheduler=tune.schedulers.HyperBandScheduler())"
-    assert "ConfigError: trials that ran at the same time" in project.run(PRELUDE + program, status=1).stderr
 
 
 @pytest.mark.parametrize("setting", "01")

@@ -114,13 +114,6 @@ def announces_files_in(directory: str) -> None:
     file_accesses.announced.add(directory)
 
 
-def is_in_copy(real_path: str) -> bool:
-    """Return whether a path is in this host's copy of the program's directory, which no other host sees."""
-    from zmesh._runtime.files.missing import place
-
-    return bool(place and place.copy and f"{real_path}/".startswith(f"{os.path.realpath(place.copy)}/"))
-
-
 def node_variables() -> dict[str, str]:
     """Return the environment with which this process's node started. A worker's own also has that of its program."""
     variables = _system.initial_environment(node_status()["pid"])

@@ -7,7 +7,7 @@ a training run, a script acts as the only rank, or as one of torchrun's ranks.
 import os
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,6 +17,7 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.metrics import plain
 from zmesh.exceptions import ArgumentError, ConfigError
 from zmesh.train._execution.checkpoint_names import check_name
+from zmesh.train._execution.trial_files import TrialFiles
 from zmesh.train._execution.worker_group import REPORT
 from zmesh.tune import reporting
 
@@ -76,6 +77,7 @@ class TrainSession:
     """
 
     are_peers_current = False
+    _files: TrialFiles | None = None  # set in the ranks of a Tune trial
 
     def __init__(
         self,
@@ -97,9 +99,6 @@ class TrainSession:
     def broadcast(self, data: Any) -> Any:
         """Return rank 0's `data` on every rank."""
         raise NotImplementedError
-
-    def _claim(self, path: str) -> None:
-        """Declare that this rank keeps its model at a path, which no other Tune trial may use meanwhile."""
 
 
 class _ThreadState(threading.local):
@@ -174,13 +173,16 @@ def report(
         return
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
         checkpoint = None  # commonly, every rank passes a directory but only rank 0 writes to it
+    files = session._files
     if checkpoint is not None:
-        if checkpoint._path is not None and not checkpoint._was_received:
-            session._claim(checkpoint._path)
-        if session.lend_dir and not checkpoint.is_shared:
-            checkpoint = checkpoint.lent(session.lend_dir)
-        else:
-            checkpoint = checkpoint.shared(session.replicas)
+        path = None if checkpoint._was_received else checkpoint._path
+        with files.copying(path) if files and path else nullcontext():
+            if session.lend_dir and not checkpoint.is_shared:
+                checkpoint = checkpoint.lent(session.lend_dir)
+            else:
+                checkpoint = checkpoint.shared(session.replicas)
+    if files is not None:
+        files.flush()
     session.checkpoint = (
         session.collective_call(REPORT, (plain(dict(metrics)), checkpoint, *names)) or session.checkpoint
     )

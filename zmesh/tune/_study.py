@@ -104,10 +104,6 @@ class Study:
         self._folders: dict[str, Trial] = {}  # {directory name: trial}, if `trial_dirname_creator` is set
         self._pending: deque[Trial] = deque()  # trials to retry or resume
         self._paused: deque[Trial] = deque()
-        self._stopped: set[Trial] = set()  # those that a decision has ended
-        # {trial that had finished and runs again: the iteration at which to stop it}. The searcher, the scheduler and
-        # the stopper are done with it.
-        self._reopened: dict[Trial, float] = {}
         self.non_finite_report = ""  # describes a report of a NaN or infinite metric, until the controller takes it
         self.dropped: list[Trial] = []  # trials terminated without running; the controller empties the list
         self._needs_results = type(rules.scheduler) is not FIFOScheduler or rules.searcher.learns
@@ -198,8 +194,6 @@ class Study:
 
     def next_decision_at(self, trial: Trial) -> float:
         """Return the iteration at which a trial must wait for a decision."""
-        if trial in self._reopened:
-            return self._reopened[trial]
         if self.rules.stopper is not None:
             return 0
         iteration = iteration_of(trial.rows[-1]) if trial.start is None else trial.start[0]
@@ -233,9 +227,6 @@ class Study:
 
     def _decide(self, trial: Trial) -> str:
         """Pass a trial's latest result to the searcher, scheduler and stopper, and return their decision."""
-        if trial in self._reopened:
-            is_due = iteration_of(trial.rows[-1]) >= self._reopened[trial]
-            return TrialScheduler.STOP if is_due else TrialScheduler.CONTINUE
         result = trial.result(-1)
         self.rules.searcher.on_trial_result(trial.trial_id, for_searcher(result))
         decision = self.rules.scheduler.on_trial_result(self, trial, result)
@@ -279,7 +270,6 @@ class Study:
     def on_stopped(self, trial: Trial) -> None:
         """Record that a trial was stopped. If another trial's failure was the reason, it remains unfinished."""
         if not self._has_failed_fast or trial.error is not None or trial.pruned:
-            self._stopped.add(trial)
             self.on_finished(trial)
             return
         del self.running[trial.trial_id]
@@ -343,18 +333,15 @@ class Study:
         """Record that a trial was assigned but never started."""
         self._retry(trial)
 
-    def repeat_in_turn(self, trials: list[Trial]) -> None:
-        """Discard the results of trials, which include all running ones, and run one trial at a time from now on."""
+    def on_conflict(self, trial: Trial) -> None:
+        """Record that another trial has overwritten a file of this one. From now on, trials run one at a time."""
         self.rules = replace(self.rules, concurrent=1)
-        self.running.clear()
-        self._pending = deque(trial for trial in self._pending if trial not in trials)
-        self._paused = deque(trial for trial in self._paused if trial not in trials)
-        for trial in trials:
-            if trial.is_finished():
-                self.ended_count -= 1
-                self._reopened[trial] = iteration_of(trial.rows[-1]) if trial in self._stopped and trial.rows else inf
-            trial.kept, trial.start, trial.error, trial.failures = [], None, None, 0
-            self._queue(trial)
+        if self.closing:
+            self.on_stopped(trial)
+            return
+        if not self.rules.scheduler.pauses:  # it may have written the file before its checkpoint
+            trial.kept, trial.start = [], None
+        self._retry(trial)
 
     def _retry(self, trial: Trial) -> None:
         del self.running[trial.trial_id]
@@ -474,8 +461,6 @@ class Study:
         trial.status = status
         trial.undo_copy()
         self.ended_count += 1
-        if trial in self._reopened:
-            return
         result = trial.last_result if self._needs_results else {}
         if result and status != ERROR:
             self.rules.scheduler.on_trial_complete(self, trial, result)

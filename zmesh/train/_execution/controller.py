@@ -320,8 +320,8 @@ class TrainController:
                 self._calls[self._ranks[rank].advance.remote()] = rank
             elif event == CLAIM:
                 if reporting.current is not None:
-                    reporting.current.claims.append(payload)
-                self._calls[self._ranks[rank].advance.remote()] = rank
+                    reporting.current.claim(payload)
+                self._calls[self._ranks[rank].advance.remote((None,))] = rank
             elif event == BUSY:
                 self._source_lines[rank] = payload
                 self._calls[self._ranks[rank].advance.remote()] = rank

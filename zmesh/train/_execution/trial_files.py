@@ -1,54 +1,229 @@
-"""Finds the paths at which a rank of a Tune trial keeps its model, so that Tune can keep other trials away from them.
+"""Announces to Tune which files the training function of a trial writes and reads back. See `Claims` for the purpose.
 
-They are the directories that it reports as checkpoints, and the files that it saves and loads again with torch.
-Nothing is redirected: a lock or a log of all trials cannot be told from a file of one.
+Nothing is redirected, because a lock or a log of all trials cannot be told from a file of one.
 """
 
+import contextlib
 import functools
+import importlib
 import os
 import sys
+import threading
 import time
-from collections.abc import Callable
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
+from zmesh import _system
 from zmesh._api import internal
-from zmesh.runtime_context import get_runtime_context
+from zmesh._base.files.local import files_below
+from zmesh.tune._execution.claims import FLUSH, READ, REPORT, WRITE, Access, Place
+from zmesh.tune._storage.file_systems import is_on_network
 
 CLOCK_ERROR_S = 0.02  # the times of files come from a coarse clock
+MAX_INPUTS = 100_000  # those that were read longest ago are forgotten
+MAX_FILES_PER_DIRECTORY = 200  # each access costs a round trip, and further files are not announced
+
+_NATIVE_LIBRARIES = ("torch", "safetensors")  # they write files without Python's audit events
+_ZMESH = os.path.join(Path(__file__).parents[2], "")
 
 
-def locate(path: str) -> tuple[str, str]:
-    """Return (node, real path). The node is "" if other hosts may have the same file at that path."""
-    path = os.path.realpath(path)
-    return get_runtime_context().get_node_id() if internal.is_in_copy(path) else "", path
+class TrialFiles:
+    """Watches the file accesses of the thread that creates it, for the life of the process.
+
+    Args:
+        announce: Sends accesses to Tune, and returns once they are permitted.
+        namespace: The globals of the training function.
+    """
+
+    def __init__(self, announce: Callable[[list[Access]], None], namespace: dict[str, Any]) -> None:
+        self._announce, self._namespace = announce, namespace
+        self._thread = os.getpid(), threading.get_ident()
+        self._is_busy = False
+        self._began_at = time.time() - CLOCK_ERROR_S
+        self._directory = os.environ.get("TUNE_ORIG_WORKING_DIR", "")
+        self._inputs: dict[str, None] = {}  # read before they were written; trials share those on purpose
+        self._written: dict[str, object] = {}  # {path: its status when it was last permitted to be read}
+        self._counts: Counter[str] = Counter()  # of `_written`, by directory
+        self._temporary: set[str] = set()  # directories that no other trial knows
+        self._has_open_writes = False
+        self._unwrapped = {*_NATIVE_LIBRARIES}
+        for name in self._unwrapped & sys.modules.keys():
+            self._wrap(name)
+        handlers = {"open": self._on_open, "os.rename": self._on_rename, "os.mkdir": self._on_mkdir}
+        handlers |= {"import": self._on_import, "tempfile.mkdtemp": self._on_mkdtemp}
+
+        def hook(event: str, arguments: tuple[Any, ...]) -> None:
+            # The runtime may hold a lock that an announcement needs while it opens its own files.
+            if event in handlers and self._is_watched() and not sys._getframe(1).f_code.co_filename.startswith(_ZMESH):
+                with self._busy(), contextlib.suppress(OSError, ValueError):  # the access itself will fail
+                    handlers[event](*arguments)
+
+        sys.addaudithook(hook)
+
+    def write(self, file: Any) -> None:
+        """Announce that a path is about to be overwritten."""
+        if self._is_watched():
+            with self._busy():
+                self._send(self._writes(_path_of(file)))
+
+    def read(self, file: Any) -> None:
+        """Return once it is safe to use the contents of a path."""
+        if self._is_watched():
+            with self._busy():
+                self._read(_path_of(file))
+
+    @contextlib.contextmanager
+    def copying(self, directory: str) -> Iterator[None]:
+        """Check a checkpoint's directory after the block has copied it."""
+        if not self._is_watched():
+            yield
+            return
+        with self._busy():
+            try:
+                yield
+            finally:  # the copy may have failed because of another trial
+                if not self._is_temporary(directory := os.path.abspath(directory)):
+                    paths = [os.path.join(directory, name) for name in files_below(directory)]
+                    files = [self._place(path) for path in paths if path in self._written or self._is_new(path)]
+                    self._announce([(REPORT, self._place(directory), files), (FLUSH,)])
+                    self._has_open_writes = False
+
+    def flush(self) -> None:
+        """Announce that the writes so far have ended."""
+        if self._has_open_writes and self._is_watched():
+            self._has_open_writes = False
+            with self._busy():
+                self._announce([(FLUSH,)])
+
+    def _is_watched(self) -> bool:
+        return not self._is_busy and self._thread == (os.getpid(), threading.get_ident())
+
+    @contextlib.contextmanager
+    def _busy(self) -> Iterator[None]:
+        self._is_busy = True
+        try:
+            yield
+        finally:
+            self._is_busy = False
+
+    def _on_open(self, file: Any, mode: str | None, flags: int) -> None:
+        if flags & os.O_TRUNC:
+            self._send(self._writes(_path_of(file)))
+        elif not flags & (os.O_WRONLY | os.O_EXCL):
+            self._read(_path_of(file))
+
+    def _on_rename(self, source: Any, target: Any, *descriptors: int) -> None:
+        source, target = _path_of(source), _path_of(target)
+        self._read(source)
+        names = [f"/{name}" for name in files_below(source)] if os.path.isdir(source) else [""]
+        self._send([access for name in names for access in self._writes(target + name, source + name)])
+
+    def _on_mkdir(self, path: Any, *details: int) -> None:
+        self._send(self._writes(_path_of(path)))
+
+    def _on_mkdtemp(self, path: Any) -> None:
+        self._temporary.add(_path_of(path))
+
+    def _on_import(self, name: str, *details: Any) -> None:
+        if (library := name.partition(".")[0]) in self._unwrapped:
+            self._wrap(library)
+
+    def _writes(self, path: str, contents: str = "") -> list[Access]:
+        """Record a write, and return the access to announce, if any. `contents` is a file with what will be written."""
+        if not path or path in self._inputs or path.startswith(("/dev/null", "/proc/")) or self._is_temporary(path):
+            return []
+        if path not in self._written:
+            self._counts[os.path.dirname(path)] += 1
+            if self._counts[os.path.dirname(path)] > MAX_FILES_PER_DIRECTORY:
+                return []
+        self._written[path] = None
+        return [(WRITE, self._place(path), _checksum(contents) if os.path.isfile(contents) else None)]
+
+    def _send(self, writes: list[Access]) -> None:
+        if writes:
+            self._has_open_writes = True
+            self._announce(writes)
+
+    def _read(self, path: str) -> None:
+        if path not in self._written:
+            self._inputs[path] = None
+            if len(self._inputs) > MAX_INPUTS:
+                del self._inputs[next(iter(self._inputs))]
+        elif (status := _status(path)) is None or status != self._written[path]:
+            self._announce([(READ, self._place(path))])
+            self._written[path] = status
+
+    def _is_new(self, path: str) -> bool:
+        with contextlib.suppress(OSError):
+            return path not in self._inputs and os.path.getmtime(path) >= self._began_at
+        return False
+
+    def _is_temporary(self, path: str) -> bool:
+        return not self._temporary.isdisjoint([path, *map(str, Path(path).parents)])
+
+    def _place(self, path: str) -> Place:
+        path = os.path.realpath(path)
+        is_in_project = bool(self._directory) and Path(path).is_relative_to(self._directory)
+        return _disk(os.path.dirname(path), self._directory if is_in_project else ""), path
+
+    def _wrap(self, library: str) -> None:
+        """Import one of `_NATIVE_LIBRARIES`, and make it announce its files."""
+        self._unwrapped.remove(library)
+        try:
+            module = importlib.import_module(library)
+        except ImportError:
+            return
+        name = "save" if library == "torch" else "serialize_file"
+        original = getattr(module, name)
+
+        @functools.wraps(original)
+        def save(*args: Any, **kwargs: Any) -> Any:
+            self.write(args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename")))
+            return original(*args, **kwargs)
+
+        modules = [other for key, other in [*sys.modules.items()] if key.partition(".")[0] == library]
+        for namespace in self._namespace, *(getattr(other, "__dict__", {}) for other in modules):
+            if namespace.get(name) is original:
+                namespace[name] = save
+        if library == "safetensors":
+            with contextlib.suppress(TypeError):  # the class may become immutable
+                module.safe_open.__init__ = lambda _, filename, *args, **kwargs: self.read(filename)
 
 
-def watch_torch(claim: Callable[[str], None]) -> None:
-    """Call `claim` with each path that this process passes to `torch.save` and later to `torch.load`."""
-    if (torch := sys.modules.get("torch")) is None:
-        return
-    original_save, original_load, saved = torch.save, torch.load, set[str]()
-    began_at = time.time() - CLOCK_ERROR_S
+@functools.lru_cache(maxsize=1024)
+def _disk(directory: str, project: str) -> str:
+    """Return a text that is the same for processes that see the same files in a directory.
 
-    def is_renamed_save(path: str) -> bool:  # an atomic save writes a temporary file beside the final one
-        beside = (other for other in [*saved] if os.path.dirname(other) == os.path.dirname(path))
-        return not all(map(os.path.exists, beside)) and os.path.getmtime(path) >= began_at
-
-    @functools.wraps(original_save)
-    def save(obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-        saved.add(_path_of(f))
-        return original_save(obj, f, *args, **kwargs)
-
-    @functools.wraps(original_load)
-    def load(f: Any, *args: Any, **kwargs: Any) -> Any:
-        if (path := _path_of(f)) and (path in saved or is_renamed_save(path)):
-            claim(path)
-        return original_load(f, *args, **kwargs)
-
-    for module in torch, torch.serialization:  # pickle looks them up in the second
-        vars(module).update(save=save, load=load)
+    Args:
+        project: The program's directory if it contains that one. Several containers may have mounted it.
+    """
+    if internal.is_shared(directory) or is_on_network(directory):
+        return ""
+    with contextlib.suppress(OSError):
+        status = os.stat(project)
+        return f"{_system.boot_id()} {status.st_dev} {status.st_ino}"
+    return _system.file_view_id()
 
 
 def _path_of(file: Any) -> str:
-    name = file if isinstance(file, os.PathLike) else getattr(file, "name", file)
-    return os.path.abspath(os.fsdecode(name)) if isinstance(name, str | bytes | os.PathLike) else ""
+    """Return an absolute path, or "" for a descriptor or a file object."""
+    return os.path.abspath(os.fsdecode(file)) if isinstance(file, str | bytes | os.PathLike) else ""
+
+
+def _status(path: str) -> tuple[int, int, int] | None:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_ino, status.st_ctime_ns, status.st_size
+
+
+def _checksum(path: str) -> int:
+    checksum = 0
+    with open(path, "rb") as file:
+        while chunk := file.read(2**20):
+            checksum = zlib.crc32(chunk, checksum)
+    return checksum

@@ -18,12 +18,14 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.interrupt import interrupt, is_clean_exit
 from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
-from zmesh.train._execution import network, trial_files
+from zmesh.train._execution import network
 from zmesh.train._execution.order import Fingerprint
 from zmesh.train._execution.placement import ProcessInfo
+from zmesh.train._execution.trial_files import TrialFiles
 from zmesh.train._execution.worker_group import BROADCAST
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
+from zmesh.tune._execution.claims import Access
 from zmesh.tune._execution.host_folder import HostFolder
 
 # A rank sends events as (kind, payload). They are plain tuples of fixed strings, because the controller may run another
@@ -35,7 +37,7 @@ RAISED = "raised"  # the controller fetches the exception with `RankWorker.error
 BUSY = "busy"  # the function is still running; the payload is its current source line
 WAITING = "waiting"  # the reply to `RankWorker.ping`
 ORDER = "order"  # the payload is (dataset name, Fingerprint)
-CLAIM = "claim"  # the payload is (node, path); sent only after `RankWorker.enter_trial`
+CLAIM = "claim"  # the payload is a list of `Access`, which awaits a reply; sent only after `RankWorker.enter_trial`
 
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
 
@@ -50,20 +52,23 @@ class _ActorSession(TrainSession):
         self.events: SimpleQueue[Event] = SimpleQueue()
         self.replies: SimpleQueue[Any] = SimpleQueue()
         self.is_waiting = False
-        self.is_in_trial = False
+        self.is_stopping = False  # the controller answers no more events
         self.drain_delay: object = None  # keeps the handle of this host's `DrainDelay` actor alive
         self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
 
     def record_order(self, name: str, fingerprint: Fingerprint) -> None:
         self.events.put((ORDER, (name, fingerprint)))
 
-    def _claim(self, path: str) -> None:
-        if self.is_in_trial:
-            self.events.put((CLAIM, trial_files.locate(path)))
+    def announce(self, accesses: list[Access]) -> None:
+        if not self.is_stopping:
+            self._call_controller((CLAIM, accesses))
 
     def collective_call(self, call: str, argument: Any) -> Any:
+        return self._call_controller((COLLECTIVE, (call, argument)))
+
+    def _call_controller(self, event: Event) -> Any:
         self.is_waiting = True
-        self.events.put((COLLECTIVE, (call, argument)))
+        self.events.put(event)
         reply = self.replies.get()
         self.is_waiting = False
         if reply is STOP:
@@ -166,7 +171,6 @@ class RankWorker:
                 os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
         self._session = _ActorSession(*session_args, shards)
         self._session.are_peers_current = are_peers_current
-        self._session.is_in_trial = self._is_in_trial
         self._thread = threading.Thread(target=self._run_function, name="rank", daemon=True)
         self._thread.start()
         self._has_started = True
@@ -180,8 +184,10 @@ class RankWorker:
             if self.prepare is not None:
                 self.prepare()
             if self._is_in_trial:
-                trial_files.watch_torch(session._claim)
+                session._files = TrialFiles(session.announce, getattr(self.function, "__globals__", {}))
             value = self.function(*self._arguments)
+            if session._files is not None:
+                session._files.flush()
             event = RETURNED, value if session.rank_info.rank == 0 else None
         except BaseException as error:  # raised again by the method `error`
             self._error = error
@@ -202,6 +208,7 @@ class RankWorker:
         """Raise KeyboardInterrupt in the training function, and return once its `finally` blocks have run."""
         if not self._has_started:
             return
+        self._session.is_stopping = True
         if self._session.is_waiting:
             self._session.replies.put(STOP)
         else:

@@ -25,7 +25,6 @@ from zmesh.actor import kill
 from zmesh.exceptions import (
     ActorDiedError,
     ActorError,
-    ConfigError,
     MeshError,
     ObjectLostError,
     PlacementGroupUnschedulableError,
@@ -33,7 +32,7 @@ from zmesh.exceptions import (
 )
 from zmesh.remote_function import remote
 from zmesh.tune._execution import resources
-from zmesh.tune._execution.claims import Attempt, Claims
+from zmesh.tune._execution.claims import Claims
 from zmesh.tune._execution.session import (
     IDLE,
     PAUSED,
@@ -86,7 +85,6 @@ class SlotState:
         batch_size: The number of trials to assign next.
         worked_s: Total run time of the batch's finished trials. On a busy host this is far less than the elapsed time.
         decision: The decision sent for the running trial, which may report once more before it receives the decision.
-        attempt: Its current or last batch.
     """
 
     actor: Any
@@ -99,7 +97,6 @@ class SlotState:
     batch_size: int = 1
     worked_s: float = 0.0
     decision: str = TrialScheduler.CONTINUE
-    attempt: Attempt = field(default_factory=lambda: Attempt([], inf))
 
     def kill(self) -> None:
         """Kill the actor and release its resources."""
@@ -142,8 +139,11 @@ class TuneController:
         self._resources_vary = callable(trainable.resources)
         self._reuse = not self._resources_vary and (not self._needs.get("GPU") if reuse is None else reuse)
         self._can_batch = study.can_batch and self._reuse  # may be switched off during the run
-        self._define_slots()
-        self._claims = Claims()
+        self._actor_class, self._extra_resources = remote(_slot_class_for(trainable)), trainable.resources
+        if isinstance(self._extra_resources, dict):  # apply them once, because each copy of the class is pickled again
+            self._actor_class, self._extra_resources = self._actor_class.options(**self._extra_resources), {}
+        self._claims = Claims(study.running)
+        self._repeated: set[str] = set()  # the IDs of trials that will start afresh after a conflict of claims
         driver: tuple[Any, ...] = socket.gethostname(), os.getpid()
         # The marker travels inside `driver`, because slots of earlier releases would reject an additional argument.
         if internal.may_use_other_hosts():
@@ -187,12 +187,6 @@ class TuneController:
         )
         self._suitable: dict[str, dict[str, float]] = {}  # the resources of the nodes that have enough for a trial
         self._retries: list[tuple[Trial, str, float]] = []  # (trial, the node on which it failed, the end of its wait)
-
-    def _define_slots(self, repeated: frozenset[str] = frozenset()) -> None:
-        self._actor_class = remote(_slot_class_for(self._trainable, repeated))
-        self._extra_resources = self._trainable.resources
-        if isinstance(self._extra_resources, dict):  # apply them once, because each copy of the class is pickled again
-            self._actor_class, self._extra_resources = self._actor_class.options(**self._extra_resources), {}
 
     def run(self) -> None:
         """Run until the study is finished.
@@ -383,7 +377,10 @@ class TuneController:
         slot.start_checkpoints = [trial.checkpoint for trial in trials]
         self._unsaved |= slot.trials
         self._should_save_soon = True
-        slot.worked_s, slot.attempt = 0.0, Attempt(trials, self._step)
+        slot.worked_s = 0.0
+        if repeated := self._repeated & slot.trials.keys():
+            self._repeated -= repeated
+            slot.actor.start_afresh.remote(frozenset(repeated))
         if self._deadline == inf:
             self._deadline = time.monotonic() + self._budget_s
         is_local = self._replicas == 1 and (slot.process or {}).get("hostname") == socket.gethostname()
@@ -409,40 +406,28 @@ class TuneController:
         if not ready and self._should_save_soon:
             self._save()  # the slots are busy, so saving now delays no trial
         for ref in ready:
-            self._handle_reply(slot := self._calls[ref], ref)
+            self._handle_reply(self._calls[ref], ref)
             del self._calls[ref]
-            if not slot.trials:
-                slot.attempt.ended = self._step
-            if self._claims.conflict:
-                self._take_turns(min(other.attempt.began for other in (slot, *self._calls.values())))
-                return
 
-    def _take_turns(self, since: float) -> None:
-        """Repeat the trials whose models may have been overwritten since a step, and go on with one trial at a time."""
-        study = self._study
-        problem = f"trials that ran at the same time saved to {self._claims.conflict}, and may have each other's models"
-        remedy = (
-            "Give each trial its own path, such as tempfile.mkdtemp(), or set RAY_CHDIR_TO_TRIAL_DIR=1 to run each "
-            "trial's ranks in its own directory. If they share the path on purpose, set it to 0"
-        )
-        self._interrupt_trials()
-        for slot in {*self._calls.values(), *self._idle}:
-            slot.kill()
-        self._calls, self._idle, self._can_batch = {}, [], False
-        self._write_checkpoints()
-        trials = sorted({*self._claims.trials_since(since), *study.running.values()}, key=lambda trial: trial.number)
-        study.repeat_in_turn(trials)
-        self._unsaved |= {trial.trial_id: trial for trial in trials}
+    def _handle_conflict(self, slot: SlotState, trial_id: str, path: str, events: list[Event]) -> None:
+        """Kill a trial that is about to use another trial's file, and queue it to run alone."""
+        trial, self._can_batch = slot.trials.pop(trial_id), False
+        self._study.on_conflict(trial)
+        self._handle_events(slot, [event for event in events if event[0] != trial_id], RETIRED)
+        self._notify_end(trial)
+        if trial.is_finished():
+            self._finished.append(trial)
+        elif trial.checkpoint is None:
+            self._repeated.add(trial_id)
+        self._unsaved[trial_id] = trial
         self._save()
-        if study.closing or study.rules.scheduler.pauses:  # such a scheduler relies on the checkpoints that it knows
-            raise ConfigError(f"{problem}. {remedy}")
-        self._claims = Claims()
-        self._define_slots(frozenset(trial.trial_id for trial in trials))
         self._progress.hide()
         warn(
             "tune.shared_path",
-            f"{problem}. {len(trials)} trials start again, and the search goes on with one at a time. The files "
-            f"that they have written remain, and may hold wrong results. {remedy}",
+            f"trials that run at the same time overwrite {path}. Those that would read back another's version start "
+            "again, and the search goes on with one at a time. Give each trial its own path, such as "
+            "tempfile.mkdtemp(), or set RAY_CHDIR_TO_TRIAL_DIR=1 to run each trial's ranks in its own directory. If "
+            "trials should read each other's versions, set it to 0",
             key=self._db.folder,
         )
 
@@ -460,9 +445,11 @@ class TuneController:
             self._handle_actor_death(slot, error)
             return
         if slot.process is not None:
-            events, state, *claims = reply
-            self._claims.add(slot.attempt, claims)
-            self._handle_events(slot, events, state)
+            events, state, *claim = reply
+            if claim and (path := self._claims.apply(*claim)):
+                self._handle_conflict(slot, claim[0], path, events)
+            else:
+                self._handle_events(slot, events, state)
             return
         node, process = reply
         if node not in self._addresses:
@@ -690,13 +677,16 @@ class TuneController:
                 warn("tune.logger_failed", f"{type(callback).__name__} failed and has been disabled: {error!r}")
 
 
-def _slot_class_for(trainable: TrainableSpec, repeated_ids: frozenset[str]) -> type[Slot]:
+def _slot_class_for(trainable: TrainableSpec) -> type[Slot]:
     """Return the actor class. The function is a class attribute so that in-process tests share its state."""
 
     class TrialSlot(Slot):
         __preload__ = (Slot.__module__, *trainable.classes)  # imported once per host, for all workers
         function = staticmethod(trainable.function)
-        chdir_setting, repeated = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR", ""), repeated_ids
+        chdir_setting = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR", "")
+
+        def start_afresh(self, trial_ids: frozenset[str]) -> None:  # defined here, so that hosts of 0.4 have it too
+            self.repeated = trial_ids
 
     TrialSlot.__name__ = TrialSlot.__qualname__ = trainable.__name__  # the prefix of each line that a trial prints
     return TrialSlot

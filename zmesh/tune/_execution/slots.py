@@ -26,7 +26,18 @@ from zmesh.runtime_context import get_runtime_context
 from zmesh.tune._execution.host_folder import HostFolder
 from zmesh.tune._execution.invocation import run_function
 from zmesh.tune._execution.log_files import LogFiles
-from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, RETIRED, UNSTOPPABLE, Row, TrialRequest, TrialSession
+from zmesh.tune._execution.session import (
+    CLAIMED,
+    IDLE,
+    PAUSED,
+    REPORTED,
+    RETIRED,
+    UNSTOPPABLE,
+    Claim,
+    Row,
+    TrialRequest,
+    TrialSession,
+)
 from zmesh.tune.reporting import TrialStopped, set_session
 
 DELIVER_S = 0.1  # reports that need no decision are buffered for this long
@@ -99,7 +110,8 @@ class Slot:
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
         self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
-        self._claims: deque[tuple[str, str]] = deque()
+        self._claims: deque[Claim] = deque()
+        self._sent_claim: Claim | None = None
         self._errors: dict[str, BaseException] = {}
         self._collect_at = inf  # when garbage is collected, by time.monotonic()
         self._interrupt_at = inf  # the end of the time budget, by time.monotonic()
@@ -133,9 +145,11 @@ class Slot:
 
         Returns:
             (events, state). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
-            REPORTED if a trial is running, and RETIRED if this process must not run further trials. New claims,
-            if there are any, follow as further items.
+            REPORTED if a trial is running, and RETIRED if this process must not run further trials. If it is
+            CLAIMED, a trial's ID and its file accesses follow as further items, and the next call permits them.
         """
+        if self._sent_claim is not None:
+            self._sent_claim.granted.set()
         if decided:
             self._apply_decision(decided, until)
         state = self._wait()
@@ -153,8 +167,10 @@ class Slot:
         rows = [] if running is None else running.take_rows()
         if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
             events.append((running.request.trial_id, rows, None))
-        claims = [self._claims.popleft() for _ in range(len(self._claims))]
-        return events, state, *claims
+        if state != CLAIMED:
+            return events, state
+        self._sent_claim = claim = self._claims.popleft()
+        return events, state, claim.trial_id, claim.accesses
 
     def _apply_decision(self, trial_id: str, until: float | None) -> None:
         trial = self._trial
