@@ -5,15 +5,12 @@ import re
 import uuid
 
 import pytest
-from pyarrow import fs
 
 import zmesh
 from tests import s3
 from tests.laptop import PLACES, Project
 from tests.ports import free_ports
 from zmesh import data
-from zmesh._base.files import aws
-from zmesh.exceptions import ConfigError
 from zmesh.util.checkpoint import Store
 
 pytestmark = pytest.mark.slow
@@ -90,46 +87,39 @@ def test_the_endpoint_of_the_program_beats_a_variable_that_only_hosts_have(serve
     variables = {"AWS_ACCESS_KEY_ID": s3.KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET, "AWS_EC2_METADATA_DISABLED": "true"}
     variables["AWS_ENDPOINT_URL"] = endpoint = os.environ["AWS_ENDPOINT_URL"]
     project = Project(tmp_path, "laptop", AWS_ENDPOINT_URL_S3=f"http://127.0.0.1:{free_ports()}", **variables)
-    program = PROGRAM.format(init="zmesh.init(num_cpus=2)").replace("in dataset, ", "in ")
+    program = PROGRAM.format(init="zmesh.init(num_cpus=2)")
     if source == "profile":
         (tmp_path / "aws").write_text(f"[default]\nendpoint_url = {endpoint}\n")
         monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "aws"))
         monkeypatch.delenv("AWS_ENDPOINT_URL")
-    assert project.run(program, f"s3://{s3.BUCKET}/{uuid.uuid4().hex}").stdout == "7\n8\n"
+    assert project.run(program, f"s3://{s3.BUCKET}/{uuid.uuid4().hex}").stdout == "6\n7\n8\n"
 
 
-ONLY_IN_A_TASK = """
+ONLY_IN_TASKS = """
 import sys, zmesh
 from zmesh.util.checkpoint import Store
 zmesh.init(num_cpus=2)
 url = sys.argv[1]
-zmesh.get(zmesh.remote(lambda: {}).remote())
+store = Store(url + "/store")
+
+@zmesh.remote(memo=url + "/memo")
+def use():
+    store.save("state", 7)
+    zmesh.data.range(4).write_parquet(url + "/rows")
+
+zmesh.get(use.remote())
 """
 
 
-@pytest.mark.parametrize(
-    "use",
-    [
-        "Store(url).save('state', 7)",
-        "zmesh.get(zmesh.remote(memo=url)(lambda: 8).remote())",
-        "zmesh.data.range(1).write_parquet(url + '?region=us-east-1')",
-    ],
-)
-def test_a_host_refuses_its_own_endpoint_if_the_program_has_none(server, tmp_path, monkeypatch, use):
+def test_hosts_use_their_own_endpoint_if_the_program_has_none(server, tmp_path, monkeypatch):
     project = Project(tmp_path, "laptop", **{name: value for name, value in os.environ.items() if "AWS_" in name})
     url = f"s3://{s3.BUCKET}/{uuid.uuid4().hex}"
     with monkeypatch.context() as patch:
         patch.delenv("AWS_ENDPOINT_URL")
-        assert "but the program has none" in project.run(ONLY_IN_A_TASK.format(use), url, status=1).stderr
-    project.run(ONLY_IN_A_TASK.format(use), url)
-
-
-def test_a_task_refuses_to_write_through_a_client_without_an_endpoint(server, monkeypatch):
-    monkeypatch.setattr(aws, "sent_endpoint", "")
-    monkeypatch.setattr(aws, "of_host", {"AWS_ENDPOINT_URL": os.environ["AWS_ENDPOINT_URL"]})
-    data.range(1).write_parquet(server.url())
-    with pytest.raises(ConfigError, match="but the program has none"):
-        aws.check_endpoint("bucket/rows", fs.S3FileSystem(region="us-east-1"))
+        for _ in range(2):  # the second run finds the result, and appends nothing
+            project.run(ONLY_IN_TASKS, url)
+    assert Store(f"{url}/store").load("state") == 7
+    assert data.read_parquet(f"{url}/rows").sum("id") == 6
 
 
 def test_an_error_names_the_host_and_the_line_that_sends_credentials(server, tmp_path):

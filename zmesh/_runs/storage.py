@@ -63,8 +63,6 @@ class Storage:
     def _connected(self) -> Iterator[Any]:
         """Yield the filesystem with its listing cache cleared, and convert client errors to OSError."""
         files = self._files
-        if self._filesystem is None and not getattr(files, "endpoint_url", None):
-            aws.check_endpoint(self.url)
         if self._filesystem is None and self.url.startswith("s3") and aws.program_endpoint():
             files = resolve_fsspec(self.url)[0]  # an unpickled client would use this host's endpoint
         if hasattr(self._filesystem, "type_name"):  # an Arrow filesystem, which may wrap an fsspec filesystem

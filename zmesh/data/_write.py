@@ -19,7 +19,6 @@ import pyarrow as pa
 from zmesh._api import internal
 from zmesh._base import stamps
 from zmesh._base.extras import require
-from zmesh._base.files import aws
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_errors
@@ -170,8 +169,6 @@ def write_files(
         filesystem,
         **{"rows_max": max_rows, "names": name_provider, **attributes},
     )
-    if filesystem is None:
-        aws.check_endpoint(sink.path)
     target_fs, root = resolve_path(sink.path, filesystem)
     existing = target_fs.get_file_info(root)
     is_new = existing.type == fs.FileType.NotFound

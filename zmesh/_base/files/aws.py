@@ -3,9 +3,6 @@
 import functools
 import os
 import re
-from typing import Any
-
-from zmesh.exceptions import ConfigError
 
 _ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")  # in order of precedence
 _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
@@ -15,7 +12,7 @@ _REFUSAL = (
     r"|Generic S3 error"
 )
 
-sent_endpoint: str | None = None  # "" if the program has none; None if it has not told, as before zmesh 0.5
+sent_endpoint = ""  # if the program has none, each host uses its own
 of_host: dict[str, str | None] = {}  # the endpoint variables that neither the program nor a runtime_env has set
 unsent: dict[str, str | None] = {}  # this host's value of each AWS variable that differs in the program's shell
 
@@ -61,24 +58,6 @@ def _read_endpoint(path: str, name: str, modified_ns: int) -> str:
 def program_endpoint() -> str:
     """Return the program's endpoint if this host would use another, unless a task or runtime_env has chosen that."""
     return sent_endpoint if sent_endpoint and _has_other_endpoint() else ""
-
-
-def check_endpoint(url: str, arrow_filesystem: Any = None) -> None:
-    """Raise ConfigError if this host would use its own endpoint for a URL, where the program would use Amazon's.
-
-    Either may be meant, and the host's keys and the data must not go to the wrong one.
-    """
-    if sent_endpoint != "" or "endpoint_override=" in url or not _has_other_endpoint():
-        return
-    if getattr(arrow_filesystem, "type_name", "") == "s3":
-        is_default = not arrow_filesystem.__reduce__()[1][0]["endpoint_override"]
-    else:
-        is_default = url.startswith(("s3://", "s3a://"))
-    if is_default:
-        raise ConfigError(
-            f"the host {os.uname().nodename} has the S3 endpoint {own_endpoint()}, but the program has none, so they "
-            "would see different data. Start the program with AWS_ENDPOINT_URL set to the endpoint that both should use"
-        )
 
 
 def _has_other_endpoint() -> bool:

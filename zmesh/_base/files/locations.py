@@ -103,7 +103,8 @@ def resolve_arrow(
         return as_arrow(filesystem), path_within(filesystem, location)
     if "://" not in location:
         return fs.LocalFileSystem(), plain_path(location)
-    url = _with_endpoint(split_url(location), aws.program_endpoint())
+    # Tasks get this client. Arrow would ignore a profile's endpoint, and s3fs would use that of each task's host.
+    url = _with_endpoint(split_url(location), aws.program_endpoint() or aws.own_endpoint())
     bucket = url._replace(path="")
     if clients and bucket in clients:
         filesystem, path = clients[bucket], f"{url.host}{url.path}".rstrip("/")
@@ -119,8 +120,7 @@ def resolve_arrow(
         if clients is not None and filesystem is not None and url.scheme in ("s3", "gs", "gcs"):
             clients[bucket] = filesystem
     if filesystem is None:
-        if url.scheme == "s3a":  # unlike Arrow's client, that of s3fs is pickled without the endpoint of its variables
-            location = str(_with_endpoint(url, aws.own_endpoint()))
+        location = str(url) if url.scheme == "s3a" else location
         filesystem, path = resolve_fsspec(location.removeprefix("fsspec+"))
         return as_arrow(filesystem), path
     return filesystem, _literal_or_decoded(filesystem, path, for_reading=for_reading)

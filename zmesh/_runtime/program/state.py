@@ -132,7 +132,7 @@ def take_over(state: dict[str, Any], *, elsewhere: bool) -> None:
             _replaced[name] = os.environb.get(name)
             _set(name, value)
     time.tzset()
-    aws.sent_endpoint = os.fsdecode(state["s3_endpoint"]) if "s3_endpoint" in state else None
+    aws.sent_endpoint = os.fsdecode(state.get("s3_endpoint", ""))
     if "jax" in sys.modules and state["environment"].get(_JAX_X64) == b"1":
         sys.modules["jax"].config.update("jax_enable_x64", True)
     from zmesh._runtime.program import loggers

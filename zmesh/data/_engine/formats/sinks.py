@@ -15,7 +15,6 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base import stamps
-from zmesh._base.files import aws
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
 from zmesh.data._engine import arrow_numpy, blocks, kernels, real_nans
@@ -126,7 +125,6 @@ class FileSink:
         path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
         final_path = "/".join(part for part in (path, folder, name) if part)
         if is_object_store(filesystem):  # closing an upload publishes it, even after an error, so encode first
-            aws.check_endpoint(self.path, filesystem)
             with pa.BufferOutputStream() as encoded:
                 write(encoded)
                 with filesystem.open_output_stream(final_path, compression=None) as stream:
