@@ -69,10 +69,26 @@ class Quantity(Wrapper):
         return Quantity(self.values[index])
 
 
-def test_a_value_becomes_an_array_unless_it_is_more_than_that():
-    batch = {"plain": [Wrapper([1, 2])], "named": [Wrapper([1], name="a")], "length": Quantity([[3]])}
+def test_a_column_becomes_an_array_but_the_object_in_a_row_is_kept():
+    batch = {"column": Wrapper([[1, 2]]), "cell": [Wrapper([1])], "length": Quantity([[3]])}
     (row,) = data.range(1).map_batches(lambda _: batch).take_all()
-    assert (row["plain"].tolist(), row["named"].name, row["length"].units) == ([1, 2], "a", "m")
+    assert (row["column"].tolist(), row["cell"].values, row["length"].units) == ([1, 2], [1], "m")
+
+
+@pytest.mark.parametrize("kind", ["parquet", "json"])
+def test_nested_mappings_and_arrays_are_written_like_dicts_and_numpys(tmp_path, kind):
+    def written(name, mapping, array):
+        row = {"cell": array([1, 2]), "tokens": mapping(ids=[3]), "list": [array([4])], "meta": {"v": array([5])}}
+        getattr(data.range(1).map(lambda _: row), f"write_{kind}")(tmp_path / name)
+        return repr(getattr(data, f"read_{kind}")(tmp_path / name).take_all())
+
+    assert written("foreign", UserDict, Wrapper) == written("plain", dict, np.array)
+
+
+@pytest.mark.slow
+def test_convertible_objects_become_tensors():
+    pytest.importorskip("torch")
+    assert [batch["x"].tolist() for batch in data.from_items([{"x": Wrapper([1])}]).iter_torch_batches()] == [[[1]]]
 
 
 @pytest.mark.parametrize("other", [{"a": 2.5}, {"a": 2.5, "b": 1}])

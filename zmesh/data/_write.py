@@ -26,6 +26,7 @@ from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine import categories, exchange
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
+from zmesh.data._engine.block_builder import convert_objects
 from zmesh.data._engine.blocks import with_vectors
 from zmesh.data._engine.columns import reorder
 from zmesh.data._engine.counts import check_number, parse_optional_count
@@ -241,6 +242,8 @@ def write_files(
 
 
 def _write_block(sink: FileSink, table: Table | Frame, task: TaskContext) -> Any:
+    if isinstance(table, pa.Table):
+        table = convert_objects(table)
     if isinstance(table, pa.Table) and sink.ending != "json":
         table = with_structs(table)
         for index, field in enumerate(table.schema):

@@ -21,6 +21,7 @@ from zmesh.data._engine.batch_formats import (
     to_rows,
     with_structs,
 )
+from zmesh.data._engine.block_builder import convert_value
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import check_number, parse_optional_count
 from zmesh.data._engine.pieces import Block
@@ -253,6 +254,8 @@ def _to_tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
     tensors = {}
     for name, column in batch.items():
         values = stack_arrays(column)
+        if values.dtype == object:
+            values = stack_arrays(np.fromiter(map(convert_value, values), object))
         if values.dtype == object:
             raise TypeError(
                 f"the column {name!r} holds strings or arrays of different shapes, so it cannot be a tensor; "

@@ -14,6 +14,7 @@ import pyarrow as pa
 from zmesh._base import pickling
 from zmesh.data._engine import arrow_numpy, optional_keys
 from zmesh.data._engine.aliases import Column, Table
+from zmesh.data._engine.batch_formats import column_to_cells
 from zmesh.data._engine.blocks import (
     EXACT_MAX,
     Dicts,
@@ -162,7 +163,7 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     values = list(values)
     types = set(map(type, values))
     if tensors := set(filter(_is_tensor, types)):
-        values = [to_numpy(value) if type(value) in tensors and not _has_labels(value) else value for value in values]
+        values = [to_numpy(value) if type(value) in tensors else value for value in values]
     if "numpy.ma" in sys.modules and any(issubclass(kind, np.ma.MaskedArray) for kind in types):
         values = [_unmasked(value, name, caller) if is_masked(value) else value for value in values]
     first = next((value for value in values if value is not None), None)
@@ -219,16 +220,31 @@ def _is_foreign_array(cls: type) -> bool:
 
 
 def _is_tensor(cls: type) -> bool:
-    """Return whether cells of a class are just arrays. Those with other methods, such as images, remain objects."""
-    return _is_foreign_array(cls) and (
-        hasattr(cls, "__dlpack__") or all(name.startswith("_") or hasattr(np.ndarray, name) for name in dir(cls))
-    )
+    """Return whether a class declares that it is an array. Images and other objects can merely be converted to one."""
+    return _is_foreign_array(cls) and (hasattr(cls, "__dlpack__") or hasattr(cls, "__array_namespace__"))
 
 
-def _has_labels(cell: Any) -> bool:
-    """Return whether a wrapper of an array has attributes besides its values, which a conversion would lose."""
-    names = () if hasattr(cell, "__dlpack__") else getattr(cell, "__dict__", ())
-    return len({*names} - {"shape", "dtype", "ndim"}) > 1
+def convert_objects(table: Table) -> Table:
+    """Convert the mappings and convertible arrays in columns of Python objects, for a file that cannot hold those."""
+    for index, field in enumerate(table.schema):
+        if isinstance(field.type, Objects):
+            cells = column_to_cells(table[index])
+            if (converted := convert_value(cells)) is not cells:
+                with suppress(SchemaError):
+                    table = table.set_column(index, field.name, build_column(converted, field.name, ""))
+    return table
+
+
+def convert_value(value: Any) -> Any:
+    """Return a value with dicts and NumPy arrays in place of their likes, or the value itself if it has none."""
+    if isinstance(value, Mapping):
+        values = [*value.values()]
+        converted = convert_value(values)
+        return value if isinstance(value, dict) and converted is values else dict(zip(value, converted, strict=True))
+    if isinstance(value, list | tuple):
+        converted = [*map(convert_value, value)]
+        return value if all(map(operator.is_, converted, value)) else converted
+    return to_numpy(value) if _is_foreign_array(type(value)) else value
 
 
 def _is_narrow_float(dtype: Any) -> bool:
