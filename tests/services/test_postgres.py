@@ -75,13 +75,39 @@ def test_the_schema_does_not_depend_on_the_rows(connect, rows):
     assert data.read_sql(query, connect).schema().base_schema == expected.base_schema
 
 
+@pytest.mark.parametrize(
+    "query",
+    ["-- all\n SELECT 7 as n;", "with gone as (delete from items where id = 7 returning id) select id as n from gone"],
+)
+def test_queries_run_whether_or_not_they_can_be_streamed(connect, query):
+    assert data.read_sql(query, connect).take_all() == [{"n": 7}]
+
+
+def test_rows_may_be_mappings(address):
+    from psycopg import connect, rows
+
+    factory = functools.partial(connect, address, row_factory=rows.dict_row)
+    assert data.read_sql("select 1 as a, 'x' as b", factory).take_all() == [{"a": 1, "b": "x"}]
+
+
+def test_times_keep_their_offset(connect):
+    query = "select '12:00+05:30'::timetz as at"
+    assert [tuple(row.values()) for row in data.read_sql(query, connect).take_all()] == execute(connect, query)
+
+
+def test_all_blocks_are_written_in_one_column_order(connect):
+    first, *others = (data.from_items([row]) for row in ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 3}))
+    first.union(*others).write_sql("insert into copy (id, count) values (%s, %s)", connect)
+    assert execute(connect, "select id, count from copy order by count") == [(1, 2), (1, 2), (None, 3)]
+
+
 def test_a_join_with_an_empty_result_has_its_columns(connect):
     joined = data.range(1).join(data.read_sql("select id, name from copy", connect), "left_outer", on=("id",))
     assert joined.take_all() == [{"id": 0, "name": None}]
 
 
 def test_daily_exports_fit_together(connect, tmp_path):
-    query = "select amount, amount * 3 as computed from items"
+    query = "select amount, amount * 3 as computed, amount / 7 as quotient from items"
     for day in (1, 300, 999):
         rows = data.read_sql(f"{query} where id = {day}", connect)
         rows.write_parquet(tmp_path / "files" / str(day))

@@ -9,9 +9,9 @@ import pyarrow as pa
 from zmesh.data._engine.aliases import Column
 
 DIGITS_MAX = 38  # of a decimal128, which is the widest that Delta Lake and polars have
-# Without a declared type, batches may differ in scale, and must still fit DIGITS_MAX together. Quotients have a larger
-# scale, and keep the precision of their values.
+# Without a declared type, batches may differ in scale, and must still fit DIGITS_MAX together.
 WHOLE_DIGITS, SCALE_MAX = 18, 10
+QUOTIENT_DIGITS = 30, 20  # for a larger scale, such as an average's, which PostgreSQL chooses by the size of the value
 _NUMERIC, _TIMESTAMPTZ = 1700, 1184
 # What Arrow infers from psycopg's values, by the OID of the type. Source: PostgreSQL's catalog pg_type.
 _POSTGRES_TYPES = {
@@ -58,9 +58,8 @@ def with_declared_digits(column: Column, description: Any) -> Column:
     """Give decimals the precision and scale of their SQL type, or else room for larger values."""
     if not pa.types.is_decimal128(column.type):
         return column
-    if not (digits := _declared_digits(description)) and column.type.scale > SCALE_MAX:
-        return column
-    precision, scale = digits or (WHOLE_DIGITS + column.type.scale, column.type.scale)
+    scale = column.type.scale
+    digits = _declared_digits(description) or ((WHOLE_DIGITS + scale, scale) if scale <= SCALE_MAX else QUOTIENT_DIGITS)
     with suppress(pa.ArrowInvalid):  # the values have more digits
-        return column.cast(pa.decimal128(precision, scale))
+        return column.cast(pa.decimal128(*digits))
     return column
