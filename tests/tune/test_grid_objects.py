@@ -14,7 +14,7 @@ import pytest
 import zmesh
 from zmesh import tune
 from zmesh.exceptions import ConfigError
-from zmesh.tune.search._objects import describe_objects, have_changed
+from zmesh.tune.search._objects import describe_objects, describe_settings, have_changed
 
 
 def model(**parameters):
@@ -105,6 +105,14 @@ class Ridge:
         self.alpha, self.seed = alpha, seed or random.random()
 
 
+def test_a_number_that_a_constructor_makes_up_is_no_setting():
+    class Forest:
+        def __init__(self, depth):
+            self.depth, self.seed = depth, random.randint(0, 9999)
+
+    assert describe_settings({"model": tune.grid_search([Forest(3)])}) == {"model": {"0.depth": 3}}
+
+
 @pytest.mark.expects_warnings("tune.interrupted")
 def test_a_changed_argument_is_named_and_restore_finishes_the_earlier_search(tmp_path):
     class Interrupt(tune.Callback):
@@ -124,5 +132,8 @@ def test_a_changed_argument_is_named_and_restore_finishes_the_earlier_search(tmp
             search([1 / 3, 2 / 3])
         with pytest.raises(ConfigError, match=r"model\.1\.alpha was 0\.66.*Tuner\.restore"):
             search([1 / 3, 2 / 7])
+        space = {"model": tune.grid_search([Ridge(1 / 3), Ridge(7)])}
+        with pytest.raises(ConfigError, match=r"model\.1\.alpha was 0\.66"):
+            tune.Tuner.restore(str(tmp_path / "alphas"), score, param_space=space).fit()
         results = tune.Tuner.restore(tmp_path / "alphas", score).fit()
         assert [result.metrics["alpha"] for result in results] == [1 / 3, 2 / 3]

@@ -214,6 +214,7 @@ class Tuner:
             self._run.check_storage()
         self._infers = _infers_metric  # use the only reported number as the metric
         self._folder: str | None = None  # the directory that `restore` found
+        self._has_stored_space = False  # whether `restore` took the search space from there
         self._storage: Storage | None = None  # its remote storage, if any
         self._ran_in: tuple[str, Storage | None] | None = None  # (directory, storage) of the last `fit`
         self._resumes = _resumes
@@ -426,7 +427,7 @@ class Tuner:
                 f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
                 "space or choose a different name"
             )
-        for key, numbers in describe_settings(self._space).items() if self._folder is None else ():
+        for key, numbers in describe_settings(self._space).items() if not self._has_stored_space else ():
             for place, before in metadata.get("numbers", {}).get(key, {}).items():
                 if verdicts.get(key) is None and numbers.get(place, before) != before:
                     raise ConfigError(
@@ -574,6 +575,7 @@ class Tuner:
             ),
         )
         tuner._folder, tuner._storage = tuner._ran_in = folder, storage
+        tuner._has_stored_space = param_space is None
         return tuner
 
     def get_results(self) -> ResultGrid:

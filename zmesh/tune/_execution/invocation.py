@@ -104,6 +104,7 @@ def _saved(trainable: Trainable) -> Iterator[Checkpoint]:
     """Yield a temporary checkpoint of a trainable."""
     with scratch.folder() as path:
         state = trainable.save_checkpoint(path)
+        state = dict(state) if isinstance(state, Mapping) else state
         checkpoint = Checkpoint.from_dict(state) if isinstance(state, dict) else Checkpoint.from_directory(path)
         checkpoint.set_metadata(
             {"training_iteration": trainable.training_iteration, "is_dict": isinstance(state, dict)}

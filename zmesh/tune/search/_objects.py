@@ -34,7 +34,8 @@ def describe_objects(space: Any) -> dict[str, list[Description]]:
 def describe_settings(space: Any) -> dict[str, dict[str, float]]:
     """Return {parameter: {place: number}} for the settings of its objects, such as a model's depth.
 
-    Those are the short numbers, and any that a partial or a constructor takes as an argument.
+    Those are the short numbers, and any that a partial or a constructor takes as an argument. Of an object that stores
+    all arguments under their names, no other attribute counts.
     """
     return {
         "/".join(map(str, path)): {
@@ -58,10 +59,19 @@ def _settings(name: str, root: Any) -> Iterator[tuple[str, float]]:
             if is_short or (is_argument and abs(value) < math.inf):
                 yield place, value
         elif members := _members(value):
+            if (names := _all_parameters(type(value))) and names <= members.keys():
+                members = {key: members[key] for key in members if key in names}  # the constructor made up the others
             arguments = members if isinstance(value, functools.partial) else _parameters(type(value))
             todo += (
                 (f"{place}.{key}", part, key in arguments) for key, part in members.items() if type(key) in (str, int)
             )
+
+
+def _all_parameters(cls: type) -> set[str]:
+    try:
+        return set(inspect.signature(cls).parameters)
+    except (TypeError, ValueError):
+        return set()
 
 
 def _parameters(cls: type) -> set[str]:
