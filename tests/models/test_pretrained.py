@@ -44,6 +44,17 @@ def test_two_runs_in_one_directory_have_the_plain_results(model, expected, tmp_p
         assert results == {name: pytest.approx(values, abs=1e-5) for name, values in plain.items()}
 
 
+PRELOADED = """
+import sys, zmesh
+zmesh.init(num_cpus=1, preload=["datasets"])
+print(zmesh.get(zmesh.remote(lambda: "multiprocess" in sys.modules).remote()))
+"""
+
+
+def test_the_key_that_multiprocess_draws_does_not_cancel_preloading(tmp_path):
+    assert Project(tmp_path, "one host").run(PRELOADED).stdout == "True\n"
+
+
 LOADER = """
 import zmesh
 from zmesh import serve

@@ -90,6 +90,12 @@ def test_the_note_names_the_limit_for_a_directory_that_all_can_write(lab, monkey
     assert "only imported modules are sent" in note_for(open, "other.txt")
 
 
+def test_a_quoted_option_is_not_taken_for_a_file(lab):
+    error = FileNotFoundError("To enable hub look-ups and downloads online, set 'local_files_only' to False.")
+    missing.add_note(error)
+    assert "local_files_only" not in str(getattr(error, "__notes__", ""))
+
+
 def test_there_is_no_note_on_the_programs_own_host():
     error = FileNotFoundError("x")
     missing.add_note(error)
