@@ -17,7 +17,8 @@ from tests.ports import free_ports
 from tests.until import until
 from zmesh.exceptions import MeshError
 
-pytestmark = pytest.mark.slow
+# The scripts pass --dashboard-port, as those of Ray do.
+pytestmark = [pytest.mark.slow, pytest.mark.expects_warnings("ray.ignored_option")]
 
 HEAD = "ray start --head --node-ip-address 127.0.0.1 --port $PORT --num-cpus 2 --dashboard-port $WEB"
 WORKER = "ray start --address localhost:$PORT --num-cpus 1"
@@ -84,6 +85,7 @@ def test_jobs_have_rays_exit_codes_and_end_with_the_cluster(sh):
     assert sh("ray job list") == "[]\n"
 
 
+@pytest.mark.expects_warnings("ray.address_file")
 def test_start_obeys_rays_variables_and_writes_the_address_of_the_head(sh, tmp_path):
     overrides = """RAY_OVERRIDE_RESOURCES='{"CPU": 3, "a": 5}' RAY_OVERRIDE_LABELS='{"zone": "b"}'"""
     sh(f"""{overrides} {HEAD} --resources '{{"a": 1, "b": 2}}' --labels zone=a""")
@@ -140,6 +142,7 @@ client.submit_job(entrypoint="true", submission_id="large", metadata={"notes": "
     assert "Job 'large' succeeded" in sh("python large.py; ray job logs -f large")
 
 
+@pytest.mark.expects_warnings("jobs.ignored_option")
 def test_the_environment_of_a_job_reaches_its_command_and_its_tasks(sh, tmp_path):
     with zipfile.ZipFile(tmp_path / "tiny-1-py3-none-any.whl", "w") as wheel:
         wheel.writestr("tiny.py", "VALUE = 'installed'")
@@ -228,6 +231,7 @@ def test_a_job_on_another_node_has_rays_commands_and_its_explicit_paths(sh, tmp_
     assert "</explicit>" in sh(f"{submit} sh show.sh")
 
 
+@pytest.mark.expects_warnings("jobs.large_directory")
 def test_a_job_may_write_more_than_a_package_can_hold_before_it_connects(sh, tmp_path):
     (tmp_path / "app").mkdir()
     (tmp_path / "app/main.py").write_text("""
@@ -240,6 +244,7 @@ print(ray.get(ray.remote(os.path.getsize).remote("download")))
     assert str(2**30) in output
 
 
+@pytest.mark.expects_warnings("init.ignored_arguments")
 def test_init_replaces_the_connection_of_a_job_client_only_until_the_program_uses_it(sh, tmp_path):
     (tmp_path / "program.py").write_text("""
 import pytest, ray
@@ -258,12 +263,14 @@ assert ray.get(actor.get.remote("key")) == 1
     assert "init() ignores namespace," in sh(f"{HEAD}; python program.py")
 
 
+@pytest.mark.expects_warnings("connect.other_listener")
 def test_a_url_that_may_be_a_tunnel_gives_a_warning(sh):
     assert "tunnel" not in sh(f"{HEAD}; ray job list --address http://127.0.0.1:$WEB")
     with socket.create_server(("127.0.0.1", 0)) as tunnel:
         assert "tunnel" in sh(f"ray job list --address http://127.0.0.1:{tunnel.getsockname()[1]}")
 
 
+@pytest.mark.expects_warnings("as_ray.truncated_list")
 def test_status_shows_pending_cpus_and_a_listing_reports_omitted_rows(sh, tmp_path):
     (tmp_path / "program.py").write_text("""
 import subprocess, time, ray
@@ -277,6 +284,7 @@ print(status, subprocess.getoutput("ray list tasks --limit 2"))
     assert "listing 2 of " in output
 
 
+@pytest.mark.expects_warnings("jobs.other_mesh")
 def test_a_job_client_never_uses_the_wrong_one_of_two_clusters(sh, tmp_path):
     other = free_ports()
     (tmp_path / "program.py").write_text(f"""

@@ -61,6 +61,7 @@ def test_optuna_is_used_without_a_tuner():
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("tune.replaced_searcher")
 def test_searchers_named_after_libraries_say_what_they_use(tmp_path):
     pytest.importorskip("optuna")
     program = """

@@ -51,6 +51,7 @@ def test_a_cancelled_await_leaves_the_task_running_also_in_a_worker(tmp_path):
     assert zmesh.get(zmesh.remote(give_up).remote(tmp_path / "worker")) == "done"
 
 
+@pytest.mark.expects_warnings("connect.pending_group", "connect.pending_task")
 def test_unschedulable_work_is_explained_and_waits_for_a_node(first_node, caplog):
     rare = zmesh.remote(resources={"rare": 1}, num_cpus=0)
     task = rare(lambda: "task")
