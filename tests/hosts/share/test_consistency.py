@@ -116,6 +116,30 @@ PROGRAMS = {
         everywhere(fill)
         assert (out == (np.arange(300) % 3 + 0.1)[:, None]).all()
     """,
+    "a mapping that outlives its task is current in the next": """
+        import numpy as np
+        from zmesh.util.multiprocessing import Pool
+        array = np.memmap("array", int, "w+", shape=8)
+        def swap(index):
+            old, array[index] = int(array[index]), 1
+            return old
+        with Pool(4) as pool:
+            for step in 1, 2, 3:
+                array[:] = 10 * step
+                assert pool.map(swap, range(8)) == [10 * step] * 8 and array.tolist() == [1] * 8
+        @zmesh.remote(resources={"h1": 1})
+        class Reader:
+            def __init__(self):
+                self.array = np.memmap("array", int, "r+")
+            def first(self):
+                return int(self.array[0])
+        first, second = Reader.remote(), Reader.remote()
+        for step in range(3):
+            zmesh.get([first.first.remote(), second.first.remote()])
+            on(1, lambda: int(np.memmap("array", int, "r")[0]))  # the host has the page again
+            array[0] = step
+            assert zmesh.get(first.first.remote()) == step
+    """,
     "conflicting changes of a mapping fail": """
         import numpy as np
         np.save("count", [0])

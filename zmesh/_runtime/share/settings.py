@@ -12,6 +12,7 @@ from zmesh._wire.constraints import shares_directories
 from zmesh.exceptions import ConfigError
 
 PLACEHOLDER_MODE = 0o1700  # marks an empty directory on a host that exists only to be mounted on
+STATUS_FINISH, STATUS_EPOCH, STATUS_BEGIN = range(3)  # the offsets at which a worker reads `View.status_file`
 
 
 class Share(NamedTuple):

@@ -11,7 +11,16 @@ import msgpack
 
 from zmesh._base.log import warn
 from zmesh._options.limits import SHARE_VARIABLE
-from zmesh._runtime.share.settings import Share, View, is_below, is_placeholder, platform
+from zmesh._runtime.share.settings import (
+    STATUS_BEGIN,
+    STATUS_EPOCH,
+    STATUS_FINISH,
+    Share,
+    View,
+    is_below,
+    is_placeholder,
+    platform,
+)
 from zmesh.exceptions import RuntimeEnvError
 
 _STATUS_BYTES = 16 << 10
@@ -23,12 +32,13 @@ class Shared:
     Attributes:
         share: What the job shares, or None if nothing.
         is_mounted: Whether `finish_task` has anything to do.
+        has_mappings: Whether `begin_task` has.
     """
 
     def __init__(self) -> None:
         self.share: Share | None = None
         self.view = View()
-        self.is_mounted = False
+        self.is_mounted = self.has_mappings = False
         self._tasks = 0  # how many have finished
         self.is_detached = False
         self._has_view = False
@@ -106,7 +116,11 @@ class Shared:
 
     def epoch(self) -> tuple[int, bytes]:
         """Return a value that changes with each task, and whenever this host adds a name to a shared directory."""
-        return self._tasks, os.pread(self._status, 32, 1)
+        return self._tasks, os.pread(self._status, 32, STATUS_EPOCH)
+
+    def begin_task(self) -> None:
+        """Make the files that earlier tasks have left mapped for writing current."""
+        os.pread(self._status, 1, STATUS_BEGIN)
 
     def finish_task(self) -> None:
         """Wait until this worker's writes have reached the program's machine.
@@ -139,8 +153,9 @@ class Shared:
     def take_errors(self) -> list[tuple[int, str, bool]]:
         """Read the status file; see mount/workers.py."""
         self._tasks += 1
-        status = os.pread(self._status, _STATUS_BYTES, 0) if self.is_mounted else b""
-        return list(msgpack.unpackb(status)) if status else []
+        status = os.pread(self._status, _STATUS_BYTES, STATUS_FINISH) if self.is_mounted else b""
+        self.has_mappings, errors = msgpack.unpackb(status) if status else (False, [])
+        return list(errors)
 
     def _finder(self, path: str) -> "_Finder":
         if not self.contains(path) or os.path.splitext(path)[1] in (".zip", ".egg", ".whl"):

@@ -317,6 +317,8 @@ class Worker:
 
     def _call(self, running: Running, spec: WorkSpec) -> Outcome:
         try:
+            if shared.has_mappings:
+                shared.begin_task()
             if PROCESS.undo:
                 definitions.undo()
             if spec is not self._entered_spec or self._changes.expired:
@@ -466,6 +468,8 @@ class Worker:
             ObjectLostError: the value of an argument is lost.
         """
         try:
+            if shared.has_mappings:
+                shared.begin_task()
             return self._arguments.read(running)
         except ArgumentLost as lost:
             raise lost.error from None

@@ -22,6 +22,7 @@ from zmesh._runtime.share.mount.host import Cache, Kernel
 from zmesh._runtime.share.mount.nodes import Node, Nodes
 from zmesh._runtime.share.mount.workers import Worker, Workers
 from zmesh._runtime.share.protocol import APPEND, BLOCK_BYTES, END, READ, UNLOCK, WRITE, Attributes, ExplainedError
+from zmesh._runtime.share.settings import STATUS_BEGIN, STATUS_EPOCH
 from zmesh._runtime.share.window import Window
 
 AHEAD_MIN, AHEAD_MAX = 8, 48  # the blocks that are requested ahead of a sequential reader
@@ -230,7 +231,9 @@ class Files:
         """Read a range. It is short only at the end of the file."""
         handle, offset, size = request.fields("=QQI")
         if node is self._nodes.status:
-            return b"%d" % self._nodes.created if offset else await self.workers.status(handle)
+            if offset == STATUS_EPOCH:
+                return b"%d" % self._nodes.created
+            return await (self.workers.begin_task if offset == STATUS_BEGIN else self.workers.finish_task)(handle)
         file = self._files[handle]
         if not file.has_locked:
             return await self._read(file, offset, size)
@@ -243,6 +246,10 @@ class Files:
 
     async def _read(self, file: File, offset: int, size: int) -> bytes:
         node, handle, parts = file.node, file.handle, []
+        if node.is_outdated:
+            self._start_refresh(node, handle)
+        if node.refreshing is not None:
+            await node.refreshing
         if file.is_direct:  # the kernel does not check whether such a file has grown
             node.contents = object()
         elif file.contents == node.contents:  # `open` has returned, so the kernel has dropped any older pages
@@ -257,6 +264,20 @@ class Files:
         if node.twin is not None and not file.is_direct:
             node.twin.write(offset, data.ljust(size, b"\0"))
         return data
+
+    def _start_refresh(self, node: Node, handle: int) -> None:
+        node.is_outdated = False
+        node.refreshing = reply = self._calls.call("refresh", handle)
+
+        def refreshed() -> None:
+            if node.refreshing is reply:
+                node.refreshing = None
+            if reply.error is None:
+                self._refreshed(node, *reply.value)
+            else:
+                node.is_outdated = True
+
+        reply.then(refreshed)
 
     def _read_ahead(self, file: File, index: int) -> None:
         node, previous, file.position = file.node, file.position, index

@@ -38,6 +38,8 @@ class Node:
         default_factory=object
     )  # the version and path if the file is settled, or else a unique token
     paged: object = None  # the contents of which the kernel is known to have no outdated page
+    is_outdated: bool = False  # whether the next read must ask the export for the current version
+    refreshing: Future | None = None  # the latest such request
     creation: Future | None = None  # the export's reply, while it is outstanding or if it is an error
     writes: int = 0  # how many have been sent
     confirmed_writes: int = 0

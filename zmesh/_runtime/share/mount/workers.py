@@ -1,7 +1,8 @@
 """What must happen before a worker may report a result.
 
 After each task, a worker reads the status file. The read returns once the worker's writes and unlocks have reached the
-export. It gives the errors that the kernel could not explain, or that the task may have ignored.
+export. It gives the errors that the kernel could not explain, or that the task may have ignored. A worker that
+keeps mappings also reads it before each task, since it cannot open those files again.
 """
 
 import contextlib
@@ -58,8 +59,15 @@ class Workers:
         if identity not in self._identities.values():
             del self._workers[identity]
 
-    async def status(self, handle: int) -> bytes:
-        """Return the packed (error number, note, whether it fails the task) of each error, or nothing."""
+    async def begin_task(self, handle: int) -> bytes:
+        """Make a worker's mappings current. That costs a round trip only if the task uses one."""
+        for node in {*self._workers[self._identities[handle]].mappable.values()}:
+            node.is_outdated = True
+            await self._kernel.drop_pages(node.number)
+        return b""
+
+    async def finish_task(self, handle: int) -> bytes:
+        """Return whether a worker may have mappings, and (number, note, whether it fails the task) of each error."""
         worker = self._workers[self._identities[handle]]
         if reads := [*worker.locked_reads]:  # the kernel's read-ahead delays the release of a file, and so of its lock
             for read in reads:
@@ -74,4 +82,4 @@ class Workers:
                 await worker.last_request
         errors, worker.errors = worker.errors, []
         rows = [(error.errno, error.note[:NOTE_CHARS_MAX], error.fails_task) for error in errors]
-        return bytes(msgpack.packb(rows)) if rows else b""
+        return bytes(msgpack.packb((bool(worker.mappable), rows))) if rows or worker.mappable else b""
