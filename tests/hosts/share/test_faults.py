@@ -125,6 +125,29 @@ def test_a_failed_write_fails_the_task_even_if_it_is_ignored(lab):
     finish(lab.program(program, share=".:/mnt/small"))
 
 
+def test_each_task_whose_write_fails_is_failed_and_an_open_file_recovers(lab):
+    lab.as_root(0, "mkdir -p /mnt/brief; mount -t tmpfs -o size=64k none /mnt/brief")
+    program = """
+        import contextlib
+        @zmesh.remote(resources={"h1": 1})
+        class Logger:
+            def __init__(self):
+                self.file = open("/mnt/brief/log", "ab", 0)
+            def log(self, record):
+                with contextlib.suppress(OSError):
+                    self.file.write(record)
+        logger = Logger.remote()
+        zmesh.get(logger.log.remote(b""))
+        write("/mnt/brief/ballast", "x" * 65536)
+        for _ in range(2):
+            assert "No space left" in error_on(0, zmesh.get, logger.log.remote(b"lost"))
+        os.remove("/mnt/brief/ballast")
+        zmesh.get(logger.log.remote(b"kept"))
+        assert read("/mnt/brief/log") == "kept"
+    """
+    finish(lab.program(program, share=".:/mnt/brief"))
+
+
 def test_a_file_that_cannot_be_created_after_others_could_is_an_error(lab):
     lab.as_root(0, "mkdir -p /mnt/few; mount -t tmpfs -o nr_inodes=4 none /mnt/few")
     program = """

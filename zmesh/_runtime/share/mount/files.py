@@ -298,7 +298,7 @@ class Files:
         handle, offset, size, flags = request.fields("=QQII")
         file, data = self._files[handle], request.body[len(request.body) - size :]
         is_mapped = bool(flags & fuse.FROM_MAPPING)
-        if file.error is not None and not is_mapped:
+        if file.error is not None and handle in file.worker.failed and not is_mapped:
             raise file.error
         step = max(1, size) if file.is_direct else BLOCK_BYTES
         for start in range(0, size, step):
@@ -422,10 +422,9 @@ def _portable(flags: int) -> int:
 
 
 def _fail(files: list[File], error: OSError) -> None:
-    number = error.errno or errno.EIO
     for file in files:
-        if file.error is not None and number == errno.EBADF:  # it could not be created
-            continue
-        file.error = protocol.error_of(number)
-        note = f"A write to the shared file {protocol.shown(file.node.path())} has failed: {error.strerror}"
+        cause = (file.node.creation and file.node.creation.error) or error
+        file.error = protocol.error_of(number := cause.errno or errno.EIO)
+        file.worker.failed.add(file.handle)
+        note = f"A write to the shared file {protocol.shown(file.node.path())} has failed: {cause.strerror}"
         file.worker.note(ExplainedError(number, note, fails_task=True))

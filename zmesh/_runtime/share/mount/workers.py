@@ -28,6 +28,7 @@ class Worker:
     mappable: dict[int, Node] = field(default_factory=dict)  # its files that may be mapped for writing, by handle
     locked_reads: set[Future] = field(default_factory=set)  # those of files that it has locked
     errors: list[ExplainedError] = field(default_factory=list)
+    failed: set[int] = field(default_factory=set)  # the handles that refuse writes until an error has failed the task
 
     def note(self, error: ExplainedError) -> None:
         """Keep an error for the end of the task."""
@@ -80,6 +81,6 @@ class Workers:
             self._calls.hurry()
             with contextlib.suppress(OSError):  # it has been noted
                 await worker.last_request
-        errors, worker.errors = worker.errors, []
+        errors, worker.errors, worker.failed = worker.errors, [], set()
         rows = [(error.errno, error.note[:NOTE_CHARS_MAX], error.fails_task) for error in errors]
         return bytes(msgpack.packb((bool(worker.mappable), rows))) if rows or worker.mappable else b""
