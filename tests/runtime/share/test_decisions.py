@@ -1,6 +1,7 @@
 """The parts without I/O against models that work byte by byte, and the bound of the cache."""
 
 import random
+import shutil
 
 from zmesh._runtime.share.export import patches
 from zmesh._runtime.share.export.locks import Lock, LockTable
@@ -46,4 +47,17 @@ def test_the_cache_stays_near_its_bound_and_keeps_what_is_used(tmp_path, monkeyp
     for _ in range(600):
         blocks.put(b"\0" + rng.randbytes(15), bytes(10_000))
         assert blocks.get(favourite) == b"kept"
-    assert 1 << 20 < sum(path.stat().st_size for path in tmp_path.glob("*/*")) < 1 << 21
+    assert 1 << 20 < sum(path.stat().st_size for path in tmp_path.glob("unlocked/*/*/*")) < 1 << 21
+
+
+def test_the_cache_may_be_deleted_while_it_is_in_use(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "FREE_BYTES_MIN", 0)
+    blocks = cache.BlockCache(str(tmp_path / "cache"))
+    shutil.rmtree(tmp_path / "cache")
+    twin = blocks.new_twin()
+    twin.write(0, b"page")
+    assert twin.read(0, 4) == b"page"
+    twin.close()
+    shutil.rmtree(tmp_path / "cache")
+    blocks.put(bytes(16), b"block")
+    assert blocks.get(bytes(16)) == b"block"

@@ -6,7 +6,6 @@ import os
 import select
 import signal
 import socket
-import stat
 import sys
 from collections.abc import Callable
 from time import monotonic
@@ -14,7 +13,7 @@ from typing import Protocol
 
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.share.channel import CONTROL, Channel
-from zmesh._runtime.share.settings import Order, Share
+from zmesh._runtime.share.settings import Order, Share, cache_directory
 
 Readers = dict[int, Callable[[], None]]
 
@@ -65,11 +64,10 @@ def _serve(channel: Channel, keeper: socket.socket, cleanup: contextlib.ExitStac
 def _role(
     order: Order, channel: Channel, keeper: socket.socket, readers: Readers, cleanup: contextlib.ExitStack
 ) -> Role:
-    cache = _cache_directory(order.cache_root)
     if order.origin:
         from zmesh._runtime.share.mounter import Mounter
 
-        return Mounter(bytes.fromhex(order.origin), cache, channel, keeper, readers, cleanup)
+        return Mounter(bytes.fromhex(order.origin), order.cache_root, channel, keeper, readers, cleanup)
     from zmesh._runtime.share.export.holders import HolderFile
     from zmesh._runtime.share.export.server import Server
     from zmesh._runtime.share.export.tree import Tree
@@ -78,18 +76,6 @@ def _role(
         sys.exit()
     share = Share(*order.share)
     os.umask(0)  # the other host's kernel has applied the task's
-    return Server(Tree(share, order.secrets), share.machine, HolderFile(cache), channel.send)
-
-
-def _cache_directory(root: str) -> str:
-    """Return a directory that only this account can use, or "". All releases leave alone what is in `unlocked`."""
-    paths = root, f"{root}/unlocked", f"{root}/unlocked/shared-blocks"
-    try:
-        for path, forbidden in zip(paths, (0o022, 0o022, 0o077), strict=True):
-            os.makedirs(path, 0o700, exist_ok=True)
-            status = os.lstat(path)
-            if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & forbidden:
-                return ""
-    except OSError:
-        return ""
-    return paths[-1]
+    return Server(
+        Tree(share, order.secrets), share.machine, HolderFile(cache_directory(order.cache_root)), channel.send
+    )

@@ -38,7 +38,7 @@ class Mounter:
     def __init__(
         self,
         origin: bytes,
-        cache: str,
+        cache_root: str,
         channel: Channel,
         keeper: socket.socket,
         readers: dict[int, Callable[[], None]],
@@ -50,7 +50,7 @@ class Mounter:
         self._readers = readers
         self._cleanup = cleanup
         self._calls = Calls(lambda frame: channel.send(origin, frame), 1 + int.from_bytes(os.urandom(6)))
-        self._cache = BlockCache(cache)
+        self._cache = BlockCache(cache_root)
         self._blocks = Blocks(self._calls, self._cache, channel.send)
 
     def poll(self, now: float) -> float | None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import stat
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -154,6 +155,20 @@ def environment_paths(prefix: str, in_use: Sequence[str]) -> list[str]:
     """Return the directory of a Python environment, or only its own parts if it contains a path that is in use."""
     is_mixed = any(is_below(path, prefix) for path in in_use)
     return [os.path.join(prefix, name) for name in ("bin", "lib")] if is_mixed else [prefix]
+
+
+def cache_directory(root: str) -> str:
+    """Return a directory that only this account can use, or "". All releases leave alone what is in `unlocked`."""
+    paths = root, f"{root}/unlocked", f"{root}/unlocked/shared-blocks"
+    try:
+        for path, forbidden in zip(paths, (0o022, 0o022, 0o077), strict=True):
+            os.makedirs(path, 0o700, exist_ok=True)
+            status = os.lstat(path)
+            if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & forbidden:
+                return ""
+    except OSError:
+        return ""
+    return paths[-1]
 
 
 def is_placeholder(path: str) -> bool:

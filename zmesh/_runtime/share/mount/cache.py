@@ -10,6 +10,7 @@ import os
 import zlib
 
 from zmesh._runtime.share.protocol import KEY_BYTES, ExplainedError
+from zmesh._runtime.share.settings import cache_directory
 
 BYTES_MAX = 10 << 30
 FREE_BYTES_MIN = 1 << 30  # nothing is stored on a disk with less room
@@ -21,10 +22,11 @@ _PAGE_BYTES = 4096
 
 
 class BlockCache:
-    """See `host.Cache`. Without a directory, it stores nothing."""
+    """See `host.Cache`. Its directory may be deleted at any time. If that cannot be created, it stores nothing."""
 
-    def __init__(self, directory: str, bytes_max: int = BYTES_MAX) -> None:
-        self._directory = directory
+    def __init__(self, root: str, bytes_max: int = BYTES_MAX) -> None:
+        self._root = root
+        self._directory = cache_directory(root)
         self._shard_bytes = bytes_max // SHARDS
 
     def _path(self, key: bytes) -> str:
@@ -44,17 +46,26 @@ class BlockCache:
 
     def put(self, key: bytes, data: bytes) -> None:
         """Store a block if there is room."""
-        path = self._path(key)
-        shard = os.path.dirname(path)
         with contextlib.suppress(OSError):
-            if not os.path.isdir(shard):
-                os.mkdir(shard, 0o700)
-            space = os.statvfs(shard)
-            if space.f_bavail * space.f_frsize >= FREE_BYTES_MIN:
-                with open(path, "wb", 0) as file:
-                    file.write(data + _checksum(key, data))
-            if int.from_bytes(key[1:]) % self._shard_bytes < _TRIMS * (len(data) + _PAGE_BYTES):
-                self._trim(shard)
+            try:
+                self._store(key, data)
+            except FileNotFoundError:
+                self._directory = cache_directory(self._root)
+                os.mkdir(os.path.dirname(self._path(key)), 0o700)
+                self._store(key, data)
+
+    def _store(self, key: bytes, data: bytes) -> None:
+        path = self._path(key)
+        shard, _, _ = path.rpartition("/")
+        space = os.statvfs(shard)
+        if space.f_bavail * space.f_frsize >= FREE_BYTES_MIN:
+            fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+            try:
+                os.write(fd, data + _checksum(key, data))
+            finally:
+                os.close(fd)
+        if int.from_bytes(key[1:]) % self._shard_bytes < _TRIMS * (len(data) + _PAGE_BYTES):
+            self._trim(shard)
 
     def _trim(self, shard: str) -> None:
         with os.scandir(shard) as entries:
@@ -67,7 +78,7 @@ class BlockCache:
 
     def new_twin(self) -> "TwinFile":
         """Return an empty twin."""
-        return TwinFile(self._directory)
+        return TwinFile(cache_directory(self._root))
 
 
 def _checksum(key: bytes, data: bytes) -> bytes:
