@@ -124,6 +124,21 @@ def test_a_laptop_with_macos(lab):
     lab.check(0, "python -m tests.portable.emulation python main.py", directory, ZMESH_SHARE=".", PYTHONPATH=root)
 
 
+def test_the_mode_of_a_directory_does_not_reveal_its_hidden_files(lab):
+    program = """
+        def by_renaming():
+            os.chmod("d", 0o300), os.rename("d", "moved")
+            return read("moved/private")
+        def by_listing():
+            os.chmod("e", 0o600), time.sleep(1.1), os.listdir("e"), os.chmod("e", 0o700)
+            return read("e/private")
+        assert "could reveal hidden files" in error_on(1, by_renaming)
+        assert ".zmeshignore lists it" in error_on(1, by_listing)
+    """
+    before = "mkdir d e; touch {d,e}/private; echo /d/private >.zmeshignore; echo private >e/.zmeshignore"
+    finish(lab.program(program, before=before))
+
+
 def test_hidden_files_and_links_that_leave(lab):
     program = """
         assert sorted(on(1, os.listdir)) == [".gitignore", ".zmeshignore", "main.py", "outside"]

@@ -77,6 +77,8 @@ class Session:
         before = self.stat(target)
         if mode is not None:
             self._chmod(target, mode & (_DIRECTORY_MODES if stat.S_ISDIR(before.mode) else _FILE_MODES))
+            if stat.S_ISDIR(before.mode):  # its ignore file may have been out of reach
+                self._tree.forget_rules()
         if times != (None, None):
             defaults = before.accessed_ns, before.modified_ns
             accessed_ns, modified_ns = (

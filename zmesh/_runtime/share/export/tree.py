@@ -139,7 +139,14 @@ class Tree:
 
     def check_move(self, old: bytes, new: bytes) -> None:
         """Refuse to rename a directory if that would reveal hidden files in it."""
-        for folder, folders, files in os.walk(old):
+
+        def refuse(error: OSError) -> None:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR):
+                folder = shown(os.fsencode(error.filename))
+                note = f"Renaming {shown(old)} could reveal hidden files in {folder}, which cannot be listed"
+                raise ExplainedError(errno.EACCES, note)
+
+        for folder, folders, files in os.walk(old, onerror=refuse):
             for names, is_directory in ((folders, True), (files, False)):
                 for path in [os.path.join(folder, name) for name in names]:
                     if reason := self.why_hidden(path, is_directory):
@@ -147,7 +154,11 @@ class Tree:
                         if not self.why_hidden(new + path[len(old) :], is_directory):
                             note = f"Renaming {shown(old)} would reveal {shown(path)}, which is hidden because {reason}"
                             raise ExplainedError(errno.EACCES, note)
-        self._expiry_s = 0.0  # ignore files move with it
+        self.forget_rules()  # ignore files move with it
+
+    def forget_rules(self) -> None:
+        """Read the ignore files again when they are next needed."""
+        self._expiry_s = 0.0
 
     def link_created(self, target: bytes) -> None:
         """Note that a task has created a link. If that leaves the shared directories, it means the host's own file."""
