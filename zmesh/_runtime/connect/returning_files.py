@@ -122,7 +122,10 @@ def _list(
             copy.sharers = sharers.setdefault(copy_id or f"{host.name}:{copy.path}", set())
             copy.sharers.add(host.name)
             if root and host.has_written and not (copy_id or changes):
-                warn("files.lost", f"what tasks wrote on {host.name} is lost, because {copy.path} was deleted there")
+                warn(
+                    "files.lost",
+                    f"what tasks wrote on {host.name} is lost, because {copy.path} was deleted there. {SHARE_ADVICE}",
+                )
             for change in changes:
                 if (copy_id or f"{host.name}:{copy.path}", change.name) in seen:
                     continue  # nodes that share a cache use the same copy
@@ -247,5 +250,6 @@ def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> 
                 warn(
                     "files.old_host",
                     f"the host {host} runs zmesh {member['version']}, which does not return what tasks write, and "
-                    f"deletes it in time. Upgrade it, and copy these from there: {some(path for path, _ in files)}",
+                    f"deletes it in time. Upgrade it, and copy these from there: {some(path for path, _ in files)}. "
+                    f"{SHARE_ADVICE}",
                 )
