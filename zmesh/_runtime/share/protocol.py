@@ -25,6 +25,8 @@ NOW = "now"  # in place of a time
 # SQLite uses the file with this suffix as memory that all connections share. Source: sqlite.org/walformat.html
 WAL_INDEX = b"-shm"
 
+_PACKER = msgpack.Packer(unicode_errors="backslashreplace")
+
 Schema = Mapping[str, Sequence[tuple[type, ...]]]
 _INT, _BYTES, _BOOL = (int,), (bytes,), (bool,)
 _TARGET = (int, bytes)  # a handle or a path
@@ -107,10 +109,17 @@ class Attributes(NamedTuple):
     @classmethod
     def of(cls, status: os.stat_result) -> "Attributes":
         """Convert a status. Times are limited to 64 bits."""
-        times = [status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns]
-        if min(times) < -END or max(times) > END:
-            times = [max(-END, min(ns, END)) for ns in times]
-        return cls(status.st_dev & END, status.st_ino, status.st_mode, status.st_nlink, status.st_size, *times)
+        accessed_ns, modified_ns, changed_ns = times = status.st_atime_ns, status.st_mtime_ns, status.st_ctime_ns
+        if not 0 <= accessed_ns | modified_ns | changed_ns <= END:
+            accessed_ns, modified_ns, changed_ns = (max(-END, min(ns, END)) for ns in times)
+        device, inode, mode, links, size = (
+            status.st_dev & END,
+            status.st_ino,
+            status.st_mode,
+            status.st_nlink,
+            status.st_size,
+        )
+        return tuple.__new__(cls, (device, inode, mode, links, size, accessed_ns, modified_ns, changed_ns))
 
     @property
     def version(self) -> bytes:
@@ -125,10 +134,9 @@ def block_key(machine: str, version: bytes, index: int) -> bytes:
 
 def is_large_block(value: object) -> bool:
     """Return whether the value of a reply is a block that must be acknowledged."""
-    match value:
-        case [bytes(), bytes(block), bytes()]:
-            return len(block) >= ACKNOWLEDGED_BYTES_MIN
-    return False
+    return (
+        type(value) is list and len(value) == 3 and type(value[1]) is bytes and len(value[1]) >= ACKNOWLEDGED_BYTES_MIN
+    )
 
 
 def shown(path: bytes) -> str:
@@ -142,8 +150,8 @@ def is_below(path: bytes, root: bytes) -> bool:
 
 
 def encode(messages: Sequence[Sequence[Any]]) -> bytes:
-    """Return the frame that carries some messages."""
-    frame: bytes = msgpack.packb(messages, unicode_errors="backslashreplace")
+    """Return the frame that carries some messages. Not thread-safe."""
+    frame: bytes = _PACKER.pack(messages)
     return frame
 
 

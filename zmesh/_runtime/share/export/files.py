@@ -93,8 +93,7 @@ class Files:
         raise error_of(errno.ESTALE)
 
     def _open(self, path: bytes, flags: int, mode: int) -> File:
-        fd = self._tree.open(path, flags, mode)
-        status = os.fstat(fd)
+        fd, status = self._tree.open(path, flags, mode)
         return File(fd, path, flags, (status.st_dev, status.st_ino))
 
     def look_up(self, path: bytes) -> Attributes:
@@ -110,14 +109,16 @@ class Files:
             except OSError as error:
                 if error.errno == errno.ENOENT:
                     raise
-        parent, name = self._tree.parent(path)
-        return Attributes.of(os.lstat(name, dir_fd=parent))
+        if (status := self._tree.entry(path)[2]) is None:
+            raise error_of(errno.ENOENT)
+        return Attributes.of(status)
 
     def close(self, file: File, node: bytes = b"", handle: int = 0) -> None:
         """Close a file, and release the locks that were taken through this handle."""
-        for lock in self._table(file).locks:
-            if (lock.node, lock.handle) == (node, handle):
-                self.lock(file, lock._replace(kind=UNLOCK))
+        if file.identity in self._locked:
+            for lock in self._table(file).locks:
+                if (lock.node, lock.handle) == (node, handle):
+                    self.lock(file, lock._replace(kind=UNLOCK))
         if file.identity in self._locked:
             fcntl.flock(file.fd, fcntl.LOCK_UN)
             self._locked[file.identity].unclosed.append(file)

@@ -98,14 +98,14 @@ class Server:
         session, offset = self._sessions[node], index * BLOCK_BYTES
         if not 0 <= offset < protocol.END - BLOCK_BYTES:
             raise error_of(errno.EINVAL)
-        attributes = session.file(handle).attributes()
+        opened = session.file(handle)
+        attributes = opened.attributes()
         version = attributes.version
-        is_cacheable = version == session.file(handle).version
-        key = protocol.block_key(self._machine, version + session.file(handle).path, index) if is_cacheable else b""
+        key = protocol.block_key(self._machine, version + opened.path, index) if version == opened.version else b""
 
         def load() -> tuple[bytes, bytes]:
-            file = session.file(handle)
+            file = session.file(handle)  # it may have been closed since
             data = os.pread(file.fd, BLOCK_BYTES, offset)
-            return key if file.attributes().version == version else b"", data
+            return key if key and file.attributes().version == version else b"", data
 
         self._sender.read(Read(node, number, may_forward, key, load), attributes.size - offset, now)

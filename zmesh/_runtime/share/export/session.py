@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import fcntl
+import functools
 import itertools
 import os
 import stat
@@ -57,9 +58,8 @@ class Session:
     def vacancy(self, path: bytes) -> Attributes | bool:
         """Like `stat`, but return True for a missing file that the rules and permissions allow to be created."""
         with contextlib.suppress(OSError):
-            parent, name = self._tree.parent(path, changes=True)
-            is_taken = os.access(name, os.F_OK, dir_fd=parent, follow_symlinks=False)
-            if not is_taken and os.access(b".", os.W_OK, dir_fd=parent):
+            parent, _, status = self._tree.entry(path, changes=True)
+            if status is None and os.access(b".", os.W_OK, dir_fd=parent):
                 return True
         return self.stat(path)
 
@@ -124,7 +124,7 @@ class Session:
         return page, handle not in self._listings
 
     def _scan(self, path: bytes) -> Generator[Entry, None, None]:
-        fd = self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        fd, _ = self._tree.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             yield from ((name, os.fstat(fd).st_ino, stat.S_IFDIR) for name in (b".", b".."))
             with os.scandir(fd) as entries:
@@ -189,7 +189,7 @@ class Session:
 
     def space(self, directory: bytes) -> list[int]:
         """Return a file system's block size, its total, free and available blocks, and its total and free files."""
-        fd = self._tree.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        fd, _ = self._tree.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             space = os.fstatvfs(fd)
         finally:
@@ -203,19 +203,18 @@ class Session:
         """Open or create a file, and return what `refresh` does."""
         self._tree.refuse_roots(path)
         self.close(handle)
-        native = _ACCESS[flags & (protocol.READ | protocol.WRITE)] | sum(_FLAGS[bit] for bit in _FLAGS if flags & bit)
-        file = self._open[handle] = self._files.open(path, native, mode & _FILE_MODES, inode)
-        if flags & protocol.TRUNCATE and (inode is not None or file.attributes().size):
+        file = self._open[handle] = self._files.open(path, _native(flags), mode & _FILE_MODES, inode)
+        if flags & protocol.TRUNCATE and (inode is not None or os.fstat(file.fd).st_size):
             self._truncate(handle if flags & protocol.WRITE else path, 0)
         return file.refresh()
 
     def peek(self, handle: int, path: bytes) -> tuple[Attributes, bool | None]:
         """Open a file for reading. If that is impossible, return its status and None."""
-        attributes = self.stat(path)
-        if stat.S_ISREG(attributes.mode):
-            with contextlib.suppress(OSError):
-                return self.open(handle, path, protocol.READ, 0, None)
-        return attributes, None
+        try:
+            return self.open(handle, path, protocol.READ, 0, None)
+        except OSError:
+            self.close(handle)
+            return self.stat(path), None
 
     def refresh(self, handle: int) -> tuple[Attributes, bool]:
         """Return the status of an open file, and whether its contents may be cached."""
@@ -249,7 +248,7 @@ class Session:
         if isinstance(target, int):
             exports.write_through(self.file(target).fd)
             return
-        fd = self._tree.open(target, os.O_RDONLY | os.O_DIRECTORY)
+        fd, _ = self._tree.open(target, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(fd)
         finally:
@@ -278,6 +277,11 @@ class Session:
         if not (0 <= kind <= protocol.UNLOCK and 0 <= start < end <= protocol.END):
             raise error_of(errno.EINVAL)
         return Lock(self._node, owner, handle, kind, start, end)
+
+
+@functools.lru_cache(64)
+def _native(flags: int) -> int:
+    return _ACCESS[flags & (protocol.READ | protocol.WRITE)] | sum(_FLAGS[bit] for bit in _FLAGS if flags & bit)
 
 
 def _type_of(entry: os.DirEntry[str]) -> int:

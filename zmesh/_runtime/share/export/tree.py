@@ -25,6 +25,7 @@ ENTERED_MAX = 16
 VISIBLE_MAX = 1000
 _NO_NAMES = frozenset((b"", b".", b".."))
 _IGNORE_FILE = IGNORE_FILES[0]
+_CHANGES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _WALK = exports.SEARCH | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
@@ -37,7 +38,7 @@ class Tree:
 
     def __init__(self, share: Share, secrets: Iterable[str]) -> None:
         self._share = share
-        self._roots = [*map(os.fsencode, share.roots)]
+        self._roots = {*map(os.fsencode, share.roots)}
         self._own_targets: dict[bytes, None] = {}  # of the latest links that tasks have created
         self._withheld = {os.fsencode(os.path.realpath(path)): "it holds the keys of zmesh" for path in secrets}
         for path in share.installed:
@@ -55,16 +56,21 @@ class Tree:
             changes: Whether the caller will create, change or remove it.
             is_directory: Whether it will be a directory if it does not exist yet.
         """
+        return self.entry(path, changes=changes, is_directory=is_directory)[:2]
+
+    def entry(
+        self, path: bytes, *, changes: bool = False, is_directory: bool = False
+    ) -> tuple[int, bytes, os.stat_result | None]:
+        """Like `parent`, with the status of the path if it exists."""
         root = self._root_of(path)
         directory, _, name = path.rpartition(b"/")
         if not _NO_NAMES.isdisjoint(path.split(b"/")[1:]):
             raise error_of(errno.EINVAL)
         if changes and os.fsdecode(name).casefold() == _IGNORE_FILE:
             raise ExplainedError(errno.EACCES, f"Tasks on other hosts cannot change {shown(path)}")
-        fd = self._entered.pop(directory) if directory in self._entered else self._walk(root, directory)
-        self._entered[directory] = fd
-        if len(self._entered) > ENTERED_MAX:
-            os.close(self._entered.pop(next(iter(self._entered))))
+        if directory not in self._entered and len(directory) > len(root):  # a task often uses sibling directories
+            self._directory(root, directory.rpartition(b"/")[0])
+        fd = self._directory(root, directory)
         try:
             status = os.lstat(name, dir_fd=fd)
             is_directory = stat.S_ISDIR(status.st_mode)
@@ -72,7 +78,7 @@ class Tree:
             status = None
         if status is not None or changes:
             self._check(path, status, is_directory, errno.EACCES if changes else errno.ENOENT)
-        return fd, name
+        return fd, name, status
 
     def leave(self) -> None:
         """Walk each path anew from now on.
@@ -83,9 +89,18 @@ class Tree:
         while self._entered:
             os.close(self._entered.popitem()[1])
 
+    def _directory(self, root: bytes, directory: bytes) -> int:
+        fd = self._entered.pop(directory) if directory in self._entered else self._walk(root, directory)
+        self._entered[directory] = fd
+        if len(self._entered) > ENTERED_MAX:
+            os.close(self._entered.pop(next(iter(self._entered))))
+        return fd
+
     def _walk(self, root: bytes, directory: bytes) -> int:
-        walked = root.rpartition(b"/")[0]
-        fd = os.open(walked or b"/", _WALK)
+        if (walked := directory.rpartition(b"/")[0]) in self._entered and len(walked) >= len(root):
+            fd = os.dup(self._entered[walked])
+        else:
+            fd = os.open((walked := root.rpartition(b"/")[0]) or b"/", _WALK)
         try:
             for folder in directory[len(walked) :].split(b"/")[1:]:
                 walked += b"/" + folder
@@ -97,21 +112,24 @@ class Tree:
             raise
         return fd
 
-    def open(self, path: bytes, flags: int, mode: int = 0) -> int:
-        """Open a regular file or a directory."""
-        parent, name = self.parent(path, changes=bool(flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)))
+    def open(self, path: bytes, flags: int, mode: int = 0) -> tuple[int, os.stat_result]:
+        """Open a regular file or a directory, and return its descriptor and status."""
+        changes, kind = flags & _CHANGES, stat.S_IFDIR if flags & os.O_DIRECTORY else stat.S_IFREG
+        parent, name, status = self.entry(path, changes=bool(changes))
+        if status is not None and not changes and stat.S_IFMT(status.st_mode) != kind:  # opening affects a pipe
+            raise error_of(errno.ESTALE)
         try:
             fd = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, mode, dir_fd=parent)
         except OSError as error:
             raise _stale_if_replaced(error) from None
-        if stat.S_IFMT(os.fstat(fd).st_mode) != (stat.S_IFDIR if flags & os.O_DIRECTORY else stat.S_IFREG):
+        if stat.S_IFMT((status := os.fstat(fd)).st_mode) != kind:
             os.close(fd)
             raise error_of(errno.ESTALE)
-        return fd
+        return fd, status
 
     def refuse_roots(self, *paths: bytes) -> None:
         """Raise an error for a shared directory itself, whose entry belongs to a directory that is not shared."""
-        if any(path in self._roots for path in paths):
+        if not self._roots.isdisjoint(paths):
             raise error_of(errno.EBUSY)
 
     def why_hidden(self, path: bytes, is_directory: bool) -> str:

@@ -89,7 +89,7 @@ class Calls:
 
     def call(self, name: str, *arguments: Any) -> Future:
         """Send a request that a caller waits for."""
-        self.hurry()
+        self._is_urgent = True
         return self.post(name, *arguments)
 
     def post(self, name: str, *arguments: Any, nbytes: int = 0) -> Future:
@@ -124,7 +124,8 @@ class Calls:
     def _queue(self, request: list[Any], nbytes: int) -> None:
         self._outbox.append(request)
         self._outbox_bytes += nbytes
-        self._queued_s = min(self._queued_s, self.now)
+        if self._queued_s == inf:
+            self._queued_s = self.now
         if self._outbox_bytes >= protocol.BLOCK_BYTES:
             self._flush()
 
@@ -136,11 +137,14 @@ class Calls:
 
     def poll(self) -> float | None:
         """Run timers and send what is due. Return the seconds after which to call this again, or None."""
-        self.timers.tick(self.now)
-        if self._due_s() <= self.now:
+        now, timers = self.now, self.timers
+        if timers.soonest_s <= now:
+            timers.tick(now)
+        if (due_s := self._due_s()) <= now:
             self._flush()
-        due_s = min(self._due_s(), self.timers.next_deadline() or inf)
-        return None if due_s == inf else max(0.0, due_s - self.now)
+            due_s = inf
+        due_s = min(due_s, timers.soonest_s)
+        return None if due_s == inf else max(0.0, due_s - now)
 
     def _due_s(self) -> float:
         if self._awaits_reply:

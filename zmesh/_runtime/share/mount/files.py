@@ -5,6 +5,7 @@ A write returns before the export has confirmed it. Closing, `fsync` and the end
 
 import contextlib
 import errno
+import functools
 import itertools
 import os
 import stat
@@ -416,6 +417,7 @@ class Files:
             pause_s = min(2 * pause_s, LOCK_RETRY_MAX_S)
 
 
+@functools.lru_cache(64)
 def _portable(flags: int) -> int:
     access = {os.O_RDONLY: READ, os.O_WRONLY: WRITE}.get(flags & os.O_ACCMODE, READ | WRITE)
     return access | sum(portable for native, portable in _FLAGS.items() if flags & native)

@@ -1,6 +1,5 @@
 """The structures of the kernel's FUSE protocol. Source: include/uapi/linux/fuse.h of Linux, version 7.28."""
 
-import functools
 import struct
 
 from zmesh._base.dataclass import dataclass
@@ -29,6 +28,8 @@ _FEATURES = _ASYNC_READ | _POSIX_LOCKS | _ATOMIC_O_TRUNC | _BIG_WRITES | _FLOCK_
 _BACKGROUND_MAX = 1024  # the kernel may lower this for an ordinary account
 _INVALIDATE_INODE = 2
 _REQUEST, _REPLY = struct.Struct("=4xIQQ8xI4x"), struct.Struct("=IiQ")
+_SECONDS, _REST = struct.Struct("=3Q3q"), struct.Struct("=7I4xI4x")  # the halves of `fuse_attr`
+_NS = 10**9
 
 
 @dataclass(slots=True)
@@ -69,13 +70,10 @@ def init_body(readahead_bytes: int, offered: int) -> bytes:
     return struct.pack("=4I2H2IH34x", 7, 28, readahead_bytes, offered & _FEATURES, *limits)
 
 
-@functools.lru_cache(256)  # the kernel asks several times for each file that is read
 def _attributes(of: Attributes, owner: tuple[int, int]) -> bytes:
-    seconds, fractions = zip(
-        *(divmod(ns, 10**9) for ns in (of.accessed_ns, of.modified_ns, of.changed_ns)), strict=True
-    )
-    sizes = of.size, (of.size + 511) // 512
-    return struct.pack("=3Q3q7I4xI4x", of.inode, *sizes, *seconds, *fractions, of.mode, of.links, *owner, BLOCK_BYTES)
+    _, inode, mode, links, size, accessed, modified, changed = of
+    seconds = _SECONDS.pack(inode, size, (size + 511) // 512, accessed // _NS, modified // _NS, changed // _NS)
+    return seconds + _REST.pack(accessed % _NS, modified % _NS, changed % _NS, mode, links, *owner, BLOCK_BYTES)
 
 
 def attributes_body(attributes: Attributes, owner: tuple[int, int]) -> bytes:

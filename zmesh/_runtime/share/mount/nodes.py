@@ -61,11 +61,12 @@ class Node:
 
     def update(self, attributes: Attributes, now: float) -> None:
         """Adopt what the export has reported."""
-        if attributes.version != self.attributes.version:
-            self.contents = object()
-        if self.revoke is not None and attributes != self.attributes:
-            self.revoke(self.number)
-            self.revoke = None
+        if attributes != self.attributes:
+            if attributes.version != self.attributes.version:
+                self.contents = object()
+            if self.revoke is not None:
+                self.revoke(self.number)
+                self.revoke = None
         self.attributes, self.checked_s = attributes, now
 
 
