@@ -6,31 +6,47 @@ from tests.hosts.share.machines import finish
 
 pytestmark = pytest.mark.slow
 
-# The tests of CPython that fail in a mount, but not in a local directory.
-KNOWN = {"shutil": [], "tempfile": [], "pathlib": [], "glob": []}
+# Runs those tests of a module whose position has a given remainder. The one that is left out checks how many
+# descriptors glob holds, and waits for over 10,000 replies in turn.
+SLICE = """
+import sys, unittest
+def flat(suite):
+    return [suite] if isinstance(suite, unittest.TestCase) else [case for part in suite for case in flat(part)]
+module, first, step = sys.argv[1:]
+cases = flat(unittest.defaultTestLoader.loadTestsFromName(f"test.test_{module}"))
+cases = [case for case in cases if not case.id().endswith("test_glob_many_open_files")]
+unittest.TextTestRunner().run(unittest.TestSuite(cases[int(first) :: int(step)]))
+"""
+PARTS = {"shutil": 1, "tempfile": 1, "pathlib": 4, "glob": 1}
+PROCESSES = 6  # of each part: they mostly wait for replies
 
 
-@pytest.mark.parametrize("module", KNOWN)
-def test_cpython(lab, module):
+@pytest.mark.parametrize(("module", "part"), [(module, part) for module in PARTS for part in range(PARTS[module])])
+def test_cpython(lab, module, part):
     program = rf"""
         import re
-        def failures():
-            os.mkdir(folder := os.path.abspath(socket.gethostname()))
-            command = ["/usr/bin/python3", "-m", "unittest", "test.test_{module}"]
-            with open("report", "w") as report:
-                subprocess.run(command, cwd=folder, env=os.environ | {{"TMPDIR": folder}}, stdout=report, stderr=report)
-        def on_host(host):
+        def start(n):
+            os.mkdir(folder := os.path.abspath(f"{{socket.gethostname()}}-{{n}}"))
+            command = ["/usr/bin/python3", "-c", {SLICE!r}, "{module}"]
+            command += [str({part * PROCESSES} + n), "{PARTS[module] * PROCESSES}"]
+            with open(f"report{{n}}", "w") as out:
+                variables = os.environ | {{"TMPDIR": folder}}
+                return subprocess.Popen(command, cwd=folder, env=variables, stdout=out, stderr=out)
+        def run():
+            for process in [*map(start, range({PROCESSES}))]:
+                process.wait()
+        def failures(host):
             try:
-                on(host, failures)
+                on(host, run)
             except PermissionError as error:
                 assert "leaves the shared directories" in str(error)
-            assert re.search(r"Ran \d\d+ tests", read("report"))
-            return {{*re.findall(r"(?m)^(?:FAIL|ERROR): (\w+)", read("report"))}}
-        local = on_host(0)
-        print(*sorted(on_host(1) - local))
+            report = "".join(read(f"report{{n}}") for n in range({PROCESSES}))
+            assert len(re.findall(r"(?m)^Ran [1-9]\d* test", report)) == {PROCESSES}, report
+            return {{*re.findall(r"(?m)^(?:FAIL|ERROR): (\w+)", report)}}, report
+        (local, _), (mounted, report) = failures(0), failures(1)
+        assert mounted <= local, report
     """
-    process = lab.program(program)
-    assert finish(process, 600).split() == KNOWN[module], (process.directory / "report").read_text()
+    finish(lab.program(program), 280)
 
 
 PROGRAMS = {
