@@ -1,12 +1,29 @@
 """The parts without I/O against models that work byte by byte, and the bound of the cache."""
 
+import ast
 import random
 import shutil
+from pathlib import Path
 
 from zmesh._runtime.share.export import patches
 from zmesh._runtime.share.export.locks import Lock, LockTable
 from zmesh._runtime.share.mount import cache
 from zmesh._runtime.share.protocol import EXCLUSIVE_LOCK, UNLOCK
+
+
+def test_decisions_use_no_clock_thread_socket_or_file():
+    package = Path(cache.__file__).parents[1]
+    paths = [path for path in package.glob("mount/*.py") if path.stem not in ("device", "cache")]
+    paths += [package / f"{name}.py" for name in ("export/locks", "export/patches", "export/sender", "window")]
+    pure = {"collections", "contextlib", "errno", "functools", "itertools", "math", "msgpack", "os", "re", "stat"}
+    for path in paths:
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                for name in [node.module] if isinstance(node, ast.ImportFrom) else [part.name for part in node.names]:
+                    assert name.partition(".")[0] in {*pure, "struct", "typing", "zmesh"}, path
+                    assert not name.startswith("zmesh._system"), path
+            elif isinstance(node, ast.Attribute) and getattr(node.value, "id", None) == "os":
+                assert node.attr.isupper(), path
 
 
 def test_record_locks():

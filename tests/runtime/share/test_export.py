@@ -104,6 +104,14 @@ def test_a_damaged_frame_ends_at_most_its_session(export, seed):
     assert export.read(export.root + b"/file") == b"public"
 
 
+def test_fsync_follows_the_writes_to_the_disk(export, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_ino, os.fstat(fd).st_size)))
+    opening = ["open", 1, 1, export.root + b"/new", protocol.WRITE | protocol.CREATE, 0o600, None]
+    export.ask(opening, ["write", 2, 1, 0, b"data"], ["fsync", 3, 1], ["fsync", 4, export.root])
+    assert synced == [(status.st_ino, status.st_size) for status in map(os.stat, [export.root + b"/new", export.root])]
+
+
 def test_a_replaced_directory_is_noticed_within_a_frame_and_by_the_next(export):
     old, new = export.root + b"/old", export.root + b"/new"
     export.ask(["mkdir", 1, old, 0o700], ["mkdir", 2, old + b"/x", 0o700])
