@@ -73,7 +73,6 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
 
     __module__ = "zmesh"
 
-    _mp_context = multiprocessing.get_context()
     _executor_manager_thread = _executor_manager_thread_wakeup = _call_queue = _result_queue = None  # type: ignore[assignment]
     _queue_count = 0
     _cancel_pending_futures = _safe_to_dynamically_spawn_children = False
@@ -105,6 +104,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         # Only libraries read these, and a subclass may have properties of the same names.
         vars(self).update(_processes={}, _pending_work_items={}, _work_ids=queue.Queue())
         vars(self).update(_shutdown_lock=Lock(), _idle_worker_semaphore=Semaphore(0))
+        vars(self).update(_mp_context=multiprocessing.get_context())  # not at import: it fixes the start method
         # An initializer may take one of `max_workers` things from a queue, so it runs again only if that is expected.
         self._replaces_leaking = initializer is None or max_tasks_per_child is not None
         self._destination = by_value.Pool()

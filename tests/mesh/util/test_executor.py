@@ -416,3 +416,8 @@ def test_pending_calls_finish_at_exit_and_later_ones_are_rejected() -> None:
     assert [line.rpartition(") ")[2] for line in done.stdout.splitlines()][:2] == ["first", "last"]
     assert "cannot schedule new futures" in done.stdout
     assert not done.stderr
+
+
+def test_the_start_method_can_be_set_after_the_import():
+    program = "from zmesh.util.multiprocessing import Pool; import multiprocessing as m; m.set_start_method('spawn')"
+    subprocess.run([sys.executable, "-c", program], check=True)
