@@ -253,3 +253,34 @@ def test_the_first_task_of_a_remote_client_runs_even_if_it_needs_no_resources(
 ):  # its own node has no workers
     assert zmesh.init(shared_mesh.all[0].address)["address"] == shared_mesh.all[0].address
     assert zmesh.get(double.options(num_cpus=0).remote(2), timeout=HANGS_S) == 4
+
+
+@pytest.fixture
+def link(shared_mesh):
+    """Connect through a relay, and return a function that counts the bytes that have passed it."""
+    with Relay(*lifecycle.parse_address(shared_mesh.all[0].address)) as relay:
+        zmesh.init(f"127.0.0.1:{relay.port}")
+        yield lambda: relay.bytes_forwarded
+        zmesh.shutdown()
+
+
+@pytest.mark.parametrize("nbytes", [200_000, 8_000_000])
+def test_an_object_crosses_a_remote_clients_link_once(shared_mesh, link, nbytes):
+    length = zmesh.remote(lambda data: len(data))
+    places = [NodeAffinitySchedulingStrategy(node.id, False) for node in shared_mesh.all]
+    readers = [length.options(scheduling_strategy=place) for place in places]
+    zmesh.get([reader.remote(b"") for reader in readers])
+    before, ref = link(), zmesh.put(os.urandom(nbytes))
+    assert zmesh.get([reader.remote(ref) for reader in readers]) == [nbytes] * 3
+    assert nbytes <= link() - before < 2 * nbytes
+
+
+def test_a_loop_of_get_fetches_the_next_results_in_advance(link):
+    refs = list(map(zmesh.remote(lambda nbytes: os.urandom(nbytes)).remote, [100_000] * 30))
+    zmesh.wait(refs, num_returns=len(refs), fetch_local=False)
+    before = link()
+    for ref in refs[:5]:
+        zmesh.get(ref)
+    until(lambda: link() - before > 15 * 100_000)
+    assert [len(zmesh.get(ref)) for ref in refs] == [100_000] * 30
+    assert link() - before < 33 * 100_000

@@ -33,6 +33,11 @@ class Catalog:
         _, spec = self._stored.get((entry.seq, entry.index), (entry, None))
         return spec
 
+    def first_result(self, seq: int) -> Entry | None:
+        """Return the first result of a task or actor call, if it is listed."""
+        entry, spec = self._stored.get((seq, 0), (None, None))
+        return None if spec is None else entry
+
     def function_of(self, seq: int, index: int) -> str:
         """Return the name of the function that produced an object, or "" if none did or the object is not listed."""
         _, spec = self._stored.get((seq, index), (None, None))

@@ -17,6 +17,7 @@ from zmesh._core.object_values import node_of
 from zmesh._core.objects.borrowed_arguments import BorrowedArguments
 from zmesh._core.objects.catalog import Catalog
 from zmesh._core.objects.holds import HoldReporter, hold
+from zmesh._core.objects.read_ahead import ReadAhead
 from zmesh._core.records import Copy, Entry, Handle, Handles, Share, Spec, Task
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tickets import Tickets
@@ -93,6 +94,7 @@ class References:
         self.seqs = count(1)
         self.being_read: dict[int, Container[Entry]] = {}
         self.catalog = Catalog()
+        self._read_ahead = ReadAhead()
         self.hold_reporter = HoldReporter(effects, timers, self.held)
         self.borrowed = BorrowedArguments(node, effects, tickets, self.hold_reporter, pulls)
         self._lent: dict[tuple[int, int], Entry] = {}  # owned objects that others may refer to, by (seq, index)
@@ -243,10 +245,21 @@ class References:
             self.free_if_unused(entry)
 
     def prefetch(self, entry: Entry) -> None:
-        """Start copying a remote object to this host, if a thread is waiting for it together with others."""
-        is_wanted = entry.status == STORED and any(entry in entries for entries in self.being_read.values())
-        if is_wanted and self._pulls.is_remote(entry.value):
-            self.copy_of(entry)
+        """Start copying a remote object to this host, if a thread waits for it among others or may read it next."""
+        if entry.status == STORED and self._pulls.is_remote(entry.value):
+            is_expected = self._read_ahead.wants(entry.seq, entry.value[1]) and self._is_result(entry)
+            if is_expected or any(entry in entries for entries in self.being_read.values()):
+                self.copy_of(entry)
+
+    def read_alone(self, entry: Entry) -> None:
+        """Record that the program is reading one object, and start copying the results that may follow."""
+        if entry.status == STORED and self._is_result(entry):
+            for seq in self._read_ahead.read(entry.seq, entry.value[1]):
+                if (later := self.catalog.first_result(seq)) is not None:
+                    self.prefetch(later)
+
+    def _is_result(self, entry: Entry) -> bool:
+        return self.catalog.first_result(entry.seq) is entry
 
     def report(self, entry: Entry) -> None:
         """Send the current value of an owned object to the local node, which serves it to borrowers."""

@@ -176,13 +176,25 @@ class Receiver:
         return min(CHUNK_BYTES, size if nbytes > 2 * size else 2 * size)
 
     def start(
-        self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float, chunk_bytes: int = CHUNK_BYTES
+        self,
+        oid: ObjectID,
+        segment: int,
+        nbytes: int,
+        origin: NodeID,
+        now: float,
+        chunk_bytes: int = CHUNK_BYTES,
+        *,
+        insist: bool = False,
     ) -> None:
-        """Start fetching an object from `origin`, the node that produced it."""
+        """Start fetching an object from `origin`, the node that produced it.
+
+        Args:
+            insist: Whether the origin must serve it, which saves the round trip for a redirect.
+        """
         if not self.transfers:
             self._meter.begin(now)
         offsets = deque(range(0, nbytes, chunk_bytes))
-        transfer = Transfer(oid, segment, nbytes, chunk_bytes, origin, origin, offsets, received_s=now)
+        transfer = Transfer(oid, segment, nbytes, chunk_bytes, origin, origin, offsets, received_s=now, insist=insist)
         self.transfers[oid] = transfer
         self._enqueue(transfer, now)
         if not self._reachable(origin):
@@ -427,11 +439,14 @@ class Server:
     def __init__(self) -> None:
         self._served: dict[ObjectID, Served] = {}
 
-    def ancestors(self, receiver: NodeID, oid: ObjectID, now: float, *, chunks_per_host: float) -> list[NodeID]:
+    def ancestors(
+        self, receiver: NodeID, oid: ObjectID, now: float, *, chunks_per_host: float, sends_once: bool = False
+    ) -> list[NodeID]:
         """Return the nodes through which a receiver should get an object, nearest first; none if this node serves it.
 
         Args:
             chunks_per_host: The number of the object's chunks, divided by that of the other hosts in the mesh.
+            sends_once: Whether this node's link is the scarce one, so that a tree begins at the first receiver.
         """
         served = self._served.setdefault(oid, Served(1 if chunks_per_host >= CHAIN_CHUNKS_PER_HOST else 2))
         served.asked_s = now
@@ -439,8 +454,9 @@ class Server:
             served.order.append(receiver)
         position = served.order.index(receiver)
         ancestors: list[NodeID] = []
-        while position >= served.fanout and len(ancestors) < ANCESTORS_MAX:
-            position = position // served.fanout - 1
+        direct = 1 if sends_once else served.fanout
+        while position >= direct and len(ancestors) < ANCESTORS_MAX:
+            position = (position - direct) // served.fanout
             ancestors.append(served.order[position])
         return ancestors
 

@@ -63,7 +63,15 @@ class Bulk:
             self._context, self._authenticator, host, port, keys[0], self._segments, owner, self._to_loop, self._to_bulk
         )
         self._bulk_receiver = BulkReceiver(
-            self._context, me, keys, lanes, self._segments, self._bulk_server, owner, self._to_loop
+            self._context,
+            me,
+            keys,
+            lanes,
+            self._segments,
+            self._bulk_server,
+            owner,
+            self._to_loop,
+            is_guest=self._is_guest,
         )
         self.failure = ""
         self._running = True
@@ -106,7 +114,7 @@ class Bulk:
 
         def add() -> None:
             self._bulk_receiver.add_member(node, address, key_id, tunnelled=tunnelled, is_old=is_old)
-            self._bulk_server.add_member(node)
+            self._bulk_server.add_member(node, is_guest=guest)
 
         self._to_bulk.stage(add)
 

@@ -54,6 +54,7 @@ class BulkReceiver:
         lanes: The maximum number of connections to one node.
         bulk_server: Forwards arriving chunks to the nodes that are waiting for them.
         to_loop: The call queue of the loop thread.
+        is_guest: Whether this is a remote client's node, which no source redirects.
 
     Attributes:
         received_bytes: The number of object bytes received, after decompression.
@@ -71,7 +72,10 @@ class BulkReceiver:
         bulk_server: BulkServer,
         owner: BulkOwner,
         to_loop: Mailbox,
+        *,
+        is_guest: bool = False,
     ) -> None:
+        self._is_guest = is_guest
         self.received_bytes = 0
         self.own_key = keys[0]
         self.sockets_changed = True
@@ -191,7 +195,7 @@ class BulkReceiver:
         except OSError as error:
             self._finish(Finished(oid, _no_memory(error)))
         else:
-            self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes)
+            self._receiver.start(oid, segment, nbytes, origin, monotonic(), chunk_bytes, insist=self._is_guest)
 
     def drop(self, oid: ObjectID) -> None:
         """Forget an object, and cancel its transfer if there is one."""

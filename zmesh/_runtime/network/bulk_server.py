@@ -69,7 +69,7 @@ class BulkServer:
         self._owner = owner
         self._to_loop, self._to_bulk = to_loop, to_bulk
         self._server = Server()
-        self._members: dict[NodeID, None] = {}
+        self._members: dict[NodeID, bool] = {}  # whether each is a remote client's node
         # Chunk requests that are waiting for the event loop thread to locate their object.
         self._opening: dict[ObjectID, list[ChunkRequest]] = {}
         self.router: Any = None
@@ -97,9 +97,9 @@ class BulkServer:
         self.router.close(linger=0)
         rebind(lambda: self._bind(key))
 
-    def add_member(self, node: NodeID) -> None:
+    def add_member(self, node: NodeID, *, is_guest: bool = False) -> None:
         """Count a node that may take part in a broadcast."""
-        self._members[node] = None
+        self._members[node] = is_guest
 
     def remove_member(self, node: NodeID) -> None:
         """Stop redirecting chunk requests to a node that has died."""
@@ -162,9 +162,13 @@ class BulkServer:
             return
         # Redirect the request to another node that has fetched the object, if possible. Remote clients' nodes are
         # excluded, because they cannot pass the object on to other nodes.
-        if not request.forbids_referral and mapped.original and client[:1] == ROUTING_ID:
-            receiver, share = client[len(ROUTING_ID) : -1], mapped.nbytes / max(1, request.length * len(self._members))
-            if ancestors := self._server.ancestors(receiver, oid, monotonic(), chunks_per_host=share):
+        receiver, is_guest = client[1 : 1 + NODE_ID_BYTES], self._port is None
+        can_pass_on = self._members.get(receiver) is False if is_guest else client[:1] == ROUTING_ID
+        if not request.forbids_referral and mapped.original and can_pass_on:
+            share = mapped.nbytes / max(1, request.length * len(self._members))
+            if ancestors := self._server.ancestors(
+                receiver, oid, monotonic(), chunks_per_host=share, sends_once=is_guest
+            ):
                 self._send_status(client, wire.REFERRAL, oid, b"".join(ancestors))
                 return
         self._send_chunk(oid, mapped, request)

@@ -237,7 +237,7 @@ class Session:
             if late:
                 raise self._timeout_error(late, len(entries), timeout)
         if len(self.core.victim.totals) > 1 or deadline is not None:
-            self.values.localize(entries, deadline)
+            self.values.localize(entries, deadline, reads_ahead=len(entries) == 1)
         try:
             if len(entries) == 1:
                 return [value(entries[0])]

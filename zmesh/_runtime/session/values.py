@@ -428,14 +428,19 @@ class Values:
             raise build_error(location)
         return serialization.unpack_segment(view.toreadonly() if read_only else view)
 
-    def localize(self, entries: list[Entry], deadline: float | None = None) -> None:
+    def localize(self, entries: list[Entry], deadline: float | None = None, *, reads_ahead: bool = False) -> None:
         """Copy the data of remote objects to this host. Lost objects are reconstructed first.
+
+        Args:
+            reads_ahead: Whether this is a `get` of one object, which may be part of a loop over results.
 
         Raises:
             GetTimeoutError: the deadline (monotonic seconds) has passed. The transfer continues.
         """
         with self._reactor.lock:
             ticket = self._core.locations.localize(entries)
+            if reads_ahead:
+                self._core.references.read_alone(entries[0])
         if ticket is not None:
             self._session.wait([ticket], 1, None if deadline is None else max(0.0, deadline - monotonic()))
             if ticket.status == PENDING:
