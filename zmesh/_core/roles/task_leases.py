@@ -125,6 +125,7 @@ class TaskLeases:
             return
         leased = thief.leased
         victim.timed(self._specs, message.timings)
+        victim.compare_hosts(thief, self._specs, message, now)
         victim.answered(thief, message, now)
         if victim.host_filter is not None or thief.failures:
             self._record_successes(thief, message, now)
@@ -155,6 +156,8 @@ class TaskLeases:
                 if tasks.dependents:
                     victim.prefer(thief, task)
                 tasks.outcome(task, result, now)
+                if status == STORED:
+                    victim.stored_result(thief, task, now)
                 self._nested.take(peer, result)
         victim.refill(thief, now)
         if thief.state is CLOSING and not leased:
@@ -315,6 +318,7 @@ class TaskLeases:
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
         """Retry the tasks that were sent to a dead node's workers. It is not known which tasks had started."""
         self._victim.placement.transfers.node_gone(node)
+        self._victim.speeds.node_gone(node)
         gone = [thief for thief in self._victim.thieves.values() if thief.host == node]
         for thief in gone:
             thief.enter(CLOSING)

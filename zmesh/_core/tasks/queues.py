@@ -208,6 +208,8 @@ class TaskQueue:
         "fetching",
         "first_s",
         "gathering",
+        "held",
+        "held_until_s",
         "homes",
         "idle",
         "idle_remote",
@@ -244,6 +246,8 @@ class TaskQueue:
         # The LEASED tasks that may not have started because of their remote inputs, and when each was sent.
         self.fetching: dict[Task, float] = {}
         self.last_host: NodeID = b""  # the host that last got a task of `anywhere`
+        self.held: dict[NodeID, int] = {}  # the number of idle workers on each host that is being spared
+        self.held_until_s: float | None = None  # when slow hosts get tasks, unless another takes one before
         self.steal_timer = 0
         self.may_prefetch = False  # whether that timer should offer the new tasks to busy workers
 

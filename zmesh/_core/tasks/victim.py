@@ -14,11 +14,12 @@ from weakref import WeakKeyDictionary
 
 from zmesh._core.effects import Effect, Send, Warn
 from zmesh._core.objects.references import References
-from zmesh._core.records import LEASED, Siblings, Spec, Task
+from zmesh._core.records import LEASED, Creation, Siblings, Spec, Task
 from zmesh._core.scheduling.labels import label_text
 from zmesh._core.shapes import ShapeKey, amount_text, group_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, Batch
 from zmesh._core.tasks.batch_size import RUN_MIN_S, batch_limits, should_wait_for_batch
+from zmesh._core.tasks.host_speeds import GAIN_MIN_S, HostSpeeds
 from zmesh._core.tasks.placement import Placement
 from zmesh._core.tasks.queues import (
     ALONE,
@@ -102,6 +103,8 @@ class Victim:
         self._is_mesh = False  # whether there are other hosts, and therefore a choice between them
         self._recalled: WeakKeyDictionary[Task, NodeID] = WeakKeyDictionary()  # the host that each is meant for
         self._has_warned = False  # about many blocked tasks
+        self.round_trip_s = 0.0  # the latest measurement for a remote worker
+        self.speeds = HostSpeeds()
         self.demand = WorkerDemand(node, effects, timers, self.queues, self.groups, self.thief_gone)
         self.placement = Placement(tasks.dependents, tasks.many, self.demand.capacity, self.demand.cpus, self._excluded)
 
@@ -290,8 +293,18 @@ class Victim:
         for siblings, means in by_function.items():
             _update_estimates(siblings, sum(means) / len(means))
 
-    @staticmethod
-    def answered(thief: Thief, done: Done, now: float) -> None:
+    def compare_hosts(self, thief: Thief, specs: Mapping[int, Spec], done: Done, now: float) -> None:
+        """Compare a worker's run times with those on other hosts."""
+        for index, mean_s in done.timings if self._is_mesh else ():
+            if (spec := specs.get(index)) is not None and (mean_s > GAIN_MIN_S / 2 or thief.host in self.speeds.slow):
+                self.speeds.timed(spec, thief.host, mean_s, now)
+
+    def stored_result(self, thief: Thief, task: Task, now: float) -> None:
+        """Record that a worker has stored a task's result, which this process may have begun to fetch."""
+        if task.share is not None and task.share.copy is not None:
+            self.speeds.fetching(thief.host, task.share.copy, now)
+
+    def answered(self, thief: Thief, done: Done, now: float) -> None:
         """Count a worker's results. If the worker was idle when the tasks were sent, also measure the round trip."""
         thief.queue.streak += len(done.results)
         if thief.sent_s is not None:
@@ -299,6 +312,7 @@ class Victim:
             shortest_s = ROUND_TRIP_MAX_S if thief.round_trip_s is None else thief.round_trip_s
             thief.round_trip_s = min(shortest_s, max(0.0, now - thief.sent_s - ran_s))
             thief.sent_s = None
+            self.round_trip_s = thief.round_trip_s
 
     @staticmethod
     def prefer(thief: Thief, finished: Task) -> None:
@@ -412,6 +426,10 @@ class Victim:
         if now < queue.crowded_until and not leased and self._is_host_full(thief):
             self._put_on_standby(thief)
             return
+        if is_mesh and (self.speeds.slow or self.speeds.deliveries) and self._is_spared(thief, now):
+            if not leased:
+                self._hold(thief, now)
+            return
         batch = Batch(thief.accepts_renamed, thief.fetches_functions)
         tasks = batch.tasks
         was_idle, state, tasks_max, credit_s = not leased, BUSY, 1, thief.credit_s
@@ -462,6 +480,37 @@ class Victim:
         if is_mesh and (queue.homes or queue.fetching) and (queue.idle or queue.idle_remote):
             self._schedule_stealing(queue, now)
 
+    def _is_spared(self, thief: Thief, now: float) -> bool:
+        """Return whether the next task should wait for another host than a worker's; see host_speeds.py."""
+        queue, host, speeds = thief.queue, thief.host, self.speeds
+        if not queue.anywhere.count or host in queue.homes or len(capacity := self.demand.capacity(queue)) < 2:
+            return False
+        task = queue.anywhere.level()[0]
+        if type(task) is Creation or self._excluded(task):
+            return False
+        if task.spec.result_bytes and speeds.is_behind(host, capacity.get(host, 0), now):
+            return True
+        if not (hold_s := speeds.hold_s(host, now)):
+            return False
+        slow_workers = [
+            other for slow in speeds.slow if slow in queue.sites for other in queue.sites[slow].thieves.values()
+        ]
+        busy_elsewhere = queue.busy_workers - sum(bool(other.leased) for other in slow_workers)
+        if queue.count + busy_elsewhere > queue.request.workers_max - sum(
+            capacity.get(slow, 0) for slow in speeds.slow
+        ):
+            return False
+        if queue.held_until_s is None:
+            queue.held_until_s = now + hold_s
+        return now < queue.held_until_s
+
+    def _hold(self, thief: Thief, now: float) -> None:
+        """Leave the idle workers of a host without tasks for now, and look for others."""
+        queue = thief.queue
+        queue.held[thief.host] = sum(other.state is IDLE for other in queue.site(thief.host).thieves.values())
+        self.demand.request_now(queue, now)
+        self._schedule_stealing(queue, now)
+
     def _first_allowed(self, source: ReadyTasks, thief: Thief, now: float) -> Task | None:
         """Return the first task of a list that may run on a worker's host."""
         task = source.level()[0]
@@ -477,6 +526,8 @@ class Victim:
         queue, source = thief.queue, task.queued_in
         if type(source) is not Site:
             queue.last_host = thief.host
+            if thief.host not in self.speeds.slow:
+                queue.held_until_s = None
         elif source.host == thief.host:
             source.progress_s = now
             queue.homes[source.host] = queue.homes.pop(source.host)
@@ -532,6 +583,7 @@ class Victim:
     def _let_steal(self, queue: TaskQueue, idle_s: float, now: float) -> None:
         """Give idle workers the tasks of their own hosts, then let them steal, and request workers for the rest."""
         self.placement.workers_idled(queue, idle_s)
+        queue.held = {}
         idle = [*queue.idle.values(), *queue.idle_remote.values()]
         for thief in idle:
             if thief.host in queue.homes:
@@ -555,7 +607,9 @@ class Victim:
             self.demand.request_hosts(queue, now)
         else:
             queue.request.hosts = {}
-        if (queue.idle or queue.idle_remote) and (queue.homes or self.placement.has_tasks_to_recall(queue)):
+        if (queue.idle or queue.idle_remote) and (
+            queue.homes or queue.held or self.placement.has_tasks_to_recall(queue)
+        ):
             self._schedule_stealing(queue, now, STEAL_INTERVAL_S + STEAL_INTERVAL_PER_INPUT_S * self.placement.examined)
 
     def _recall_for(self, thief: Thief, delayed: list[Task], now: float) -> bool:

@@ -105,6 +105,13 @@ class WorkerDemand:
             self.send(queue, wanted, now)
         self.schedule_review(queue, now)
 
+    def request_now(self, queue: TaskQueue, now: float) -> None:
+        """Like `request_workers`, but also report a small increase."""
+        if not queue.is_hidden and (wanted := _wanted(queue)) > queue.request.workers:
+            queue.request.peak = max(queue.request.peak, wanted)
+            self.send(queue, wanted, now)
+            self.schedule_review(queue, now)
+
     def request_hosts(self, queue: TaskQueue, now: float) -> None:
         """Ask for workers on the hosts that have too few for the tasks that wait there.
 
@@ -285,6 +292,8 @@ def _wanted(queue: TaskQueue) -> int:
         return 0
     busy = queue.busy_workers
     wanted = busy + queue.count
+    if queue.held and queue.count:
+        wanted += sum(queue.held.values())
     if queue.request.hosts:
         # Workers on named hosts are additional, so that others can take the tasks if such a host does not respond.
         named = [(count, queue.homes.get(host)) for host, count in queue.request.hosts.items()]
