@@ -6,6 +6,7 @@ as the instance of a bound method or the arguments of a partial, is pickled at e
 call, as in ProcessPoolExecutor.
 """
 
+import functools
 import pickle
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from zmesh._runtime.values.change_detection import edited_modules as edited_modu
 from zmesh._runtime.values.snapshots import is_constant
 
 CODES_MAX = 32  # maximum number of code pickles that an executor caches
+_SERIES_MARK = "_zmesh_series"
 
 
 class Pickled(NamedTuple):
@@ -122,6 +124,12 @@ def _is_local(part: Any) -> bool:
     return "<" in part.__qualname__
 
 
+def keep_for_series(function: "functools.partial[Any]") -> Callable[..., Any]:
+    """Mark a callable whose consecutive calls share one copy of it, as long as their first arguments are equal."""
+    vars(function)[_SERIES_MARK] = True
+    return function
+
+
 class Restorer:
     """Holds the callable that a worker received last, and restores it for each call."""
 
@@ -129,23 +137,28 @@ class Restorer:
         self._parts: list[Any] = []
         self._received: tuple[Pickled | None, Rest] = None, None
         self._constant: Callable[..., Any] | None = None  # the callable, if calls cannot change it
+        self._series: tuple[Any, Callable[..., Any]] | None = None  # see `keep_for_series`
 
     def receive(self, code: Pickled | None, rest: Rest) -> None:
         """Store a callable. If `code` is None, it has the same code as the previous one, or none."""
-        self._constant = None
+        self._constant = self._series = None
         if code is not None:
             self._parts = list(pickle.loads(code.data))
         self._received = code or self._received[0], rest
         if not isinstance(rest, Pickled):
             self._constant = self._parts[0] if rest is None else rest
 
-    def restore(self) -> Callable[..., Any]:
-        """Return the callable for one call."""
+    def restore(self, args: tuple[Any, ...]) -> Callable[..., Any]:
+        """Return the callable for a call with these arguments."""
         function, rest = self._constant, self._received[1]
+        if self._series is not None and self._series[0] == args[0]:
+            return self._series[1]
         if function is None:
             assert isinstance(rest, Pickled)
             with by_value.join(self._parts):
                 function = serialization.unpack_inline(rest.data)
             if is_constant(function):
                 self._constant = function
+            elif type(function) is functools.partial and _SERIES_MARK in vars(function):
+                self._series = args[0], function
         return function

@@ -10,6 +10,7 @@ processes.
 """
 
 import contextlib
+import math
 import multiprocessing
 import queue
 from collections import deque
@@ -29,14 +30,16 @@ from zmesh._api.failing_hosts import HostHealth
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel import memmaps
 from zmesh._parallel.callables import Captured, Capturer
+from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
 from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
+from zmesh._parallel.slices import SlicedMap, calls_expected, cut_front
 from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import WorkerExit
-from zmesh._parallel.worker_proxy import STALL_S, Call, WorkerProxy
+from zmesh._parallel.worker_proxy import STALL_MAX_S, STALL_ROUND_TRIPS, STALL_S, Call, WorkerProxy
 from zmesh._runtime.host.interrupts import GuardedRLock
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import get_current
@@ -47,6 +50,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 RESTING_POLL_S = 0.1  # how often the thread of a worker on a failing host checks whether it may go on
+PROBES = 3  # how often a remote client measures the round trip to its workers; the shortest counts
 _NO_KEYWORDS: dict[str, Any] = {}
 
 
@@ -130,6 +134,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._done = 0  # number of calls that have finished
         self._held_back: int | None = 0  # the number of calls that the caller has yet to submit; None if unknown
         self._is_watched = False  # whether `_backlogs` is being called
+        self._last_map: tuple[Captured | None, ChunkSizer] = None, ChunkSizer()
+        self._has_slices = False  # whether the queue may have any
+        self._round_trips_s: list[float] = []
+        self._stall_s = STALL_S
 
     @property
     def _shutdown_thread(self) -> bool:  # type: ignore[override]
@@ -145,6 +153,20 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         future: futures.Future[R] = futures.Future()
         self._add(Call(self._capture(fn), args, kwargs, future))
         return future
+
+    def _submit_sliced(
+        self, function: Captured, chunks: Iterable[tuple[Any, ...]]
+    ) -> "list[futures.Future[list[Any]]]":
+        """Submit chunks that may be divided further, for a function that `slices.sliced` has returned."""
+        previous, sizer = self._last_map
+        self._last_map = _, sizer = function, sizer if function is previous else ChunkSizer()
+        sliced_map, results = SlicedMap(function, sizer, self._requeue), []
+        self._has_slices = True
+        for chunk in chunks:
+            call, future = sliced_map.add(chunk)
+            self._add(call)
+            results.append(future)
+        return results
 
     def _capture(self, function: Callable[..., Any]) -> Captured:
         if (spec := self._placement.first_spec) is not None and (session := get_current()) is not None:
@@ -178,7 +200,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             self._follow_mesh()
             if sum(self._cpus.values()) >= self._limit * self._placement.needs.get("CPU", 0):
                 return []
-            waiting = len(self._calls) + (self._held_back or 0)
+            waiting = max(len(self._calls), calls_expected(self._calls) if self._has_slices else 0)
+            waiting += self._held_back or 0
             return [internal.Backlog(self._placement.needs, waiting, self._done, has_more=self._held_back is None)]
 
     def _follow_mesh(self) -> None:
@@ -269,6 +292,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             self._closed = True
             self._idle.clear()
             self._capturer.clear()
+            self._last_map = None, ChunkSizer()
             if not self._busy:
                 self._initial.clear()
                 self._threads_finished.set()
@@ -320,8 +344,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                     self._active.append(worker)
                 if self._assignments.open:
                     worker = self._assignments.offer(worker)
-                share = -(-len(self._calls) // self._max_workers)  # leave some for the other workers
-                count = min(len(self._calls), share, max(1, worker.batch_size))
+                count = self._prepare_batch(worker)
                 if not count:
                     self._release_worker(worker)
                     return
@@ -341,12 +364,32 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 worker.is_running = True
                 del assignment  # it would keep the call's arguments alive
             is_alive = self._run_batch(worker, calls)
+            if is_alive and worker.has_replied and self._calls and len(self._round_trips_s) < PROBES:
+                self._probe(worker)
             worker.is_running = False
             self._done += count  # an estimate, for which the lock is not needed
             if not is_alive or not worker.batch_size:
                 with self._dispatch_lock:
                     self._active.remove(worker)
                 worker = None  # the actor exits when its handle is deleted
+
+    def _prepare_batch(self, worker: WorkerProxy) -> int:
+        """Return how many calls from the front of the queue a worker may take. The caller holds the lock."""
+        calls = self._calls
+        waiting = max(len(calls), calls_expected(islice(calls, 1))) if self._has_slices else len(calls)
+        count = min(-(-waiting // self._max_workers), max(1, worker.batch_size))  # leave some for the other workers
+        if self._has_slices and (count := cut_front(calls, count)) < len(calls):
+            with contextlib.suppress(RuntimeError):  # the program ends: the threads that still run will do it
+                self._add_thread()
+        return count
+
+    def _probe(self, worker: WorkerProxy) -> None:
+        """On a remote client, let batches take long enough to hide the round trip."""
+        with contextlib.suppress(MeshError):  # zmesh was shut down
+            is_remote = (session := get_current()) is not None and session.information.get("relay")
+            self._round_trips_s.append(worker.round_trip_s() if is_remote else 0.0)
+        if (round_trip_s := min(self._round_trips_s, default=math.inf)) < math.inf:
+            self._stall_s = min(max(STALL_S, STALL_ROUND_TRIPS * round_trip_s), STALL_MAX_S)
 
     def _healthy_worker(self, worker: WorkerProxy) -> tuple[WorkerProxy, int]:
         """Return the worker to use in place of one whose host has failures, and its number of calls, 0 or 1."""
@@ -456,7 +499,8 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 worker.failed()
             late: list[ObjectRef[Any]] = []
             if len(refs) > 1:
-                refs, late = api.wait(refs, num_returns=len(refs), timeout=max(0.0, started_s + STALL_S - monotonic()))
+                left_s = max(0.0, started_s + self._stall_s - monotonic())
+                refs, late = api.wait(refs, num_returns=len(refs), timeout=left_s)
                 for ref in reversed(late[1:]):  # the first is running, and others may start in the meantime
                     internal.withdraw_call(ref)
             withdrawn = {id(ref) for ref in late[1:]}
@@ -466,7 +510,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             for call in sent.values():
                 call.future.set_exception(error)
             return False
-        worker.record_batch(count, monotonic() - started_s)
+        worker.record_batch(count, monotonic() - started_s, self._stall_s)
         if worker.is_leaking and self._replaces_leaking:
             worker.retire()
         return is_alive
@@ -495,11 +539,10 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
                 self._sending.release()
         return refs
 
-    @staticmethod
-    def _resolve_all(refs: "list[ObjectRef[Any]]", sent: dict[int, Call]) -> bool:
+    def _resolve_all(self, refs: "list[ObjectRef[Any]]", sent: dict[int, Call]) -> bool:
         """Resolve all futures with one `get`. If any call is late or failed, do nothing and return False."""
         try:
-            results = api.get(refs, timeout=STALL_S if len(refs) > 1 else None)
+            results = api.get(refs, timeout=self._stall_s if len(refs) > 1 else None)
         except BaseException:
             return False
         for ref in refs:

@@ -16,6 +16,7 @@ from zmesh._base.log import warn
 from zmesh._base.pickling import Call
 from zmesh._parallel import worker
 from zmesh._parallel.chunks import call_each
+from zmesh._parallel.slices import run_slice_by_value
 from zmesh._runtime.program import warning_filters
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, module_constants
@@ -24,6 +25,7 @@ from zmesh.exceptions import StoreFullError
 
 CHECKED_MAX = 100  # the number of different callables that are checked for variables that workers lack
 _WITHOUT_INHERITANCE = ("0.2.", "0.3.", "0.4.")
+_RUNNERS = (call_each, run_slice_by_value)  # their first argument is the user's function
 INLINE_BYTES_MAX = 64 * 1024  # a larger variable is stored, and a worker fetches it only if its own value differs
 
 # An earlier release lacks `Inherited`. It calls `{}.get` instead, which returns the authkey that it expects.
@@ -64,7 +66,7 @@ class Inheritance:
         """Record the state if that is due, and warn if a new callable reads a variable that workers lack."""
         if self.is_wanted:
             self.record()
-        inner = function.args[0] if type(function) is partial and function.func is call_each else function
+        inner = function.args[0] if type(function) is partial and function.func in _RUNNERS else function
         kind = inner.__code__ if type(inner) is FunctionType else type(inner)
         if self._state and kind not in self._checked and len(self._checked) < CHECKED_MAX:
             self._checked.add(kind)

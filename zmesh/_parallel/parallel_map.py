@@ -13,15 +13,12 @@ from zmesh._api.failing_hosts import report_caught, retry_elsewhere
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._options.tasks import TaskOptions, shape
+from zmesh._parallel.chunk_sizes import CHUNK_S, OVERRUN_S, ChunkSizer
 from zmesh._parallel.progress_bar import with_progress
 from zmesh._runtime.session.backlogs import Backlog
 from zmesh._wire.constraints import UNIT
 from zmesh.exceptions import MeshError, SerializationError, WorkerDiedError
 from zmesh.remote_function import RemoteFunction, remote
-
-CHUNK_S = 0.02  # target duration of a chunk: overhead stays below 1 %, and the last chunks finish close together
-CHUNK_ITEMS_MAX = 10_000
-OVERRUN_S = 10 * CHUNK_S  # a chunk of automatic size stops after this time, so that all workers share its other items
 
 if TYPE_CHECKING:
     from zmesh._types import MapOptions
@@ -104,31 +101,6 @@ class _Retry:
         return float("inf") if self.retries < 0 else self.retries - used
 
 
-class _ChunkSizer:
-    """Chooses the size of the next chunk from the durations of recent chunks."""
-
-    def __init__(self, chunksize: int | None) -> None:
-        self._fixed = chunksize
-        self._next = 1
-        self._item_s: float | None = None
-
-    def size(self) -> int:
-        return self._fixed or self._next
-
-    def pack(self, items: list[Any]) -> Sequence[Any]:
-        """Return the items as `_run_chunk` takes them."""
-        return items if self._fixed else tuple(items)
-
-    def record(self, seconds: float, items: int) -> None:
-        if self._fixed:
-            return
-        item_s = max(seconds / max(items, 1), 1e-7)
-        # Slower items count at once, faster ones by degrees: too long a chunk delays others, a short one costs little.
-        self._item_s = item_s if self._item_s is None else max(item_s, 0.7 * self._item_s + 0.3 * item_s)
-        wanted = int(CHUNK_S / self._item_s)
-        self._next = 1 if seconds > OVERRUN_S else max(1, min(wanted, self._next * 4, CHUNK_ITEMS_MAX))
-
-
 def _prepare(
     function: Any, iterables: tuple[Iterable[Any], ...], chunksize: int | None
 ) -> tuple[Any, Any, list[Iterator[Any]], _Retry]:
@@ -195,7 +167,8 @@ def map(  # noqa: A001  # the name and meaning of the builtin
             such as `timeout`, apply to a whole chunk of items, except that `retry_exceptions` applies to each item.
         iterables: The inputs. With several, `map` stops at the end of the shortest.
         chunksize: Number of items per task, at least 1. Default: as many as take about 20 ms, up to 10,000.
-        buffersize: Maximum number of unfinished tasks, at least 1. Default: 4 per CPU of the mesh, and at least 8.
+        buffersize: Maximum number of unfinished tasks, at least 1. Default: 4 per CPU of the mesh, more for a
+            distant client, and at least 8.
         progress: Show a progress bar. Requires tqdm.
 
     Raises:
@@ -208,7 +181,7 @@ def map(  # noqa: A001  # the name and meaning of the builtin
         >>> list(zmesh.map(abs, [-1, -2, -3]))
         [1, 2, 3]
     """
-    results = _results(*_prepare(function, iterables, chunksize), _ChunkSizer(chunksize), buffersize, ordered=True)
+    results = _results(*_prepare(function, iterables, chunksize), chunksize, buffersize, ordered=True)
     return with_progress(results, iterables, _name_of(function)) if progress else results
 
 
@@ -239,7 +212,7 @@ def map_unordered(
         >>> sorted(zmesh.map_unordered(abs, [-1, -2, -3]))
         [1, 2, 3]
     """
-    results = _results(*_prepare(function, iterables, chunksize), _ChunkSizer(chunksize), buffersize, ordered=False)
+    results = _results(*_prepare(function, iterables, chunksize), chunksize, buffersize, ordered=False)
     return with_progress(results, iterables, _name_of(function)) if progress else results
 
 
@@ -260,12 +233,13 @@ def needs_of(options: TaskOptions) -> dict[str, float]:
 class _Chunks:
     """Splits the input into chunks of the current size. An exception from the input is stored in `failure`."""
 
-    def __init__(self, inputs: list[Iterator[Any]], sizer: _ChunkSizer, needs: dict[str, float]) -> None:
+    def __init__(self, inputs: list[Iterator[Any]], chunksize: int | None, needs: dict[str, float]) -> None:
         self._items = inputs[0] if len(inputs) == 1 else zip(*inputs, strict=False)
         self._needs = needs
         self._length = min((hint for one in inputs if (hint := operator.length_hint(one, -1)) >= 0), default=None)
         self.done = 0  # the number of items that have finished
-        self._sizer = sizer
+        self._chunksize = chunksize
+        self.sizer = ChunkSizer()
         self._taken = 0
         self.returned: list[Chunk] = []  # a heap of the items that chunks have left unfinished
         self.failure: Exception | None = None
@@ -286,7 +260,7 @@ class _Chunks:
 
     def take(self) -> Chunk:
         """Return the next chunk. It is empty if no item is left."""
-        size = self._sizer.size()
+        size = self._chunksize or self.sizer.size
         if self.returned:
             first, rest = heapq.heappop(self.returned)
             if len(rest) > size:
@@ -300,7 +274,7 @@ class _Chunks:
         self._taken += len(items)
         if len(items) < size:
             self._length = self._taken
-        return self._taken - len(items), self._sizer.pack(items)
+        return self._taken - len(items), items if self._chunksize else tuple(items)  # see `_run_chunk`
 
 
 def _occupied(in_flight: dict[Any, Chunk], returned: list[Chunk]) -> int:
@@ -317,16 +291,17 @@ def _results(
     plain: Any,
     inputs: list[Iterator[Any]],
     retry: _Retry,
-    sizer: _ChunkSizer,
+    chunksize: int | None,
     buffersize: int | None,
     *,
     ordered: bool,
 ) -> Iterator[Any]:
     window, session = _window(buffersize), api.auto_init()
     cpus = session.backlogs.node_cpus()
+    hides_latency, stretch = buffersize is None and bool(session.information.get("relay")), 1.0
     function_ref = api.put(plain)  # pickled once, not with each chunk
     function_ref._classes = {}  # later chunks get no class updates
-    chunks = _Chunks(inputs, sizer, needs_of(runner._options))
+    chunks = _Chunks(inputs, chunksize, needs_of(runner._options))
     if buffersize is None:
         session.backlogs.watch(chunks.backlogs)
     in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
@@ -336,7 +311,7 @@ def _results(
             has_returned = bool(chunks.returned)
             if session.backlogs.node_cpus() is not cpus and not session.closed:
                 cpus, window = session.backlogs.node_cpus(), _window(buffersize)
-            while _occupied(in_flight, chunks.returned) < window:
+            while _occupied(in_flight, chunks.returned) < window * stretch:
                 first, chunk = chunks.take()
                 if not chunk:
                     break
@@ -360,7 +335,9 @@ def _results(
                 else:
                     failure = _add_item_note(error, _describe_items(first, chunk))
             else:
-                sizer.record(seconds, len(results))
+                chunks.sizer.record(seconds, len(results))
+                if hides_latency:  # keep the chunks of two more round trips in flight
+                    stretch = 1 + session.core.victim.round_trip_s / max(seconds, CHUNK_S) / 2
                 chunks.done += len(results)
                 if failed is None and len(results) < len(chunk):
                     chunks.put_back(first + len(results), chunk[len(results) :])

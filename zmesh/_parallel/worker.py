@@ -70,7 +70,7 @@ class Worker:
         if number != self._number:
             raise ConfigError("the worker could not unpickle the function; see the error raised by an earlier call")
         try:
-            result = self._restorer.restore()(*args, **kwargs)
+            result = self._restorer.restore(args)(*args, **kwargs)
         except SystemExit as error:
             raise WorkerExit(error.code) from error
         for text in written_copies():

@@ -1,11 +1,13 @@
 """An Executor's view of one worker: which callable it has cached, and how many calls to send it at once."""
 
 import contextlib
+import math
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
 from zmesh._api.failing_hosts import STARTING_S, UNKNOWN_HOST
+from zmesh._api.functions import get
 from zmesh._api.internal import node_of_actor
 from zmesh._parallel.callables import Captured, Pickled
 from zmesh._parallel.chunks import AnyFuture
@@ -16,6 +18,9 @@ from zmesh.exceptions import MeshError
 
 BATCH_MAX = 256  # maximum number of calls sent to a worker at once
 STALL_S = 0.05  # if a batch takes longer, its unstarted calls are withdrawn and the next batch is smaller
+# For a remote client, a batch may take this many round trips instead, so that its workers seldom wait for the next.
+STALL_ROUND_TRIPS, STALL_MAX_S = 16, 2.0
+FILL = 0.8  # a batch grows until it is expected to take this share of its limit
 
 
 class Call:
@@ -67,6 +72,7 @@ class WorkerProxy:
         self._number = 0
         self._created_s = monotonic()
         self._function: Captured | None = None  # the callable that the worker has cached
+        self._has_function = False  # whether it is known to have loaded that
         self._code: Pickled | None = None  # the code that it is known to have loaded
         self._calls_left = BATCH_MAX if calls_max is None else calls_max
         self._limited = calls_max is not None
@@ -94,7 +100,7 @@ class WorkerProxy:
             return self._call_with(self._number, None, call.args, call.kwargs)
         if function.error is not None:
             raise function.error
-        self._function = None
+        self._function, self._has_function = None, False
         self._number += 1
         if function.code is not self._code:
             self._code = None
@@ -106,10 +112,20 @@ class WorkerProxy:
     def succeeded(self) -> None:
         """Record that all calls have returned, so the worker has loaded the code of the last one."""
         self._code = None if self._function is None else self._function.code
+        self._has_function = True
 
     def failed(self) -> None:
         """Record that a call failed or is late, so the worker may never load the callable sent with it."""
-        self._function = None
+        if not self._has_function:
+            self._function = None
+
+    def round_trip_s(self) -> float:
+        """Measure how long this idle worker takes to reply. Return infinity if it does not."""
+        began_s = monotonic()
+        with contextlib.suppress(MeshError):
+            get(self._actor.__ray_ready__.remote(), timeout=STALL_MAX_S)
+            return monotonic() - began_s
+        return math.inf
 
     def send_all(self, calls: list[Call]) -> "list[ObjectRef[Any]]":
         """Send calls in one message if the worker has their callable and all can be sent. Otherwise return []."""
@@ -160,11 +176,15 @@ class WorkerProxy:
             with contextlib.suppress(MeshError):  # zmesh was shut down
                 self.host = node_of_actor(self._actor)
 
-    def record_batch(self, calls: int, seconds: float) -> None:
-        """Adjust the batch size, given the size and duration of the last batch."""
+    def record_batch(self, calls: int, seconds: float, stall_s: float = STALL_S) -> None:
+        """Adjust the batch size, given the size and duration of the last batch, and the limit of that duration."""
         self.locate()
         self.has_replied = True
         if self._limited:
             self._calls_left -= calls
-        self.batch_size = max(1, calls // 2) if seconds > STALL_S else max(self.batch_size, min(4 * calls, BATCH_MAX))
+        fitting = int(calls * FILL * stall_s / max(seconds, 1e-6))
+        if seconds > stall_s:
+            self.batch_size = max(1, calls // 2)
+        else:
+            self.batch_size = max(self.batch_size, min(4 * calls, fitting, BATCH_MAX))
         self.batch_size = max(0, min(self.batch_size, self._calls_left))

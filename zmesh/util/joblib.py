@@ -19,6 +19,7 @@ from zmesh._parallel.callables import edited_modules
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.memmaps import ByReference, FileView, writable_map_of, written_copies
 from zmesh._parallel.worker import value_of
+from zmesh._parallel.worker_proxy import STALL_S
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._private_api import private_api
@@ -154,6 +155,8 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         results, seconds, *warnings = out.result()
         for warning in warnings:  # workers of all releases return these with the results
             warn("joblib.lost_write", warning)
+        if (workers := self._workers) is not None:  # a batch must also outweigh a distant client's round trip
+            seconds *= min(1.0, 4 * STALL_S / workers._stall_s)
         super().batch_completed(len(results), seconds)
         return list(results)
 

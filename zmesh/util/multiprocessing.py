@@ -20,6 +20,7 @@ from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.chunks import call_each, chunks_of
 from zmesh._parallel.executor import Executor
 from zmesh._parallel.latch import Latch
+from zmesh._parallel.slices import sliced
 from zmesh._parallel.stub import SentAsStub
 
 __all__ = ["AsyncResult", "IMapIterator", "Pool"]
@@ -291,7 +292,7 @@ class Pool(SentAsStub, standard.Pool):
     # Many calls.
 
     def map(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
-        """Return `func(item)` for each item, in order. Items are sent to workers in chunks of `chunksize`."""
+        """Return `func(item)` for each item, in order. By default, the size of chunks follows the items' run time."""
         return self.map_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
 
     def starmap(
@@ -309,7 +310,7 @@ class Pool(SentAsStub, standard.Pool):
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult:
         """Like `map`, but return an AsyncResult without blocking."""
-        return self._map_async(partial(_each, func), iterable, chunksize, callback, error_callback)
+        return self._map_async(func, iterable, chunksize, callback, error_callback, is_star=False)
 
     def starmap_async(
         self,
@@ -320,21 +321,26 @@ class Pool(SentAsStub, standard.Pool):
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult:
         """Like `starmap`, but return an AsyncResult without blocking."""
-        return self._map_async(partial(call_each, func), iterable, chunksize, callback, error_callback)
+        return self._map_async(func, iterable, chunksize, callback, error_callback, is_star=True)
 
     def _map_async(
         self,
-        each: Callable[[Iterable[Any]], list[Any]],
+        func: Callable[..., Any],
         iterable: Iterable[Any],
         chunksize: int | None,
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
+        *,
+        is_star: bool,
     ) -> AsyncResult:
         self._check_running()
-        items = list(iterable)
-        size = chunksize or -(-len(items) // (4 * self._executor._workers_expected())) or 1
-        captured: Any = self._executor._capture(each)
-        futures = [self._executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
+        items, executor = list(iterable), self._executor
+        size = chunksize or -(-len(items) // (4 * executor._workers_expected())) or 1
+        if chunksize or size == 1 or executor._max_tasks_per_child is not None:  # that limit counts chunks
+            captured: Any = executor._capture(partial(call_each if is_star else _each, func))
+            futures = [executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
+        else:
+            futures = executor._submit_sliced(executor._capture(sliced(func, is_star=is_star)), chunks_of(items, size))
         return AsyncResult(futures, _chained, callback, error_callback)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:  # type: ignore[override]

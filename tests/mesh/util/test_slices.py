@@ -1,0 +1,111 @@
+"""`Pool.map` without a chunksize divides its chunks while they run, and still gives the serial program's outcome."""
+
+import collections
+import functools
+import os
+import random
+import time
+from concurrent.futures import CancelledError
+from concurrent.futures.process import BrokenProcessPool
+
+import pytest
+
+import zmesh
+from tests.until import until
+from zmesh._parallel import chunk_sizes, slices
+from zmesh.util.multiprocessing import Pool
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh():
+    with zmesh.init("local", num_cpus=2):
+        yield
+
+
+@pytest.mark.parametrize("seed", range(200))
+def test_generated_schedules_give_the_serial_outcome(seed):
+    """Cut, overrun, withdraw and finish slices in a random order, without workers."""
+    rng, queue, running, ran = random.Random(seed), collections.deque(), [], collections.Counter()
+    sliced_map = slices.SlicedMap(None, chunk_sizes.ChunkSizer(), queue.appendleft)
+    failing = set(rng.sample(range(300), rng.choice([0, 0, 1, 5])))
+    chunks = [tuple(range(start, start + rng.randint(1, 100))) for start in range(0, 300, 100)]
+    calls, futures = zip(*map(sliced_map.add, chunks), strict=True)
+    queue.extend(calls)
+
+    def function(item):
+        ran[item] += 1
+        if item in failing:
+            raise ValueError(item)
+        return -item
+
+    while queue or running:
+        if queue and (not running or rng.random() < 0.4):
+            sliced_map.sizer.size = rng.randint(1, 40)
+            batch = [queue.popleft() for _ in range(slices.cut_front(queue, rng.randint(1, 4)))]
+            running += [call for call in batch if call.begin()]
+            continue
+        call = running.pop(rng.randrange(len(running)))
+        if rng.random() < 0.2:
+            queue.appendleft(call)
+            continue
+        try:
+            call.future.set_result(slices.run_slice_by_value(function, False, rng.choice([-1, 100]), *call.args))
+        except ValueError as error:
+            call.future.set_exception(error)
+    assert (max(ran.values()), sliced_map.items_left) == (1, 0)
+    for chunk, future in zip(chunks, futures, strict=True):
+        if errors := failing.intersection(chunk):
+            assert future.exception(0).args == (min(errors),)
+        else:
+            assert future.result(0) == [-item for item in chunk]
+
+
+def test_the_slow_items_of_one_chunk_are_shared():
+    def work(seconds):
+        time.sleep(seconds)
+        return os.getpid()
+
+    with Pool(3) as pool:
+        pool.map(time.sleep, [0.2] * 3)
+        assert len(set(pool.map(work, [0] * 1192 + [0.3] * 8)[-8:])) > 1
+
+
+def test_a_worker_keeps_its_copy_of_the_callable_for_one_map():
+    def count(seen, item):
+        seen.append(item)
+        time.sleep(chunk_sizes.CHUNK_S)
+        return len(seen)
+
+    function = functools.partial(count, [])
+    with Pool(1) as pool:
+        assert [pool.map(function, range(12)) for _ in range(2)] == [[*range(1, 13)]] * 2
+
+
+def test_a_function_that_always_fails_is_not_called_for_every_item(tmp_path):
+    def fail(item):
+        (tmp_path / str(item)).touch()
+        raise KeyError(item)
+
+    with Pool(2) as pool, pytest.raises(KeyError, match=r"^0$"):
+        pool.map(fail, range(10_000))
+    assert len(os.listdir(tmp_path)) < 200
+
+
+def test_terminating_the_pool_ends_a_map(tmp_path):
+    def work(item):
+        (tmp_path / str(item)).touch()
+        time.sleep(0.05)
+
+    with Pool(2) as pool:
+        result = pool.map_async(work, range(10_000))
+        until(lambda: len(os.listdir(tmp_path)) > 3)
+    with pytest.raises((BrokenProcessPool, CancelledError)):
+        result.get(60)
+
+
+def test_a_closed_pool_finishes_its_map():
+    pool = Pool(2)
+    result = pool.starmap_async(lambda item, seconds: time.sleep(seconds) or item, enumerate([0] * 97 + [0.25] * 3))
+    pool.close()
+    pool.join()
+    assert result.get(0) == [*range(100)]

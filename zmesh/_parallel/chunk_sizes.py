@@ -1,0 +1,25 @@
+"""Chooses how many items of a map share a call, from the time that earlier items have taken."""
+
+CHUNK_S = 0.02  # target duration of a chunk: overhead stays below 1 %, and the last chunks finish close together
+CHUNK_ITEMS_MAX = 10_000
+OVERRUN_S = 10 * CHUNK_S  # a chunk of automatic size stops after this time, so that all workers share its other items
+
+
+class ChunkSizer:
+    """Follows the durations of recent chunks.
+
+    Attributes:
+        size: The number of items for the next chunk.
+    """
+
+    def __init__(self) -> None:
+        self.size = 1
+        self._item_s: float | None = None
+
+    def record(self, seconds: float, items: int) -> None:
+        """Count a finished chunk."""
+        item_s = max(seconds / max(items, 1), 1e-7)
+        # Slower items count at once, faster ones by degrees: too long a chunk delays others, a short one costs little.
+        self._item_s = item_s if self._item_s is None else max(item_s, 0.7 * self._item_s + 0.3 * item_s)
+        wanted = int(CHUNK_S / self._item_s)
+        self.size = 1 if seconds > OVERRUN_S else max(1, min(wanted, self.size * 4, CHUNK_ITEMS_MAX))

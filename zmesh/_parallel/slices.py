@@ -1,0 +1,158 @@
+"""Divides the chunks of `Pool.map` further while they run, so that all workers share items of unequal cost.
+
+A chunk waits in the Executor's queue as one *slice*. Before a slice is sent, it is cut to the size that chunk_sizes.py
+chooses, and the remainder keeps its place. A slice that overruns returns its other items to the front of the queue.
+Each chunk still has one outcome: its results, or the error of its first failing item, after which no later item starts.
+"""
+
+import functools
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from concurrent.futures import CancelledError, Future
+from typing import Any
+
+from zmesh._parallel.callables import Captured, keep_for_series
+from zmesh._parallel.chunk_sizes import OVERRUN_S, ChunkSizer
+from zmesh._parallel.worker_proxy import Call
+
+
+def _make_runner() -> Callable[..., tuple[float, list[Any]]]:
+    def run_slice(function: Any, is_star: bool, limit_s: float, series: bytes, items: Any) -> tuple[float, list[Any]]:
+        from time import perf_counter
+
+        del series
+        results, started = [], perf_counter()
+        for item in items:
+            results.append(function(*item) if is_star else function(item))
+            if perf_counter() > started + limit_s:
+                break
+        return perf_counter() - started, results
+
+    run_slice.__qualname__ = "run_slice"  # unlike other local functions, it is worth caching
+    return run_slice
+
+
+run_slice_by_value = _make_runner()  # for the workers of earlier releases
+
+
+def sliced(function: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
+    """Return the callable for the slices of a map."""
+    return keep_for_series(functools.partial(run_slice_by_value, function, is_star, OVERRUN_S))
+
+
+class SlicedMap:
+    """One call of `Pool.map`. Thread-safe.
+
+    Args:
+        function: The captured result of `sliced`.
+        requeue: Puts a call at the front of the Executor's queue.
+    """
+
+    def __init__(self, function: Captured, sizer: ChunkSizer, requeue: Callable[[Call], None]) -> None:
+        self.function, self.sizer, self.requeue = function, sizer, requeue
+        self.series = os.urandom(8)
+        self.lock = threading.Lock()
+        self.items_left = 0  # those of the slices that have not finished
+
+    def add(self, items: tuple[Any, ...]) -> tuple["Slice", "Future[list[Any]]"]:
+        """Return a chunk's call, and the future of its results."""
+        chunk = _Chunk(items)
+        with self.lock:
+            self.items_left += len(items)
+        return Slice(self, chunk, 0, len(items)), chunk.future
+
+
+class _Chunk:
+    __slots__ = ("error", "failed_at", "future", "items", "left", "results")
+
+    def __init__(self, items: tuple[Any, ...]) -> None:
+        self.items = items
+        self.left = self.failed_at = len(items)
+        self.results: list[Any] = [None] * len(items)
+        self.error: BaseException | None = None
+        self.future: Future[list[Any]] = Future()
+
+
+class _Range:
+    """The items of a slice. It serves as that call's future."""
+
+    __slots__ = ("chunk", "is_done", "map", "start", "stop")
+
+    def __init__(self, sliced_map: SlicedMap, chunk: _Chunk, start: int, stop: int) -> None:
+        self.map, self.chunk, self.start, self.stop = sliced_map, chunk, start, stop
+        self.is_done = False
+
+    def cancelled(self) -> bool:
+        return self.is_done or self.start > self.chunk.failed_at
+
+    def set_running_or_notify_cancel(self) -> bool:
+        if is_cancelled := self.cancelled():
+            self._finish()
+        return not is_cancelled
+
+    def cancel(self) -> None:
+        self.set_exception(CancelledError())
+
+    def set_result(self, outcome: tuple[float, list[Any]]) -> None:
+        seconds, results = outcome
+        self.map.sizer.record(seconds, len(results))
+        end, stop = self.start + len(results), self.stop
+        self.chunk.results[self.start : end], self.stop = results, end
+        if end < stop:
+            self.map.requeue(Slice(self.map, self.chunk, end, stop))
+        self._finish()
+
+    def set_exception(self, error: BaseException) -> None:
+        with self.map.lock:
+            if self.start < self.chunk.failed_at and not self.is_done:
+                self.chunk.failed_at, self.chunk.error = self.start, error
+        self._finish()
+
+    def _finish(self) -> None:
+        chunk = self.chunk
+        with self.map.lock:
+            count, self.is_done = 0 if self.is_done else self.stop - self.start, True
+            self.map.items_left -= count
+            chunk.left -= count
+            if chunk.left or not count:
+                return
+        if chunk.error is None:
+            chunk.future.set_result(chunk.results)
+        else:
+            chunk.future.set_exception(chunk.error)
+
+
+class Slice(Call):
+    """A call for consecutive items of a chunk. It has no arguments until it is cut."""
+
+    __slots__ = ("range",)
+
+    def __init__(self, sliced_map: SlicedMap, chunk: _Chunk, start: int, stop: int) -> None:
+        self.range = _Range(sliced_map, chunk, start, stop)
+        super().__init__(sliced_map.function, (), {}, self.range)  # type: ignore[arg-type]
+
+    def cut(self) -> "Slice | None":
+        """Prepare this call for sending. Return the items that it has no room for. Requires the Executor's lock."""
+        own, stop = self.range, self.range.stop
+        if not own.cancelled():
+            own.stop = min(stop, own.start + own.map.sizer.size)
+            self.args = own.map.series, own.chunk.items[own.start : own.stop]
+        return Slice(own.map, own.chunk, own.stop, stop) if own.stop < stop else None
+
+
+def calls_expected(calls: Iterable[Call]) -> int:
+    """Return about how many calls the maps of these slices still need."""
+    maps = {call.range.map for call in calls if type(call) is Slice}
+    return sum(sliced_map.items_left // sliced_map.sizer.size for sliced_map in maps)
+
+
+def cut_front(calls: deque[Call], count: int) -> int:
+    """Prepare up to `count` calls at the front of a queue for sending, and return their number."""
+    index = 0
+    while index < min(count, len(calls)):
+        if type(call := calls[index]) is Slice and (rest := call.cut()):
+            calls.insert(index + 1, rest)
+        index += 1
+    return index
