@@ -17,6 +17,8 @@ from zmesh._api.growth import node_cpus as node_cpus
 from zmesh._api.growth import planned_pool_cpus as planned_pool_cpus
 from zmesh._api.growth import wait_for_cpus as wait_for_cpus
 from zmesh._api.growth import watch_backlog as watch_backlog
+from zmesh._api.helper_tasks import HelperTasks as HelperTasks
+from zmesh._api.helper_tasks import unpack_error as unpack_error
 from zmesh._api.shares import is_shared as is_shared
 from zmesh._api.shares import locate as locate
 from zmesh._core.object_values import node_of
@@ -29,6 +31,7 @@ from zmesh._runtime.values.by_value import sending_annotations as sending_annota
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
 from zmesh._runtime.values.importability import is_by_value
 from zmesh._runtime.values.state import THREAD
+from zmesh._runtime.values.task_errors import pack_error as pack_error
 from zmesh._wire.ids import NODE_ID_BYTES
 from zmesh._wire.messages import STORED
 

@@ -85,6 +85,18 @@ class RowInput:
         return column if kind == column.type else column.cast(kind)
 
 
+def restore_cells(inputs: dict[str, Any], row: Any, names: Sequence[str]) -> Any:
+    """Return a row that another process has computed from a copy of `inputs`, with this process's cells.
+
+    Args:
+        names: The columns in which the function has returned the very cell that it received.
+    """
+    for name in names:
+        if not _is_mutable(inputs[name]) or _are_equal([inputs[name]], [row[name]]):
+            dict.__setitem__(row, name, inputs[name])  # a `Padded` row must not take this for an assignment
+    return row
+
+
 class BatchInput:
     """A table, and the batch that a function receives for it."""
 

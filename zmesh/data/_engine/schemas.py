@@ -329,12 +329,18 @@ def _cast_extension(chunks: pa.ChunkedArray, kind: pa.DataType) -> Any:
 
 
 def rebatch(
-    tables: Iterable[Table], size: int | None, *, drop_last: bool = False, origin: Callable[[], str] = str
+    tables: Iterable[Table],
+    size: int | None,
+    *,
+    drop_last: bool = False,
+    origin: Callable[[], str] = str,
+    splits: bool = True,
 ) -> Iterator[Table]:
     """Yield tables of `size` rows; the last may be smaller. None yields one table, and PER_TABLE the input tables.
 
     Args:
         origin: Returns the source of the most recent table, for error messages.
+        splits: If False, the batches that one input table completes are yielded as one table.
     """
     if size == PER_TABLE:
         yield from tables
@@ -349,8 +355,9 @@ def rebatch(
         if size is None or count < size:
             continue
         combined = concat_tables(buffered, origins)
-        for start in range(0, count - count % size, size):
-            yield combined.slice(start, size)
+        step = size if splits else count - count % size
+        for start in range(0, count - count % size, step):
+            yield combined.slice(start, step)
         buffered = [combined.slice(count - count % size)] if count % size else []
         origins = origins[-1:] if buffered else []
         count %= size

@@ -18,9 +18,10 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
 from zmesh.data._engine.lazy_modules import asyncio
-from zmesh.data._engine.passthrough import BatchInput, RowInput
+from zmesh.data._engine.passthrough import BatchInput, RowInput, restore_cells
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.schemas import rebatch
+from zmesh.data._engine.shared_calls import Outcome, outcomes_of, sharer_of
 from zmesh.data._engine.task_context import (
     TaskContext,
     last_file,
@@ -110,6 +111,11 @@ class Step:
         return False
 
     @property
+    def may_share_calls(self) -> bool:
+        """Whether other workers can make some of its calls, through a method `outcomes`; see shared_calls.py."""
+        return False
+
+    @property
     def makes_columns(self) -> bool:
         """Whether a user function decides which columns there are."""
         return self.is_udf
@@ -159,6 +165,14 @@ class UdfStep(Step):
             inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
             for candidate in (self.function, type(self.function).__call__)
         )
+
+    def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
+        """See `Step`."""
+        outputs, sharer = self._run(tables, task), sharer_of(self)
+        return outputs if sharer is None else sharer.outputs(outputs)
+
+    def _run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
+        return super().run(tables, task)
 
     def invocations(self, items: Iterable[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
         """Yield each item with a callable that returns the function's result for it."""
@@ -223,46 +237,70 @@ class BatchStep(UdfStep):
         """See `Step`."""
         return self.size is None
 
-    def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
-        """See `Step`. The tables of `map_groups` are runs of groups, unless an earlier release has planned them."""
+    @property
+    def may_share_calls(self) -> bool:
+        """See `Step`."""
+        return self.size is not None and not self._is_async
+
+    @property
+    def _converts_runs(self) -> bool:
+        is_plain = self.batch_format in ("default", "numpy") and not (self._is_async or self.skips)
+        return is_plain and self.size == blocks.PER_TABLE
+
+    def _run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
+        """The tables of `map_groups` are runs of groups, unless an earlier release has planned them."""
         if self.size != blocks.PER_TABLE:
-            return super().run(tables, task)
+            return super()._run(tables, task)
         record_fallback(self.name, "it calls a Python function")
-        if self.batch_format in ("default", "numpy") and not (self._is_async or self.skips):
+        if self._converts_runs:
             return self._apply_to_runs(tables, task)
+        if sharer_of(self) is not None:
+            return self._apply_with_help(map(_as_run, tables), task)
         return self.apply((group for run in tables for group in _groups_of(run)), task)
 
     def _apply_to_runs(self, runs: Iterable[Any], task: TaskContext) -> Iterator[Table]:
         """Yield the results for groups. A run is converted at once for as long as all results can be concatenated."""
         is_regular = None  # the first group decides
         for run in runs:
-            done = 0
+            done, outcomes = 0, outcomes_of(self, _as_run(run))
             if is_regular and isinstance(run, GroupRun) and run.converts_at_once:
-                done, is_regular = yield from self._apply_to_run(run, task)
-            for group in _groups_of(run, done):
+                done, is_regular = yield from self._apply_to_run(run, outcomes, task)
+            for outcome, group in zip(outcomes, _groups_of(run, done), strict=True):
                 source = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
                 original = dict(source.batch)  # the function may add and remove columns
                 try:
-                    result = self.function(source.batch, *self.args, **self.kwargs)
-                    is_regular = is_regular is not False and layout_of(result, original) is not None
-                    yield from self._tables(source, result)
+                    if outcome is None:
+                        result = self.function(source.batch, *self.args, **self.kwargs)
+                        layout, tables = layout_of(result, original), self._tables(source, result)
+                    else:
+                        (layout, _), tables = outcome.details, outcome.replay()
+                    is_regular = is_regular is not False and layout is not None
+                    yield from tables
                 except Exception as error:
                     self.fail(error, task, task.start + (run.places[done] if done else 0))
                 done += 1
             task = replace(task, start=task.start + len(run))
 
-    def _apply_to_run(self, run: GroupRun, task: TaskContext) -> Generator[Table, None, tuple[int, bool]]:
+    def _apply_to_run(
+        self, run: GroupRun, outcomes: Iterator[Outcome | None], task: TaskContext
+    ) -> Generator[Table, None, tuple[int, bool]]:
         """Yield results until one cannot be concatenated. Return (the number of calls, whether all could be)."""
         source = BatchInput(run.table, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
         arrays, buffered, buffered_layout, rows = source.batch.items(), list[Any](), None, 0
         try:
             for count, (start, end) in enumerate(itertools.pairwise(run.places), 1):
                 batch = {name: values[start:end] for name, values in arrays}
-                result = self.function(dict(batch), *self.args, **self.kwargs)  # a copy, as it may be modified
-                layout = layout_of(result, batch)
+                if (outcome := next(outcomes)) is None:
+                    result = self.function(dict(batch), *self.args, **self.kwargs)  # a copy, as it may be modified
+                    layout = layout_of(result, batch)
+                else:
+                    layout, result = outcome.details
                 if buffered and (layout != buffered_layout or rows >= ROWS_MAX):
                     yield source.to_table(concatenate(buffered), self.name)
                     buffered, rows = [], 0
+                if layout is None and outcome is not None:
+                    yield from outcome.replay()
+                    return count, False
                 if layout is None:
                     group = run.table.slice(start, end - start)
                     single = BatchInput(group, "numpy", writable=self.writable, keeps_zones=not task.is_earlier_release)
@@ -282,22 +320,16 @@ class BatchStep(UdfStep):
 
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield the tables that the function returns."""
+        if self.size and sharer_of(self) is not None:
+            wholes = rebatch(tables, self.size, origin=last_file, splits=False)
+            yield from self._apply_with_help((_as_run(table, self.size) for table in wholes), task)
+            return
         inputs: deque[BatchInput] = deque()
-        owner = type(getattr(self.function, "__self__", None))
-        packs_tensors = vars(owner).get("_takes_packed_tensors", False)  # a user's subclass does not inherit it
 
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
-                    inputs.append(
-                        BatchInput(
-                            table,
-                            self.batch_format,
-                            writable=self.writable,
-                            keeps_zones=not task.is_earlier_release,
-                            packs_tensors=packs_tensors,
-                        )
-                    )
+                    inputs.append(self._input(table, task))
                     yield inputs[-1].batch
 
         row = task.start
@@ -307,6 +339,53 @@ class BatchStep(UdfStep):
             except Exception as error:
                 self.fail(error, task, row)
             row += len(inputs.popleft().table)
+
+    def _input(self, table: Table, task: TaskContext) -> BatchInput:
+        owner = type(getattr(self.function, "__self__", None))
+        return BatchInput(
+            table,
+            self.batch_format,
+            writable=self.writable,
+            keeps_zones=not task.is_earlier_release,
+            packs_tensors=vars(owner).get("_takes_packed_tensors", False),  # a user's subclass does not inherit it
+        )
+
+    def _apply_with_help(self, runs: Iterable[GroupRun], task: TaskContext) -> Iterator[Table]:
+        """Like `apply`, for batches that are known in advance."""
+        row = task.start
+        for run in runs:
+            for outcome, (start, end) in zip(outcomes_of(self, run), itertools.pairwise(run.places), strict=True):
+                source = self._input(run.table.slice(start, end - start), task) if outcome is None else None
+                try:
+                    if source is not None:
+                        yield from self._tables(source, self.function(source.batch, *self.args, **self.kwargs))
+                    elif outcome is not None:
+                        yield from outcome.replay()
+                except Exception as error:
+                    self.fail(error, task, row + start)
+            row += len(run)
+
+    def outcomes(self, run: GroupRun, task: TaskContext) -> Iterator[Outcome]:
+        """Yield the tables of each call. The details are the result's layout, and the result if it has one."""
+        for table in run.tables():
+            source, outcome = self._input(table, task), Outcome([], (None, None))
+            original = dict(source.batch) if self._converts_runs else None
+            try:
+                result = self.function(source.batch, *self.args, **self.kwargs)
+                if original is not None and (layout := layout_of(result, original)) is not None:
+                    outcome = Outcome([], (layout, {name: values.copy() for name, values in result.items()}))
+                outcome.values.extend(map(blocks.compact, self._tables(source, result)))
+            except Exception as error:
+                outcome = Outcome(outcome.values, (None, None), error)
+            yield outcome
+
+
+def _as_run(table: GroupRun | Table, size: int = 0) -> GroupRun:
+    """Return a table as a run of batches of this size, by default of one."""
+    if isinstance(table, GroupRun):
+        return table
+    step = size or max(1, len(table))
+    return GroupRun(table, range(0, len(table) + 1, step) if len(table) % step == 0 else (0, len(table)))
 
 
 def _groups_of(run: GroupRun | Table, first: int = 0) -> list[Table]:
@@ -349,12 +428,17 @@ class RowStep(UdfStep):
         """See `Step`."""
         return self.kind != MAP or self.skips
 
+    @property
+    def may_share_calls(self) -> bool:
+        """See `Step`."""
+        return not self._is_async
+
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield one table for each input table, or several if the output is large."""
         row = task.start
         for table in tables:
             source = RowInput(table)
-            outputs = self._outputs(source.rows, task, row)
+            outputs = self._outputs(self._calls(table, source.rows), task, row)
             row += len(table)
             if self.kind == FILTER:
                 kept = [bool(output) for output in outputs]
@@ -380,9 +464,38 @@ class RowStep(UdfStep):
         if buffered:
             yield source.to_table(buffered, self.name)
 
-    def _outputs(self, rows: Iterator[Any], task: TaskContext, first: int) -> Iterator[Any]:
+    def _calls(self, table: Table, rows: Iterator[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
+        """Like `invocations`, but other workers may have made some of the calls."""
+        if (sharer := sharer_of(self)) is None:
+            yield from self.invocations(rows)
+            return
+        function, args, kwargs = self.function, self.args, self.kwargs
+        for outcome, row in zip(sharer.each(_as_run(table, 1)), rows, strict=True):
+            yield (
+                row,
+                partial(function, row, *args, **kwargs) if outcome is None else partial(self._replay, row, outcome),
+            )
+
+    def _replay(self, row: Any, outcome: Outcome) -> Any:
+        details = iter(outcome.details)
+        values = (restore_cells(row, value, next(details)) for value in outcome.replay())
+        return values if self.kind == FLAT_MAP else next(values)
+
+    def outcomes(self, run: GroupRun, task: TaskContext) -> Iterator[Outcome]:
+        """Yield the rows of each call. For each, the details name the columns that still have their input cell."""
+        for row in RowInput(run.table).rows:
+            cells, values, error = dict(row), list[Any](), None
+            try:
+                result = self.function(row, *self.args, **self.kwargs)
+                values.extend(map(_copied, _checked_rows(result) if self.kind == FLAT_MAP else [result]))
+            except Exception as raised:
+                error = raised
+            values = [*map(bool, values)] if self.kind == FILTER else values
+            yield Outcome(values, [_kept_cells(cells, value) for value in values], error)
+
+    def _outputs(self, calls: Iterator[tuple[Any, Callable[[], Any]]], task: TaskContext, first: int) -> Iterator[Any]:
         """Yield the function's output rows for a table or, for a filter, whether each row is kept."""
-        for row, (item, call) in enumerate(self.invocations(rows), first):
+        for row, (item, call) in enumerate(calls, first):
             try:
                 if self.kind == FLAT_MAP:
                     yield from map(_copied, _checked_rows(call()))
@@ -392,6 +505,10 @@ class RowStep(UdfStep):
                 self.fail(error, task, row, item)
                 if self.kind == FILTER:
                     yield False
+
+
+def _kept_cells(cells: dict[str, Any], row: Any) -> list[str]:
+    return [name for name, cell in row.items() if cells.get(name, row) is cell] if isinstance(row, dict) else []
 
 
 def _checked_rows(rows: Any) -> Any:

@@ -116,6 +116,12 @@ class RunSettings:
         """Return whether this many tasks occupy the whole mesh, and the execution may use more CPUs."""
         return tasks >= sum(self._node_cpus.values()) < self._cpus_limit
 
+    @property
+    def may_use_idle_workers(self) -> bool:
+        """Whether there are several CPUs, and the execution may use them all."""
+        has_others = self.task_cpus_max() > 1 and not internal.node_info().is_in_process
+        return has_others and self._cpus_limit == math.inf and not self._options
+
     def task_cpus_max(self) -> int:
         """Return the number of CPUs for which to queue tasks. Pools see those tasks, and start hosts for them."""
         cpus = max(self.cpus, int(sum(internal.node_cpus().values()))) + self.pool_cpus

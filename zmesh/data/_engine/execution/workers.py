@@ -4,6 +4,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,11 +25,12 @@ from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     load_pieces,
 )
+from zmesh.data._engine.shared_calls import Chunk, sharing_calls
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.remote_function import remote
 
-ACTOR_TASK_RETRIES = 3  # finite, as for tasks, because one batch may crash every actor that processes it
+TASK_RETRIES = 3  # also for actors, because one batch may crash every actor that processes it
 STARTUP_GRACE_S = 5.0  # how long the first actor waits for the others, which may never get resources
 
 
@@ -62,13 +64,18 @@ class ChainFunction:
     rows_max: int | None
     __preload__: tuple[str, ...]
     has_run: bool = False  # set in the worker, which caches the function for later tasks
+    helper_retries: int | None = None  # None if other workers may not take over calls; see shared_calls.py
 
     def __call__(self, parts: Any, task: TaskContext, *tables: Table) -> Any:
-        """Run the steps over pieces, and return the block and its `TaskResult`."""
+        """Run the steps over pieces, and return the block and its `TaskResult`. A helper gets a `Chunk` instead."""
         if not self.has_run:
             self.has_run = True
             allocators.reset()
-        return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
+        if isinstance(parts, Chunk):
+            return parts.run(self.steps, is_helper=True), None
+        retries = getattr(self, "helper_retries", None)  # a driver of an earlier release sends none
+        with nullcontext() if retries is None else sharing_calls(self.steps, task, retries):
+            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
 
 
 class TaskPool:
@@ -78,7 +85,9 @@ class TaskPool:
         libraries = libraries_of(chain)
         options = settings.options_for(dict(chain.resources.options), has_libraries=bool(libraries))
         decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
-        function = decorator(ChainFunction(chain.steps, rows_max, settings.modules + libraries))
+        may_share = chain.resources.limit is None and rows_max is None and settings.may_use_idle_workers
+        retries = options.get("max_retries", TASK_RETRIES) if may_share else None
+        function = decorator(ChainFunction(chain.steps, rows_max, settings.modules + libraries, helper_retries=retries))
         self._function = partial(settings.placed, function, options)
         self._resources, self._settings = chain.resources, settings
 
@@ -122,7 +131,7 @@ class ActorPool:
             if cpus and sum(_reserved_cpus.values()) + self._max_size * cpus + settings.task_cpus <= settings.cpus:
                 options["num_cpus"], _reserved_cpus[self] = cpus, self._max_size * cpus
         libraries = libraries_of(chain)
-        options = {"max_restarts": -1, "max_task_retries": ACTOR_TASK_RETRIES} | options
+        options = {"max_restarts": -1, "max_task_retries": TASK_RETRIES} | options
         options = settings.options_for(options, has_libraries=bool(libraries))
         subclass = type(chain.name, (ChainActor,), {"__preload__": settings.modules + libraries})
         actor_class: Any = remote(subclass).options(**options)

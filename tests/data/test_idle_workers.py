@@ -1,0 +1,78 @@
+"""Idle workers take over the calls of a slow function."""
+
+import os
+import threading
+import time
+
+import numpy as np
+import pytest
+
+pytest.importorskip("pyarrow", reason="in the extra `data`")
+
+import zmesh
+from zmesh import data
+
+pytestmark = pytest.mark.slow
+
+
+def slowly(rows):
+    time.sleep(0.1)
+    return {"pid": os.getpid()} if np.isscalar(rows["id"]) else {"pid": [os.getpid()]}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh():
+    with zmesh.init("local", num_cpus=3):
+        yield
+
+
+@pytest.fixture
+def table(tmp_path):
+    (tmp_path / "todo.csv").write_text("\n".join(["id", *map(str, range(150))]))
+    return data.read_csv(tmp_path / "todo.csv")
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        lambda table: table.map(slowly),
+        lambda table: table.sort("id").map_batches(slowly, batch_size=1),
+        lambda table: table.groupby("id").map_groups(slowly),
+    ],
+)
+def test_a_slow_function_on_a_small_table_uses_several_workers(table, plan):
+    result = plan(table).materialize()
+    assert (result.count(), result.num_blocks()) == (150, 1)
+    assert len(result.unique("pid")) > 1
+
+
+def test_a_limit_on_concurrency_holds(table):
+    assert len(table.limit(20).map(slowly, concurrency=1).unique("pid")) == 1
+
+
+def test_a_helper_does_not_get_what_the_task_has_cached(table):
+    cache = {}
+
+    def with_connection(row):
+        with cache.setdefault("connection", threading.Lock()):
+            return slowly(row)
+
+    assert len(table.map(with_connection).unique("pid")) > 1
+
+
+def test_an_error_in_a_helper_names_its_row(table):
+    def fail_elsewhere(row):
+        if not hasattr(fail_elsewhere, "first"):
+            fail_elsewhere.first = row["id"]
+        if fail_elsewhere.first:
+            raise KeyError(row["id"])
+        return slowly(row)
+
+    with pytest.raises(KeyError) as caught:
+        table.map(fail_elsewhere).count()
+    assert f"at row {caught.value.args[0]} of" in str(caught.value.__notes__)
+
+
+def test_results_that_cannot_be_pickled_are_computed_by_the_task(table):
+    rows = table.limit(60).map(lambda row: slowly(row) and {"data": memoryview(b"x")}).take_all()
+    assert rows == [{"data": b"x"}] * 60

@@ -1,0 +1,125 @@
+"""The blocks and errors of a dataset are exactly the same if helpers make some calls of its functions.
+
+To try other seeds: `ZMESH_SEEDS=100:2000 pytest tests/data/test_shared_calls.py -m ''`.
+"""
+
+import contextlib
+import os
+import random
+import threading
+
+import pytest
+
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
+pytest.importorskip("pandas", reason="in the extra `libraries`")
+
+import numpy as np  # noqa: E402
+
+import zmesh  # noqa: E402
+from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
+from zmesh import data  # noqa: E402
+from zmesh.data._engine import shared_calls  # noqa: E402
+from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
+
+SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:40").split(":")))
+
+
+def mutated(row):
+    for cell in row.values():
+        if type(cell) is list and row["id"] % 5 == 0:
+            cell.reverse()
+    return row
+
+
+def sometimes_failing(rows):
+    if np.min(rows["id"]) % 7 == 3:
+        raise KeyError("no such thing")
+    return rows
+
+
+def in_parts(batch):
+    yield {"id": batch["id"][:1], "key": batch["key"][:1]}
+    yield {"id": batch["id"][1:], "key": batch["key"][1:]}
+
+
+STEPS = [
+    lambda ds: ds.map(lambda row: row),
+    lambda ds: ds.map(mutated),
+    lambda ds: ds.map(lambda row: {**row, "new": [None, 1, 2.5][row["id"] % 3]}),
+    lambda ds: ds.map(lambda row: {**row, "mixed": "a" if row["id"] % 4 else 1}),
+    lambda ds: ds.map(sometimes_failing, on_error="skip"),
+    lambda ds: ds.map(sometimes_failing),
+    lambda ds: ds.flat_map(lambda row: ({**row} for _ in range(row["id"] % 3))),
+    lambda ds: ds.filter(lambda row: threading.Lock() if row["id"] % 4 else None),
+    lambda ds: ds.map_batches(lambda batch: {**batch, "size": [len(batch["id"])] * len(batch["id"])}, batch_size=3),
+    lambda ds: ds.map_batches(lambda frame: frame, batch_size=4, batch_format="pandas"),
+    lambda ds: ds.map_batches(lambda table: table.slice(1), batch_size=5, batch_format="pyarrow"),
+    lambda ds: ds.map_batches(in_parts, batch_size=2),
+    lambda ds: ds.map_batches(sometimes_failing, batch_size=2, on_error="skip"),
+    lambda ds: ds.groupby("key").map_groups(lambda group: group),
+    lambda ds: ds.groupby("key").map_groups(lambda group: {"id": group["id"][:1], "key": group["key"][:1]}),
+    lambda ds: ds.groupby("key").map_groups(lambda group: in_parts(group) if group["key"][0] == 9 else group),
+    lambda ds: ds.groupby("key").map_groups(lambda frame: frame.head(1), batch_format="pandas"),
+    lambda ds: ds.groupby("key").map_groups(sometimes_failing),
+    lambda ds: ds.union(data.from_items([{"id": 99, "key": 0, "other": "x"}])),
+]
+
+
+@contextlib.contextmanager
+def always_helped(rng, moved):
+    """Move every call that can move. The helpers are this process, but get and return pickles."""
+
+    class Helpers:
+        def __init__(self, steps):
+            self.steps = steps
+
+        def submit(self, chunk, task):
+            moved.append(chunk)
+            return zmesh.put(zmesh.get(zmesh.put(chunk)).run(self.steps, is_helper=True)), None
+
+    create = shared_calls.Sharer.__init__
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RunSettings, "may_use_idle_workers", True)
+        patch.setattr(shared_calls.Sharer, "_is_slow", lambda *_: rng.random() < 0.9)
+        patch.setattr(shared_calls, "SAMPLE_S", rng.choice([0.0, 5e-6, 0.01]))
+        patch.setattr(shared_calls, "OVERRUN_S", rng.choice([-1.0, 100.0]))
+        patch.setattr(
+            shared_calls.Sharer,
+            "__init__",
+            lambda self, steps, index, task, _: create(self, steps, index, task, lambda: Helpers(steps)),
+        )
+        yield
+
+
+def outcome_of(dataset):
+    try:
+        tables = zmesh.get(dataset.to_arrow_refs())
+    except Exception as error:
+        return isinstance(error, KeyError), type(error).__name__, getattr(error, "__notes__", None) or str(error)
+    return [(table.schema, repr(table.to_pylist())) for table in tables], dataset.errors()
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.expects_warnings("data.skipped_rows")
+@pytest.mark.parametrize("seed", SEEDS)
+def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch):
+    rng, moved = random.Random(seed), []
+    columns = {"id": pa.array(range(60)), "key": pa.array([rng.randrange(20) for _ in range(60)])}
+    for domain in rng.sample(DOMAINS, rng.choice([0, 3])):
+        columns[domain.name] = take(rng.choice(domain.variants), random_positions(rng, domain, 60))
+    tables = random_slices(rng, pa.table(columns), 2)
+    steps = [*rng.sample(STEPS, rng.randrange(3)), STEPS[seed % (len(STEPS) - 1)]]
+    if rng.random() < 0.5:
+        monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 500)
+
+    def build():
+        dataset = data.from_arrow(tables)
+        for step in steps:
+            dataset = step(dataset)
+        return dataset
+
+    expected = outcome_of(build())
+    with always_helped(rng, moved):
+        assert outcome_of(build()) == expected
+    assert moved or len(expected) == 3 or not any(rows != "[]" for _, rows in expected[0])

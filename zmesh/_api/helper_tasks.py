@@ -1,0 +1,58 @@
+"""Lets a running task offer parts of its work to idle workers, as further calls of its own function."""
+
+from typing import Any
+
+from zmesh._core.records import QUEUED, StoredBlob
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.session import get_current
+from zmesh._runtime.values import task_errors
+
+PRIORITY = -1000  # any other task gets a free worker first
+
+
+class HelperTasks:
+    """Submits calls of the running task's function, with its resources and environment. Main thread of a worker only.
+
+    The function is passed on as it has arrived, so helpers do not get what it has cached in this process since.
+    """
+
+    def __init__(self, max_retries: int) -> None:
+        session: Any = get_current()
+        thief, own = session.core.thief, session.core.thief.running.spec
+        is_inline = type(own.blob) is bytes
+        with session.reactor.lock:
+            session.reactor.sockets.listen()
+            self._spec = session.core.new_spec(
+                own.job,
+                f"{own.name} (helper)",
+                dict(thief.shape),
+                num_returns=own.num_returns,
+                options=own.options,
+                digest=own.digest,
+                blob=own.blob if is_inline else b"",
+                max_retries=max_retries,
+                priority=PRIORITY,
+            )
+            self._spec.stored_blob = None if is_inline else StoredBlob(own.blob[0], tuple(own.blob[1:]), None)
+        self._session = session
+
+    def submit(self, *args: Any) -> Any:
+        """Offer a call, and return its refs."""
+        return self._session.tasks.submit(self._spec, args, {})
+
+    def take_back(self, ref: ObjectRef[Any]) -> bool:
+        """Cancel a call if no worker has it. Return whether the caller must therefore do that work."""
+        core = self._session.core
+        with self._session.reactor.turn() as now:
+            task = core.tasks.producer_of(ref._entry)
+            if is_queued := task is not None and task.state is QUEUED:
+                core.unresolved.cancel(task, now)
+        return is_queued
+
+
+def unpack_error(packed: bytes) -> BaseException:
+    """Return the exception that a helper has caught and packed, with the helper's traceback as its cause."""
+    error = task_errors.unpack_error(packed)
+    original: BaseException = getattr(error, "cause", None) or error
+    object.__setattr__(original, "__cause__", error.__cause__)  # it may be a frozen dataclass
+    return original

@@ -1,0 +1,221 @@
+"""Lets idle workers take over calls of a slow user function from the task that has their rows.
+
+Only the calls move. The task still reads its piece, forms the batches, handles errors and builds the blocks, so its
+output does not depend on who has helped. It offers chunks of its next calls as tasks of the lowest priority, and takes
+each back unless a worker has it. It therefore never waits for a worker to become free.
+"""
+
+import functools
+import itertools
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from time import perf_counter
+from typing import Any, NamedTuple
+
+from zmesh._api import functions as api
+from zmesh._api import internal
+from zmesh.data._engine import blocks
+from zmesh.data._engine.allocators import size_of
+from zmesh.data._engine.group_runs import GroupRun
+from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
+from zmesh.exceptions import SerializationError
+
+SAMPLE_S = 0.05  # the calls of this much time give an estimate; a chunk is meant to take as long
+OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls are offered again
+# A call is worth moving if it takes longer than this, plus the time for its input and output at this rate.
+CALL_MIN_S, BYTES_PER_S = 0.0005, 10e6
+OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever workers have taken all
+
+_local = threading.local()
+
+
+class Outcome(NamedTuple):
+    """What one call has produced, up to its error if it raised one. `details` depend on the step."""
+
+    values: list[Any]
+    details: Any = None
+    error: Any = None
+
+    def replay(self) -> Iterator[Any]:
+        """Yield the values, and then raise the error."""
+        yield from self.values
+        if self.error is not None:
+            raise internal.unpack_error(self.error) if type(self.error) is bytes else self.error
+
+
+class Chunk(NamedTuple):
+    """Consecutive calls of one step of a chain. Each "group" of `inputs` is the input of one call."""
+
+    step: int
+    inputs: GroupRun
+    task: TaskContext
+
+    def run(self, steps: Sequence[Any], *, is_helper: bool) -> tuple[float, list[Outcome], list[tuple[str, str]]]:
+        """Make calls until the chunk ends or overruns. Return their duration, their outcomes, and any warnings."""
+        step, outcomes, began_s = steps[self.step], [], perf_counter()
+        with collect_diagnostics() as diagnostics:
+            for outcome in step.outcomes(self.inputs, self.task):
+                if (error := outcome.error) is not None and is_helper:
+                    error = internal.pack_error(error, step.name, os.getpid())
+                outcomes.append(outcome._replace(error=error))
+                if perf_counter() > began_s + OVERRUN_S or (error is not None and not step.skips):
+                    break
+        return perf_counter() - began_s, outcomes, diagnostics.warnings
+
+
+@dataclass(slots=True)
+class _Offer:
+    start: int
+    stop: int
+    ref: Any = None  # while a helper has it, or may take it
+    outcomes: list[Outcome] | None = None
+
+
+class Sharer:
+    """Measures the calls of one step in one task, and offers them to helpers while they are slow."""
+
+    def __init__(self, steps: Sequence[Any], index: int, task: TaskContext, helpers: Callable[[], Any]) -> None:
+        self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
+        self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
+        self._offers_max = 0
+        self._is_off = False
+        # The current sample. The first call is left out, because it may load a model that helpers would load again.
+        self._calls, self._sample_bytes, self._began_s, self._paused_s = -1, 0, 0.0, 0.0
+        self._due_s = 0.0
+
+    def outputs(self, tables: Iterable[Any]) -> Iterator[Any]:
+        """Pass on the step's output. The time that later steps take does not count."""
+        for table in tables:
+            self._sample_bytes += size_of(table)
+            left_s = perf_counter()
+            yield table
+            self._skip(perf_counter() - left_s)
+
+    def _skip(self, seconds: float) -> None:
+        self._began_s += seconds
+        self._paused_s += seconds
+        self._due_s += seconds
+
+    def each(self, run: GroupRun) -> Iterator[Outcome | None]:
+        """Yield an outcome for each call, or None if the caller is to make that call before asking for the next."""
+        self._skip(perf_counter() - self._paused_s if self._calls >= 0 else 0.0)
+        count, done = len(run.places) - 1, 0
+        while done < count:
+            if count - done > 1 and self._is_slow(run):
+                for outcome in self._share(run, done):
+                    done += 1
+                    yield outcome
+                self._begin_sample()
+                continue
+            first = done
+            for done in range(first + 1, count + 1):  # noqa: B007
+                yield None
+                if perf_counter() > self._due_s:
+                    break
+            self._count(done - first)
+        self._paused_s = perf_counter()
+
+    def _count(self, calls: int) -> None:
+        self._calls += calls
+        if (now := perf_counter()) > self._due_s:
+            if self._calls:
+                self._call_s, self._output_bytes = (now - self._began_s) / self._calls, self._sample_bytes / self._calls
+            self._begin_sample()
+
+    def _begin_sample(self) -> None:
+        self._calls, self._sample_bytes, self._began_s = 0, 0, perf_counter()
+        self._due_s = self._began_s + SAMPLE_S
+
+    def _is_slow(self, run: GroupRun) -> bool:
+        if self._call_s < CALL_MIN_S or self._is_off or self._output_bytes > self._task.block_bytes:
+            return False
+        nbytes = size_of(run.table) / (len(run.places) - 1) + self._output_bytes
+        return self._call_s >= CALL_MIN_S + nbytes / BYTES_PER_S
+
+    def _share(self, run: GroupRun, first: int) -> Iterator[Outcome]:
+        """Yield the outcomes from call `first` on, until the end or until the calls are no longer slow."""
+        count, offered, offers = len(run.places) - 1, first, deque[_Offer]()
+        cpus = int(sum(internal.node_cpus().values()))
+        self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * cpus)
+        try:
+            while True:
+                while offered < count and len(offers) < self._offers_max and self._is_slow(run):
+                    offers.append(self._offer(run, offered, count))
+                    offered = offers[-1].stop
+                if not offers:
+                    return
+                if (head := offers[0]).outcomes is not None:
+                    offers.popleft()
+                    yield from head.outcomes
+                    rest, overrun = head.start + len(head.outcomes), []
+                    while rest < head.stop:
+                        overrun.append(self._offer(run, rest, head.stop))
+                        rest = overrun[-1].stop
+                    offers.extendleft(reversed(overrun))
+                elif api.wait([head.ref], timeout=0, fetch_local=False)[0]:
+                    self._receive(run, head)
+                elif own := next((one for one in offers if one.ref and self._helpers().take_back(one.ref)), None):
+                    self._run_here(run, own)
+                elif offered < count and self._offers_max < 2 * cpus:
+                    self._offers_max *= 2
+                else:
+                    self._receive(run, head)
+        finally:
+            for offer in offers:
+                if offer.ref is not None:
+                    api.cancel(offer.ref)
+
+    def _chunk(self, run: GroupRun, offer: _Offer) -> Chunk:
+        places = run.places[offer.start : offer.stop + 1]
+        table = run.table.slice(places[0], places[-1] - places[0])
+        return Chunk(self._index, GroupRun(table, [place - places[0] for place in places]), self._task)
+
+    def _offer(self, run: GroupRun, start: int, stop: int) -> _Offer:
+        offer = _Offer(start, min(stop, start + max(1, int(SAMPLE_S / max(self._call_s, 1e-6)))))
+        chunk = self._chunk(run, offer)
+        inputs = GroupRun(blocks.compact(chunk.inputs.table), chunk.inputs.places)
+        offer.ref, _ = self._helpers().submit(chunk._replace(inputs=inputs), self._task)
+        return offer
+
+    def _run_here(self, run: GroupRun, offer: _Offer) -> None:
+        self._record(offer, *self._chunk(run, offer).run(self._steps, is_helper=False))
+
+    def _receive(self, run: GroupRun, offer: _Offer) -> None:
+        try:
+            self._record(offer, *api.get(offer.ref))
+        except SerializationError:  # the function returns something that can be converted, but not pickled
+            self._is_off = True
+            self._run_here(run, offer)
+
+    def _record(self, offer: _Offer, seconds: float, outcomes: list[Outcome], warnings: list[tuple[str, str]]) -> None:
+        offer.ref, offer.outcomes, self._call_s = None, outcomes, seconds / len(outcomes)
+        for warning in warnings:
+            record_warning(*warning)
+
+
+@contextmanager
+def sharing_calls(steps: Sequence[Any], task: TaskContext, max_retries: int) -> Iterator[None]:
+    """Within this block, the user functions among the steps of the running task may get help."""
+    helpers = functools.cache(lambda: internal.HelperTasks(max_retries))
+    outer = getattr(_local, "sharers", {})
+    _local.sharers = {id(step): Sharer(steps, i, task, helpers) for i, step in enumerate(steps) if step.may_share_calls}
+    try:
+        yield
+    finally:
+        _local.sharers = outer
+
+
+def sharer_of(step: Any) -> Sharer | None:
+    """Return the sharer of a step that this thread is running, if its calls may move."""
+    sharer: Sharer | None = getattr(_local, "sharers", {}).get(id(step))
+    return sharer
+
+
+def outcomes_of(step: Any, run: GroupRun) -> Iterator[Outcome | None]:
+    """Like `Sharer.each`, also for a step whose calls cannot move."""
+    sharer = sharer_of(step)
+    return itertools.repeat(None, len(run.places) - 1) if sharer is None else sharer.each(run)
