@@ -67,7 +67,7 @@ class Chunk(NamedTuple):
         return perf_counter() - began_s, outcomes, diagnostics.warnings
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Offer:
     start: int
     stop: int
@@ -148,26 +148,36 @@ class Sharer:
                     offered = offers[-1].stop
                 if not offers:
                     return
-                if (head := offers[0]).outcomes is not None:
+                if (outcomes := offers[0].outcomes) is not None:
                     offers.popleft()
-                    yield from head.outcomes
-                    rest, overrun = head.start + len(head.outcomes), []
-                    while rest < head.stop:
-                        overrun.append(self._offer(run, rest, head.stop))
-                        rest = overrun[-1].stop
-                    offers.extendleft(reversed(overrun))
-                elif api.wait([head.ref], timeout=0, fetch_local=False)[0]:
-                    self._receive(run, head)
-                elif own := next((one for one in offers if one.ref and self._helpers().take_back(one.ref)), None):
-                    self._run_here(run, own)
+                    yield from outcomes
+                    continue
+                by_ref = {offer.ref: offer for offer in offers if offer.ref is not None}
+                if ready := api.wait([*by_ref], timeout=0, fetch_local=False)[0]:
+                    self._receive(run, done := by_ref[ready[0]])
+                elif own := next(filter(self._helpers().take_back, by_ref), None):
+                    self._run_here(run, done := by_ref[own])
                 elif offered < count and self._offers_max < 2 * cpus:
                     self._offers_max *= 2
+                    continue
                 else:
-                    self._receive(run, head)
+                    self._receive(run, done := by_ref[api.wait([*by_ref], fetch_local=False)[0][0]])
+                self._offer_remainder(run, offers, done)
         finally:
             for offer in offers:
                 if offer.ref is not None:
                     api.cancel(offer.ref)
+
+    def _offer_remainder(self, run: GroupRun, offers: deque[_Offer], done: _Offer) -> None:
+        """Offer the calls that a chunk has not made because it overran. None follow an error that ends the task."""
+        assert done.outcomes is not None
+        start, stop = done.start + len(done.outcomes), done.stop
+        if start < stop and (done.outcomes[-1].error is None or self._steps[self._index].skips):
+            position = offers.index(done)
+            while start < stop:
+                position += 1
+                offers.insert(position, offer := self._offer(run, start, stop))
+                start = offer.stop
 
     def _chunk(self, run: GroupRun, offer: _Offer) -> Chunk:
         places = run.places[offer.start : offer.stop + 1]
