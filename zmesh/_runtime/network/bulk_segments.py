@@ -43,9 +43,12 @@ class Mapped:
     extent: Extent | None = None
     chunk_bytes: int = CHUNK_BYTES  # the size of the chunks in `received`
     complete_bytes: int = 0  # up to here, all chunks have arrived
+    is_new: bool = False  # whether the pages of `view` have yet to be mapped
 
     def buffer(self, offset: int, length: int) -> memoryview:
         """Return the memory into which to receive a chunk."""
+        if self.is_new:
+            _system.populate(self.view, offset, length)  # half the cost of a fault for each page
         return self.view[offset : offset + length]
 
     def store(self, offset: int, chunk: memoryview) -> None:
@@ -112,13 +115,19 @@ class Segments:
                 self._buffer[:nbytes], nbytes, {}, monotonic(), segment, extent=extent, chunk_bytes=chunk_bytes
             )
             return
-        if segment not in self._destinations:
+        if is_new := segment not in self._destinations:
             if len(self._destinations) >= DESTINATIONS_MAX:
                 del self._destinations[next(iter(self._destinations))]
             _system.allocate(extent.fd, extent.offset, extent.size)
             self._destinations[segment] = extent.map(writable=True)
         self.objects[oid] = Mapped(
-            self._destinations[segment][:nbytes], nbytes, {}, monotonic(), segment, chunk_bytes=chunk_bytes
+            self._destinations[segment][:nbytes],
+            nbytes,
+            {},
+            monotonic(),
+            segment,
+            chunk_bytes=chunk_bytes,
+            is_new=is_new,
         )
 
     # Serving.
