@@ -3,6 +3,7 @@
 CHUNK_S = 0.02  # target duration of a chunk: overhead stays below 1 %, and the last chunks finish close together
 CHUNK_ITEMS_MAX = 10_000
 OVERRUN_S = 10 * CHUNK_S  # a chunk of automatic size stops after this time, so that all workers share its other items
+OVERHEAD_SHARE_MAX = 0.1  # of a chunk's duration. Sending is slow if all items refer to one large object
 
 
 class ChunkSizer:
@@ -15,11 +16,27 @@ class ChunkSizer:
     def __init__(self) -> None:
         self.size = 1
         self._item_s: float | None = None
+        self._overhead_s: float | None = None
+
+    @property
+    def overrun_s(self) -> float:
+        """The time after which the next chunk should stop."""
+        return OVERRUN_S * self._stretch
+
+    @property
+    def _stretch(self) -> float:
+        return max(1.0, (self._overhead_s or 0.0) / OVERHEAD_SHARE_MAX / CHUNK_S)
+
+    def record_overhead(self, seconds: float) -> None:
+        """Count the time that a chunk has taken beyond that of its items. The shortest such time applies."""
+        self._overhead_s = seconds if self._overhead_s is None else min(self._overhead_s, seconds)
+        if self._item_s is not None and self._stretch > 1:
+            self.size = max(1, min(int(CHUNK_S * self._stretch / self._item_s), CHUNK_ITEMS_MAX))
 
     def record(self, seconds: float, items: int) -> None:
         """Count a finished chunk."""
         item_s = max(seconds / max(items, 1), 1e-7)
         # Slower items count at once, faster ones by degrees: too long a chunk delays others, a short one costs little.
         self._item_s = item_s if self._item_s is None else max(item_s, 0.7 * self._item_s + 0.3 * item_s)
-        wanted = int(CHUNK_S / self._item_s)
-        self.size = 1 if seconds > OVERRUN_S else max(1, min(wanted, self.size * 4, CHUNK_ITEMS_MAX))
+        wanted = int(CHUNK_S * self._stretch / self._item_s)
+        self.size = 1 if seconds > self.overrun_s else max(1, min(wanted, self.size * 4, CHUNK_ITEMS_MAX))

@@ -36,7 +36,7 @@ from zmesh._parallel.inheritance import Inheritance
 from zmesh._parallel.latch import Latch
 from zmesh._parallel.locality import Assignment, Assignments
 from zmesh._parallel.placement import Placement, usable_cpus
-from zmesh._parallel.slices import SlicedMap, calls_expected, cut_front
+from zmesh._parallel.slices import SlicedMap, calls_expected, cut_front, record_overhead
 from zmesh._parallel.stub import SentAsStub
 from zmesh._parallel.worker import WorkerExit
 from zmesh._parallel.worker_proxy import STALL_MAX_S, STALL_ROUND_TRIPS, STALL_S, Call, WorkerProxy
@@ -487,6 +487,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         started_s, count = monotonic(), len(calls)
         sent: dict[int, Call] = {}  # {id of a ref: its call}
         is_alive = True
+        timed = calls.copy() if self._has_slices and worker.has_loaded(calls[0].function) else []
         try:
             with by_value.for_pool(self._destination):
                 refs = self._send(worker, calls, sent)
@@ -510,6 +511,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             for call in sent.values():
                 call.future.set_exception(error)
             return False
+        record_overhead(timed, monotonic() - started_s)
         worker.record_batch(count, monotonic() - started_s, self._stall_s)
         if worker.is_leaking and self._replaces_leaking:
             worker.retire()

@@ -9,17 +9,17 @@ import functools
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from zmesh._parallel.callables import Captured, keep_for_series
-from zmesh._parallel.chunk_sizes import OVERRUN_S, ChunkSizer
+from zmesh._parallel.chunk_sizes import ChunkSizer
 from zmesh._parallel.worker_proxy import Call
 
 
 def _make_runner() -> Callable[..., tuple[float, list[Any]]]:
-    def run_slice(function: Any, is_star: bool, limit_s: float, series: bytes, items: Any) -> tuple[float, list[Any]]:
+    def run_slice(function: Any, is_star: bool, series: bytes, limit_s: float, items: Any) -> tuple[float, list[Any]]:
         from time import perf_counter
 
         del series
@@ -39,7 +39,7 @@ run_slice_by_value = _make_runner()  # for the workers of earlier releases
 
 def sliced(function: Callable[..., Any], *, is_star: bool) -> Callable[..., Any]:
     """Return the callable for the slices of a map."""
-    return keep_for_series(functools.partial(run_slice_by_value, function, is_star, OVERRUN_S))
+    return keep_for_series(functools.partial(run_slice_by_value, function, is_star))
 
 
 class SlicedMap:
@@ -78,11 +78,12 @@ class _Chunk:
 class _Range:
     """The items of a slice. It serves as that call's future."""
 
-    __slots__ = ("chunk", "is_done", "map", "start", "stop")
+    __slots__ = ("chunk", "is_done", "map", "seconds", "start", "stop")
 
     def __init__(self, sliced_map: SlicedMap, chunk: _Chunk, start: int, stop: int) -> None:
         self.map, self.chunk, self.start, self.stop = sliced_map, chunk, start, stop
         self.is_done = False
+        self.seconds: float | None = None  # how long its items have taken
 
     def cancelled(self) -> bool:
         return self.is_done or self.start > self.chunk.failed_at
@@ -97,6 +98,7 @@ class _Range:
 
     def set_result(self, outcome: tuple[float, list[Any]]) -> None:
         seconds, results = outcome
+        self.seconds = seconds
         self.map.sizer.record(seconds, len(results))
         end, stop = self.start + len(results), self.stop
         self.chunk.results[self.start : end], self.stop = results, end
@@ -138,7 +140,7 @@ class Slice(Call):
         own, stop = self.range, self.range.stop
         if not own.cancelled():
             own.stop = min(stop, own.start + own.map.sizer.size)
-            self.args = own.map.series, own.chunk.items[own.start : own.stop]
+            self.args = own.map.series, own.map.sizer.overrun_s, own.chunk.items[own.start : own.stop]
         return Slice(own.map, own.chunk, own.stop, stop) if own.stop < stop else None
 
 
@@ -146,6 +148,13 @@ def calls_expected(calls: Iterable[Call]) -> int:
     """Return about how many calls the maps of these slices still need."""
     maps = {call.range.map for call in calls if type(call) is Slice}
     return sum(sliced_map.items_left // sliced_map.sizer.size for sliced_map in maps)
+
+
+def record_overhead(calls: Sequence[Call], seconds: float) -> None:
+    """Measure the overhead of slices, if a batch of calls that took this long had only finished ones."""
+    ranges = [call.range for call in calls if type(call) is Slice and call.range.seconds is not None]
+    if ranges and len(ranges) == len(calls):
+        ranges[-1].map.sizer.record_overhead((seconds - sum(one.seconds or 0.0 for one in ranges)) / len(ranges))
 
 
 def cut_front(calls: deque[Call], count: int) -> int:

@@ -119,6 +119,10 @@ class WorkerProxy:
         if not self._has_function:
             self._function = None
 
+    def has_loaded(self, function: Captured) -> bool:
+        """Return whether the worker is known to have a callable, so that a call of it costs no more than the next."""
+        return self._has_function and function is self._function
+
     def round_trip_s(self) -> float:
         """Measure how long this idle worker takes to reply. Return infinity if it does not."""
         began_s = monotonic()

@@ -49,7 +49,8 @@ def test_generated_schedules_give_the_serial_outcome(seed):
             queue.appendleft(call)
             continue
         try:
-            call.future.set_result(slices.run_slice_by_value(function, False, rng.choice([-1, 100]), *call.args))
+            series, _, items = call.args
+            call.future.set_result(slices.run_slice_by_value(function, False, series, rng.choice([-1, 100]), items))
         except ValueError as error:
             call.future.set_exception(error)
     assert (max(ran.values()), sliced_map.items_left) == (1, 0)
@@ -109,3 +110,19 @@ def test_a_closed_pool_finishes_its_map():
     pool.close()
     pool.join()
     assert result.get(0) == [*range(100)]
+
+
+class SlowToSend:
+    pickles = 0
+
+    def __reduce__(self):
+        SlowToSend.pickles += 1
+        time.sleep(0.1)
+        return int, ()
+
+
+def test_an_argument_that_all_items_share_is_not_sent_for_each():
+    shared = SlowToSend()
+    with Pool(2) as pool:
+        pool.starmap(lambda shared, seconds: time.sleep(seconds), [(shared, 0.03)] * 160)
+    assert SlowToSend.pickles < 40
