@@ -1,13 +1,15 @@
 """Measures programs on hosts whose links are slower than their CPUs, against the time of a good schedule. Needs root.
 
-    python -m perf.benchmarks.network [--rounds N] [--peers PYTHON] [--rate MB_PER_S] [PROGRAM ...]
+    python -m perf.benchmarks.network [--rounds N] [--peers PYTHON] [--rate MB_PER_S] [--setting NAME] [PROGRAM ...]
 
 Six hosts of two CPUs and the driver's host of none are network namespaces (tests/hosts/namespaces.py). Each link
 carries 10 MB/s each way, which per core is gigabit Ethernet for hosts of 24 cores. The programs and their ideal times
 are in perf/workloads/network_programs.py. `--peers` names an interpreter with ray and distributed.
+`--setting` selects a cluster that is not uniform instead; perf/workloads/uneven_programs.py describes those.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import shutil
@@ -16,15 +18,25 @@ import subprocess
 import sys
 import threading
 from collections.abc import Sequence
+from typing import Any
 
 from perf.support.table import LEAD, OURS, Round, format_number, lead, markdown, rotated, with_spread
-from perf.workloads import network_programs
+from perf.workloads import network_programs, uneven_programs
 from perf.workloads.network_programs import HOSTS, PROGRAMS
 from tests.hosts.namespaces import Hosts, why_not
+from tests.relay import Relay
 
 TITLES = {"zmesh": OURS, "ray": "Ray", "dask": "Dask"}
 TURN_S_MAX = 1500.0
-SUMMARY = "Programs on 10 MB/s links, geometric mean of time / ideal"
+SUMMARIES = {
+    "uniform": "Programs on 10 MB/s links",
+    "items": "Items of unequal cost",
+    "hosts": "Hosts of unequal speed",
+    "distant": "A distant client",
+    "fast": "Arrays on unlimited links",
+}
+CLIENT_PORTS = {"zmesh": 27700, "ray": 10001, "dask": 8786}
+DISTANT_DELAY_S, DISTANT_RATE = 0.02, 5e6
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
 Figures = tuple[float, float, float]  # seconds, MB sent by all hosts, MB through the driver's link
 
@@ -47,13 +59,20 @@ def _beside(python: str, command: str) -> str:
     return os.path.join(os.path.dirname(python), command)
 
 
-def take_turn(system: str, python: str, rate: float, names: Sequence[str]) -> dict[str, Figures]:
+def _programs(setting: str) -> dict[str, Any]:
+    return PROGRAMS if setting == "uniform" else uneven_programs.SETTINGS[setting]
+
+
+def take_turn(system: str, python: str, rate: float, setting: str, names: Sequence[str]) -> dict[str, Figures]:
     """Start a system on new hosts, and run the programs. The hosts reach nothing but each other."""
     figures: dict[str, Figures] = {}
-    variables = {"OMP_NUM_THREADS": "1", "RAY_USAGE_STATS_ENABLED": "0"}
+    variables = {"OMP_NUM_THREADS": "1", "RAY_USAGE_STATS_ENABLED": "0", "UNEVEN_SETTING": setting}
     variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": os.urandom(16).hex()}
     installed = [os.path.dirname(os.path.dirname(python)), *filter(None, os.getenv("PYTHONPATH", "").split(":"))]
-    with Hosts(HOSTS + 1, rate=rate, installed=installed) as hosts:
+    limit = rate if setting in ("uniform", "hosts") else None
+    with Hosts(HOSTS + 1, rate=limit, installed=installed) as hosts, contextlib.ExitStack() as stack:
+        if setting == "hosts":
+            hosts.throttle(2, rate / 10)
         if system == "zmesh":
             hosts.run(0, [_beside(python, "zmesh"), "key", "create"]).check_returncode()
         for host in range(HOSTS + 1):
@@ -62,7 +81,16 @@ def take_turn(system: str, python: str, rate: float, names: Sequence[str]) -> di
             if system != "dask" and process.wait():
                 sys.exit(f"{' '.join(command)} failed")
         os.mkdir(project := f"{hosts.home(0)}/project")
-        command = [python, shutil.copy(network_programs.__file__, project), system, hosts.address(0), *names]
+        script, address = shutil.copy(network_programs.__file__, project), hosts.address(0)
+        if setting != "uniform":
+            script = shutil.copy(uneven_programs.__file__, project)
+        if setting == "distant":
+            with hosts.inside(0):
+                relay = stack.enter_context(Relay(address, CLIENT_PORTS[system]))
+            relay.delay(DISTANT_DELAY_S)
+            relay.throttle(DISTANT_RATE)
+            address = f"127.0.0.1:{relay.port}"
+        command = [python, script, system, address, *names]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
         driver = hosts.popen(0, command, env=variables, cwd=project, **pipes)
         watchdog = threading.Timer(TURN_S_MAX, driver.kill)
@@ -85,26 +113,27 @@ def take_turn(system: str, python: str, rate: float, names: Sequence[str]) -> di
     return figures
 
 
-def print_tables(rounds: list[dict[str, dict[str, Figures]]]) -> None:
+def print_tables(rounds: list[dict[str, dict[str, Figures]]], setting: str) -> None:
     """Print the medians. A peer's mean covers the programs that it can run."""
+    programs, summary = _programs(setting), f"{SUMMARIES[setting]}, geometric mean of time / ideal"
     seconds: list[Round] = [
         {TITLES[system]: {name: figures[0] for name, figures in of.items()} for system, of in one.items()}
         for one in rounds
     ]
     for times in (times for one in seconds for times in one.values() if times):
-        times[SUMMARY] = statistics.geometric_mean(times[name] / PROGRAMS[name][1] for name in times)
+        times[summary] = statistics.geometric_mean(times[name] / programs[name][1] for name in times)
     peers = [title for title in TITLES.values() if title in seconds[0] and title != OURS]
     rows = [["", "Ideal", OURS, *peers, "MB sent", "MB through the driver", LEAD]]
     for name in seconds[0][OURS]:
         columns = [[one[title][name] for one in seconds if name in one[title]] for title in (OURS, *peers)]
         cells = [with_spread(values) if values else "" for values in columns]
-        if name == SUMMARY:
-            rows.append([SUMMARY, "", *cells, "", "", ""])
+        if name == summary:
+            rows.append([summary, "", *cells, "", "", ""])
             continue
         _, *megabytes = map(statistics.median, zip(*(one["zmesh"][name] for one in rounds), strict=True))
         cells += [*(f"{one:.1f}" for one in megabytes), lead(name, cells[0], cells[1:])]
-        title = name.replace("_", " ").capitalize().replace(" mb", " MB")
-        rows.append([f"{title}, s", format_number(PROGRAMS[name][1]), *cells])
+        title = name.replace("_", " ").capitalize().replace(" mb", " MB").replace(" kb", " kB")
+        rows.append([f"{title}, s", format_number(programs[name][1]), *cells])
     print(markdown(rows))
 
 
@@ -115,8 +144,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--peers", metavar="PYTHON", help="an interpreter that can import ray and distributed")
     parser.add_argument("--rate", type=float, default=10.0, help="MB/s of each link; the ideal times hold for 10")
+    parser.add_argument("--setting", choices=SUMMARIES, default="uniform")
     given = parser.parse_args()
-    if unknown := [name for name in given.programs if name not in PROGRAMS]:
+    if unknown := [name for name in given.programs if name not in _programs(given.setting)]:
         parser.error(f"unknown programs: {', '.join(unknown)}")
     if why_not():
         sys.exit(f"no namespaces here: {why_not()}")
@@ -125,9 +155,13 @@ def main() -> None:
     rate = given.rate * 1e6 * 1514 / 1448  # the limit counts the headers of Ethernet, IP and TCP
     print_tables(
         [
-            {system: take_turn(system, pythons[system], rate, given.programs) for system in rotated(pythons, number)}
+            {
+                system: take_turn(system, pythons[system], rate, given.setting, given.programs)
+                for system in rotated(pythons, number)
+            }
             for number in range(given.rounds)
-        ]
+        ],
+        given.setting,
     )
 
 

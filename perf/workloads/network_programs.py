@@ -415,7 +415,10 @@ def _dask(address: str) -> Any:
     """Return a client of Dask with the names that the programs use."""
     import distributed
 
-    client = distributed.Client(f"{address}:8786", timeout=120)
+    is_distant = ":" in address
+    client = distributed.Client(
+        address if is_distant else f"{address}:8786", timeout=120, direct_to_workers=False if is_distant else None
+    )
 
     def remote(num_cpus: int, resources: dict[str, int] | None = None) -> Any:
         options = {"pure": False, "workers": resources and list(resources)}
@@ -437,19 +440,21 @@ def _tell(**event: Any) -> None:
     sys.stdin.readline()
 
 
-def main() -> None:
-    """Connect, and run the programs."""
+def main(programs: dict[str, Any] = PROGRAMS) -> None:
+    """Connect, and run the programs. An address with a port makes the driver a remote client."""
     global mesh, system
     _, system, address, *names = sys.argv
     mesh = _dask(address) if system == "dask" else importlib.import_module(system)
-    if system == "ray":
+    if system != "dask" and ":" in address:
+        mesh.init(f"ray://{address}" if system == "ray" else address)
+    elif system == "ray":
         mesh.init(f"{address}:6379", _node_ip_address=address, log_to_driver=False)
     elif system == "zmesh":
         mesh.init("auto")
     while mesh.cluster_resources().get("CPU", 0) < WORKERS:
         time.sleep(0.2)
-    for name in names or PROGRAMS:
-        function, _, systems = PROGRAMS[name]
+    for name in names or programs:
+        function, _, systems = programs[name]
         if system in systems:
             finished([task(block, n)(0.001, 1, 0.3) for n in range(WORKERS)])  # every worker has imported NumPy
             steps, warm = function(), task(labels)
