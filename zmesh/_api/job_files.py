@@ -218,10 +218,11 @@ def fetch(
         None if no live host has a copy of the job or its tasks.
     """
     answers = _ask_hosts(job_copies.find_all, job_id)
-    found, left = (
-        [(*copy, member) for member, own in answers if own for copy in own[kind] if not node or copy[0] == attempt]
-        for kind in range(2)
-    )
+
+    def rows(kind: int) -> list[Any]:
+        return [(*copy, one) for one, own in answers if own for copy in own[kind] if not node or copy[0] == attempt]
+
+    found, left = rows(0), rows(1)
     if not (found or left):
         return Fetched("", 0, False) if any(one["node"] == node and own is None for one, own in answers) else None
     number = max(copy[0] for copy in found + left)
