@@ -7,6 +7,7 @@ import pytest
 from tests.sim.graphs import MB, LinkedMesh
 from tests.sim.simulator import node_id
 from zmesh._core.objects import read_ahead
+from zmesh._core.records import Siblings
 from zmesh._core.tasks import host_speeds
 from zmesh._wire import messages as m
 
@@ -50,7 +51,7 @@ def test_narrow_rounds_run_on_the_faster_hosts(seed):
 
 
 def test_the_slowest_host_sets_the_pace_without_measurements(monkeypatch):
-    monkeypatch.setattr(host_speeds, "SLOW_SAMPLES", 1000)
+    monkeypatch.setattr(host_speeds, "SAMPLES_MIN", 1000)
     sim = UnevenMesh(0, {1: 5, 2: 5, 3: 5})
     assert sim.rounds(10, 8) > 10 * 0.5
 
@@ -74,10 +75,11 @@ def test_a_task_waits_only_briefly_for_faster_hosts_that_are_taken():
 def test_a_host_that_has_recovered_is_used_again():
     sim = UnevenMesh(0, {1: 5})
     sim.rounds(3, 12)
-    assert [*sim.main.core.victim.speeds.slow] == [node_id(1)]
+    speeds, spec = sim.main.core.victim.speeds, sim._specs["step", 0]
+    assert [*speeds.slow_hosts(spec, sim.now)] == [node_id(1)]
     sim.slowdowns = {}
     sim.rounds(1, 12)
-    assert not sim.main.core.victim.speeds.slow
+    assert not speeds.slow_hosts(spec, sim.now)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -119,3 +121,16 @@ def test_a_loop_that_stops_has_fetched_a_bounded_amount_in_vain(nbytes):
         sim.get([task])
     sim.wait(20.0)
     assert sim.links.sent_bytes - 4 * nbytes <= min(4 * 4 * nbytes, read_ahead.BYTES_MAX)
+
+
+@pytest.mark.parametrize(("slowdown", "found"), [(1, range(7)), (8, range(120, 201))])
+def test_unequal_tasks_rarely_make_a_host_seem_slow_and_mostly_reveal_a_slow_one(slowdown, found):
+    spec, count = LinkedMesh(0, 1).main.core.new_spec(b"", "f", {}), 0
+    spec.join(Siblings("f"))
+    for rng in map(random.Random, range(200)):
+        speeds = host_speeds.HostSpeeds()
+        calls = [(rng.expovariate(1) * slowdown ** (n % 3 == 2), n % 3, n) for n in range(150)]
+        for seconds, host, _ in sorted(calls, key=lambda call: call[2] / 6 + call[0] / slowdown):
+            speeds.timed(spec, node_id(host), seconds, 0.0)
+        count += node_id(2) in speeds.slow_hosts(spec, 0.0)
+    assert count in found

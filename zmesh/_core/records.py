@@ -40,7 +40,7 @@ WAITING, QUEUED, LEASED, RESOLVED = TaskState
 BUNDLE_TASKS_MAX = 1000  # the maximum number of concurrent tasks in one placement group bundle
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class Siblings:
     """Run time estimates that are shared by all `.options()` variants of one remote function."""
 

@@ -296,7 +296,7 @@ class Victim:
     def compare_hosts(self, thief: Thief, specs: Mapping[int, Spec], done: Done, now: float) -> None:
         """Compare a worker's run times with those on other hosts."""
         for index, mean_s in done.timings if self._is_mesh else ():
-            if (spec := specs.get(index)) is not None and (mean_s > GAIN_MIN_S / 2 or thief.host in self.speeds.slow):
+            if (spec := specs.get(index)) is not None and max(mean_s, spec.peak_s or 0.0) > GAIN_MIN_S / 2:
                 self.speeds.timed(spec, thief.host, mean_s, now)
 
     def stored_result(self, thief: Thief, task: Task, now: float) -> None:
@@ -426,7 +426,7 @@ class Victim:
         if now < queue.crowded_until and not leased and self._is_host_full(thief):
             self._put_on_standby(thief)
             return
-        if is_mesh and (self.speeds.slow or self.speeds.deliveries) and self._is_spared(thief, now):
+        if is_mesh and (self.speeds.has_found_slow or self.speeds.deliveries) and self._is_spared(thief, now):
             if not leased:
                 self._hold(thief, now)
             return
@@ -490,18 +490,16 @@ class Victim:
             return False
         if task.spec.result_bytes and speeds.is_behind(host, capacity.get(host, 0), now):
             return True
-        if not (hold_s := speeds.hold_s(host, now)):
+        slow = speeds.slow_hosts(task.spec, now)
+        if host not in slow:
+            queue.held_until_s = queue.held_until_s if thief.leased else None
             return False
-        slow_workers = [
-            other for slow in speeds.slow if slow in queue.sites for other in queue.sites[slow].thieves.values()
-        ]
+        slow_workers = [other for one in slow if one in queue.sites for other in queue.sites[one].thieves.values()]
         busy_elsewhere = queue.busy_workers - sum(bool(other.leased) for other in slow_workers)
-        if queue.count + busy_elsewhere > queue.request.workers_max - sum(
-            capacity.get(slow, 0) for slow in speeds.slow
-        ):
+        if queue.count + busy_elsewhere > queue.request.workers_max - sum(capacity.get(one, 0) for one in slow):
             return False
         if queue.held_until_s is None:
-            queue.held_until_s = now + hold_s
+            queue.held_until_s = now + slow[host]
         return now < queue.held_until_s
 
     def _hold(self, thief: Thief, now: float) -> None:
@@ -526,8 +524,6 @@ class Victim:
         queue, source = thief.queue, task.queued_in
         if type(source) is not Site:
             queue.last_host = thief.host
-            if thief.host not in self.speeds.slow:
-                queue.held_until_s = None
         elif source.host == thief.host:
             source.progress_s = now
             queue.homes[source.host] = queue.homes.pop(source.host)
