@@ -15,8 +15,9 @@ class ChunkSizer:
 
     def __init__(self) -> None:
         self.size = 1
+        self._overhead_share, self._is_overhead_current = OVERHEAD_SHARE_MAX, False
         self._item_s: float | None = None
-        self._overhead_s: float | None = None
+        self._overhead_s = 0.0
 
     @property
     def overrun_s(self) -> float:
@@ -25,11 +26,16 @@ class ChunkSizer:
 
     @property
     def _stretch(self) -> float:
-        return max(1.0, (self._overhead_s or 0.0) / OVERHEAD_SHARE_MAX / CHUNK_S)
+        return max(1.0, self._overhead_s / self._overhead_share / CHUNK_S)
+
+    def begin_map(self, workers: int) -> None:
+        """Prepare for other items. One process sends the chunks of all workers, so each may take less of its time."""
+        self._overhead_share, self._is_overhead_current = min(OVERHEAD_SHARE_MAX, 0.5 / workers), False
 
     def record_overhead(self, seconds: float) -> None:
         """Count the time that a chunk has taken beyond that of its items. The shortest such time applies."""
-        self._overhead_s = seconds if self._overhead_s is None else min(self._overhead_s, seconds)
+        self._overhead_s = min(self._overhead_s, seconds) if self._is_overhead_current else seconds
+        self._is_overhead_current = True
         if self._item_s is not None and self._stretch > 1:
             self.size = max(1, min(int(CHUNK_S * self._stretch / self._item_s), CHUNK_ITEMS_MAX))
 

@@ -137,7 +137,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         self._last_map: tuple[Captured | None, ChunkSizer] = None, ChunkSizer()
         self._has_slices = False  # whether the queue may have any
         self._round_trips_s: list[float] = []
-        self._stall_s = STALL_S
+        self._round_trip_s, self._stall_s = 0.0, STALL_S
 
     @property
     def _shutdown_thread(self) -> bool:  # type: ignore[override]
@@ -160,6 +160,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
         """Submit chunks that may be divided further, for a function that `slices.sliced` has returned."""
         previous, sizer = self._last_map
         self._last_map = _, sizer = function, sizer if function is previous else ChunkSizer()
+        sizer.begin_map(self._max_workers)
         sliced_map, results = SlicedMap(function, sizer, self._requeue), []
         self._has_slices = True
         for chunk in chunks:
@@ -389,6 +390,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             is_remote = (session := get_current()) is not None and session.information.get("relay")
             self._round_trips_s.append(worker.round_trip_s() if is_remote else 0.0)
         if (round_trip_s := min(self._round_trips_s, default=math.inf)) < math.inf:
+            self._round_trip_s = round_trip_s
             self._stall_s = min(max(STALL_S, STALL_ROUND_TRIPS * round_trip_s), STALL_MAX_S)
 
     def _healthy_worker(self, worker: WorkerProxy) -> tuple[WorkerProxy, int]:
@@ -511,7 +513,7 @@ class Executor(SentAsStub, standard.ProcessPoolExecutor):
             for call in sent.values():
                 call.future.set_exception(error)
             return False
-        record_overhead(timed, monotonic() - started_s)
+        record_overhead(timed, monotonic() - started_s - self._round_trip_s)
         worker.record_batch(count, monotonic() - started_s, self._stall_s)
         if worker.is_leaking and self._replaces_leaking:
             worker.retire()

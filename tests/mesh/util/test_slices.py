@@ -122,7 +122,10 @@ class SlowToSend:
 
 
 def test_an_argument_that_all_items_share_is_not_sent_for_each():
-    shared = SlowToSend()
+    def work(shared, seconds):
+        time.sleep(seconds)
+
     with Pool(2) as pool:
-        pool.starmap(lambda shared, seconds: time.sleep(seconds), [(shared, 0.03)] * 160)
+        pool.starmap(work, [(None, 0.03)] * 20)
+        pool.starmap(work, [(SlowToSend(), 0.03)] * 160)
     assert SlowToSend.pickles < 40
