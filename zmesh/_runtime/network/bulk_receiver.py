@@ -194,7 +194,9 @@ class BulkReceiver:
         """Return whether a chunk should take the sealed connection. Request or give up that connection if it is due."""
         node, current = ask.node, self._sealed.get(ask.node)
         if ask.repeated:  # the connection may be the reason
-            self._close_sealed(node)
+            if current is not None:
+                self._close_sealed(node)
+                self._receiver.reconnected(node, monotonic())
             return False
         if current is not None and current.link.connected and current.seal.nbytes <= sealed.KEY_BYTES_MAX:
             return True
