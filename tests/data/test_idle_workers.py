@@ -76,3 +76,12 @@ def test_an_error_in_a_helper_names_its_row(table):
 def test_results_that_cannot_be_pickled_are_computed_by_the_task(table):
     rows = table.limit(60).map(lambda row: slowly(row) and {"data": memoryview(b"x")}).take_all()
     assert rows == [{"data": b"x"}] * 60
+
+
+def test_a_model_is_not_loaded_again_for_little_work(table):
+    loaded = []
+
+    def model():
+        loaded[:] = loaded or [time.sleep(8)]
+
+    assert len(table.map(lambda row: model() or time.sleep(0.005) or {"pid": os.getpid()}).unique("pid")) == 1

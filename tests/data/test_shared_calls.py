@@ -24,6 +24,8 @@ from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 
 SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:40").split(":")))
 
+BITMAPS = {"flag": [False, True], "text": ["a", "longer", "b", None]}
+
 
 def mutated(row):
     for cell in row.values():
@@ -39,13 +41,19 @@ def sometimes_failing(rows):
 
 
 def in_parts(batch):
-    yield {"id": batch["id"][:1], "key": batch["key"][:1]}
-    yield {"id": batch["id"][1:], "key": batch["key"][1:]}
+    return iter([{"id": batch["id"][part], "key": batch["key"][part]} for part in (slice(1), slice(1, None))])
+
+
+def with_changed_object(row):
+    row["seen"].add(row["id"])
+    return row
 
 
 STEPS = [
     lambda ds: ds.map(lambda row: row),
     lambda ds: ds.map(mutated),
+    lambda ds: ds.map(lambda row: {**row, "seen": set()}).map(with_changed_object),
+    lambda ds: ds.map_batches(lambda batch: batch, batch_size=5),
     lambda ds: ds.map(lambda row: {**row, "new": [None, 1, 2.5][row["id"] % 3]}),
     lambda ds: ds.map(lambda row: {**row, "mixed": "a" if row["id"] % 4 else 1}),
     lambda ds: ds.map(sometimes_failing, on_error="skip"),
@@ -78,17 +86,16 @@ def always_helped(rng, moved):
             moved.append(chunk)
             return zmesh.put(zmesh.get(zmesh.put(chunk)).run(self.steps, is_helper=True)), None
 
-    create = shared_calls.Sharer.__init__
+    def create_sharer(sharer, steps, index, task, *_, create=shared_calls.Sharer.__init__):
+        create(sharer, steps, index, task, lambda: Helpers(steps), {index: 0.0})
+        sharer._call_s = 1e-4
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(RunSettings, "may_use_idle_workers", True)
         patch.setattr(shared_calls.Sharer, "_is_slow", lambda *_: rng.random() < 0.9)
-        patch.setattr(shared_calls, "SAMPLE_S", rng.choice([0.0, 5e-6, 0.01]))
+        patch.setattr(shared_calls, "SAMPLE_S", rng.choice([0.0, 1e-4, 1e-3]))
         patch.setattr(shared_calls, "OVERRUN_S", rng.choice([-1.0, 100.0]))
-        patch.setattr(
-            shared_calls.Sharer,
-            "__init__",
-            lambda self, steps, index, task, _: create(self, steps, index, task, lambda: Helpers(steps)),
-        )
+        patch.setattr(shared_calls.Sharer, "__init__", create_sharer)
         yield
 
 
@@ -105,13 +112,16 @@ def outcome_of(dataset):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch):
     rng, moved = random.Random(seed), []
-    columns = {"id": pa.array(range(60)), "key": pa.array([rng.randrange(20) for _ in range(60)])}
+    count = rng.choice([60, 400])
+    columns = {"id": pa.array(range(count)), "key": pa.array([rng.randrange(20) for _ in range(count)])}
+    if rng.random() < 0.7:
+        columns |= {name: pa.array(rng.choices(cells, k=count)) for name, cells in BITMAPS.items()}
     for domain in rng.sample(DOMAINS, rng.choice([0, 3])):
-        columns[domain.name] = take(rng.choice(domain.variants), random_positions(rng, domain, 60))
+        columns[domain.name] = take(rng.choice(domain.variants), random_positions(rng, domain, count))
     tables = random_slices(rng, pa.table(columns), 2)
     steps = [*rng.sample(STEPS, rng.randrange(3)), STEPS[seed % (len(STEPS) - 1)]]
-    if rng.random() < 0.5:
-        monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 500)
+    if rng.random() < 0.7:
+        monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 8 * count)
 
     def build():
         dataset = data.from_arrow(tables)
@@ -123,3 +133,25 @@ def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch):
     with always_helped(rng, moved):
         assert outcome_of(build()) == expected
     assert moved or len(expected) == 3 or not any(rows != "[]" for _, rows in expected[0])
+
+
+@pytest.mark.usefixtures("two_cpus")
+@pytest.mark.expects_warnings("data.skipped_rows")
+def test_an_error_that_only_another_host_has_skips_no_row(monkeypatch):
+    run, calls = shared_calls.Chunk.run, []
+
+    def run_on_a_broken_host(chunk, steps, *, is_helper):
+        monkeypatch.setenv("BROKEN", "1" * is_helper)
+        report = run(chunk, steps, is_helper=is_helper)
+        monkeypatch.setenv("BROKEN", "")
+        return report._replace(failure=report.failure and ("another node", report.failure[1]))
+
+    def load(row):
+        if os.getenv("BROKEN"):
+            raise FileNotFoundError
+        return row
+
+    monkeypatch.setattr(shared_calls.Chunk, "run", run_on_a_broken_host)
+    with always_helped(random.Random(0), calls):
+        assert data.range(100).map(load, on_error="skip").count() == 100
+    assert calls

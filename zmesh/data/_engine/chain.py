@@ -99,6 +99,9 @@ class _ChainInput:
         has_udf = any(step.is_udf for step in steps)
         self._may_stop = has_udf or task.reads
         self._may_slice = has_udf and bool(batch_size) and not (first_step is not None and first_step.gathers)
+        # Where a block ends must not depend on which batches a helper has computed; see shared_calls.py.
+        has_helpers = any(isinstance(step, BatchStep) and step.may_share_calls for step in steps)
+        self._size_of = allocators.copied_size_of if has_helpers else allocators.size_of
         self.output_bytes = 0
         self.rest: int | None = None
 
@@ -147,10 +150,10 @@ class _ChainInput:
 
     def _split_if_large(self, table: Table | Frame) -> Iterator[tuple[Any, int]]:
         """Yield (table, size in bytes), or several such slices if it is too large. A single row is never split."""
-        size = allocators.size_of(table) if hasattr(table, "column_names") else table.estimated_size()
+        size = self._size_of(table) if hasattr(table, "column_names") else table.estimated_size()
         if size > self._max_bytes:
             table = kernels.as_table(table)
-            size = allocators.size_of(table) - allocators.size_of(table.slice(0, 0))  # exclude the dictionaries
+            size = self._size_of(table) - self._size_of(table.slice(0, 0))  # exclude the dictionaries
         if size <= self._max_bytes or len(table) < 2:
             yield table, size
             return

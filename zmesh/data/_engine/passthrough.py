@@ -77,24 +77,23 @@ class RowInput:
         """Convert rows that the function has returned."""
         return optional_keys.keep_padding(self._padding, from_rows(rows, caller, self._restore), rows)
 
+    def with_own_cells(self, inputs: dict[str, Any], row: Any, names: Sequence[str]) -> Any:
+        """Prepare a row that another process has computed from a copy of `inputs`, so that `to_table` recognizes it.
+
+        Args:
+            names: The columns in which the function has returned the very cell that it received.
+        """
+        for name in filter(self._cells.__contains__, names):
+            if not _is_mutable(inputs[name]) or _are_equal([inputs[name]], [row[name]]):
+                dict.__setitem__(row, name, inputs[name])  # a `Padded` row must not take this for an assignment
+        return row
+
     def _restore(self, name: str, values: list[Any]) -> Column | None:
         column = self._cells[name].find(values) if name in self._cells else None
         if column is None:
             return None
         kind = _wide_type(column.type)
         return column if kind == column.type else column.cast(kind)
-
-
-def restore_cells(inputs: dict[str, Any], row: Any, names: Sequence[str]) -> Any:
-    """Return a row that another process has computed from a copy of `inputs`, with this process's cells.
-
-    Args:
-        names: The columns in which the function has returned the very cell that it received.
-    """
-    for name in names:
-        if not _is_mutable(inputs[name]) or _are_equal([inputs[name]], [row[name]]):
-            dict.__setitem__(row, name, inputs[name])  # a `Padded` row must not take this for an assignment
-    return row
 
 
 class BatchInput:

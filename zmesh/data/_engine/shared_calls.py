@@ -8,6 +8,7 @@ each back unless a worker has it. It therefore never waits for a worker to becom
 import functools
 import itertools
 import os
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,6 +19,7 @@ from typing import Any, NamedTuple
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.group_runs import GroupRun
@@ -29,6 +31,7 @@ OVERRUN_S = 4 * SAMPLE_S  # a chunk stops after this time, and its other calls a
 # A call is worth moving if it takes longer than this, plus the time for its input and output at this rate.
 CALL_MIN_S, BYTES_PER_S = 0.0005, 10e6
 OFFERS_FIRST = 32  # the most chunks on offer at first. It doubles whenever workers have taken all
+RECHECK_S = 0.25  # how soon a waiting task notices a chunk that is on offer again, because its helper has died
 
 _local = threading.local()
 
@@ -54,17 +57,39 @@ class Chunk(NamedTuple):
     inputs: GroupRun
     task: TaskContext
 
-    def run(self, steps: Sequence[Any], *, is_helper: bool) -> tuple[float, list[Outcome], list[tuple[str, str]]]:
-        """Make calls until the chunk ends or overruns. Return their duration, their outcomes, and any warnings."""
-        step, outcomes, began_s = steps[self.step], [], perf_counter()
+    def run(self, steps: Sequence[Any], *, is_helper: bool) -> "Report":
+        """Make calls until the chunk ends or overruns, or one fails."""
+        step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
         with collect_diagnostics() as diagnostics:
             for outcome in step.outcomes(self.inputs, self.task):
-                if (error := outcome.error) is not None and is_helper:
-                    error = internal.pack_error(error, step.name, os.getpid())
-                outcomes.append(outcome._replace(error=error))
-                if perf_counter() > began_s + OVERRUN_S or (error is not None and not step.skips):
+                outcomes.append(outcome)
+                if perf_counter() > began_s + OVERRUN_S or outcome.error is not None:
                     break
-        return perf_counter() - began_s, outcomes, diagnostics.warnings
+        seconds, failure = perf_counter() - began_s, None
+        if (error := outcomes[-1].error) is not None and is_helper:
+            outcomes[-1] = outcomes[-1]._replace(error=internal.pack_error(error, step.name, os.getpid()))
+            failure = internal.node_info().id, type(error).__name__
+            if len(outcomes) == 1:
+                report_caught(error)
+        nbytes = sum(_size_of_value(value) for outcome in outcomes for value in outcome.values)
+        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure)
+
+
+class Report(NamedTuple):
+    """The calls that were made of a chunk."""
+
+    outcomes: list[Outcome]
+    seconds: float
+    nbytes: int  # roughly, of their values
+    warnings: list[tuple[str, str]]
+    failure: tuple[str, str] | None  # (node, exception class), if the last call has failed in a helper
+
+
+def _size_of_value(value: Any) -> int:
+    if isinstance(value, dict | list | tuple):
+        return 8 + sum(map(_size_of_value, value.values() if isinstance(value, dict) else value[:1000]))
+    nbytes = getattr(value, "nbytes", None)
+    return nbytes if type(nbytes) is int else sys.getsizeof(value)
 
 
 @dataclass(slots=True, eq=False)
@@ -78,7 +103,16 @@ class _Offer:
 class Sharer:
     """Measures the calls of one step in one task, and offers them to helpers while they are slow."""
 
-    def __init__(self, steps: Sequence[Any], index: int, task: TaskContext, helpers: Callable[[], Any]) -> None:
+    def __init__(
+        self,
+        steps: Sequence[Any],
+        index: int,
+        task: TaskContext,
+        helpers: Callable[[], Any],
+        first_calls_s: dict[int, float],
+    ) -> None:
+        self._first_calls_s = first_calls_s
+        self._genuine: set[tuple[str, str]] = set()  # the failures of helpers that have recurred here
         self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
         self._offers_max = 0
@@ -102,10 +136,12 @@ class Sharer:
 
     def each(self, run: GroupRun) -> Iterator[Outcome | None]:
         """Yield an outcome for each call, or None if the caller is to make that call before asking for the next."""
-        self._skip(perf_counter() - self._paused_s if self._calls >= 0 else 0.0)
+        self._skip(perf_counter() - self._paused_s)
         count, done = len(run.places) - 1, 0
         while done < count:
-            if count - done > 1 and self._is_slow(run):
+            # A helper's first call may take as long as the first in this process did.
+            saved_s = (count - done - 1) * self._call_s
+            if saved_s > max(0.0, self._first_calls_s.get(self._index, 0.0) - self._call_s) and self._is_slow(run):
                 for outcome in self._share(run, done):
                     done += 1
                     yield outcome
@@ -123,7 +159,10 @@ class Sharer:
         self._calls += calls
         if (now := perf_counter()) > self._due_s:
             if self._calls:
-                self._call_s, self._output_bytes = (now - self._began_s) / self._calls, self._sample_bytes / self._calls
+                self._call_s = (now - self._began_s) / self._calls
+                self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
+            else:
+                self._first_calls_s.setdefault(self._index, now - self._began_s)
             self._begin_sample()
 
     def _begin_sample(self) -> None:
@@ -143,7 +182,7 @@ class Sharer:
         self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * cpus)
         try:
             while True:
-                while offered < count and len(offers) < self._offers_max and self._is_slow(run):
+                while offered < count and len(offers) < self._offers_allowed() and self._is_slow(run):
                     offers.append(self._offer(run, offered, count))
                     offered = offers[-1].stop
                 if not offers:
@@ -161,12 +200,18 @@ class Sharer:
                     self._offers_max *= 2
                     continue
                 else:
-                    self._receive(run, done := by_ref[api.wait([*by_ref], fetch_local=False)[0][0]])
+                    api.wait([*by_ref], timeout=RECHECK_S, fetch_local=False)
+                    continue
                 self._offer_remainder(run, offers, done)
         finally:
             for offer in offers:
                 if offer.ref is not None:
                     api.cancel(offer.ref)
+
+    def _offers_allowed(self) -> float:
+        """Return how many chunks may be unread. Their output is outside the execution's memory budget."""
+        chunk_bytes = self._output_bytes * max(1.0, SAMPLE_S / max(self._call_s, 1e-6))
+        return min(self._offers_max, max(2, self._task.max_bytes / max(1.0, chunk_bytes)))
 
     def _offer_remainder(self, run: GroupRun, offers: deque[_Offer], done: _Offer) -> None:
         """Offer the calls that a chunk has not made because it overran. None follow an error that ends the task."""
@@ -192,27 +237,47 @@ class Sharer:
         return offer
 
     def _run_here(self, run: GroupRun, offer: _Offer) -> None:
-        self._record(offer, *self._chunk(run, offer).run(self._steps, is_helper=False))
+        self._record(offer, self._chunk(run, offer).run(self._steps, is_helper=False))
 
     def _receive(self, run: GroupRun, offer: _Offer) -> None:
         try:
-            self._record(offer, *api.get(offer.ref))
+            report: Report = api.get(offer.ref)
         except SerializationError:  # the function returns something that can be converted, but not pickled
             self._is_off = True
             self._run_here(run, offer)
+            return
+        # Another host may lack a file or package. Its errors are repeated here, until one has proved genuine.
+        if report.failure and report.failure[0] != internal.node_info().id and report.failure not in self._genuine:
+            index = offer.start + len(report.outcomes) - 1
+            repeated = self._chunk(run, _Offer(index, index + 1)).run(self._steps, is_helper=False)
+            self._genuine |= set() if repeated.outcomes[0].error is None else {report.failure}
+            report.outcomes[-1:], report.warnings[:] = repeated.outcomes, report.warnings + repeated.warnings
+        self._record(offer, report)
 
-    def _record(self, offer: _Offer, seconds: float, outcomes: list[Outcome], warnings: list[tuple[str, str]]) -> None:
-        offer.ref, offer.outcomes, self._call_s = None, outcomes, seconds / len(outcomes)
-        for warning in warnings:
+    def _record(self, offer: _Offer, report: Report) -> None:
+        offer.ref, offer.outcomes = None, report.outcomes
+        if report.outcomes[-1].error is None and report.failure is None:  # a failure may be quick
+            self._call_s, self._output_bytes = (
+                total / len(report.outcomes) for total in (report.seconds, report.nbytes)
+            )
+        for warning in report.warnings:
             record_warning(*warning)
 
 
 @contextmanager
-def sharing_calls(steps: Sequence[Any], task: TaskContext, max_retries: int) -> Iterator[None]:
-    """Within this block, the user functions among the steps of the running task may get help."""
+def sharing_calls(
+    steps: Sequence[Any], task: TaskContext, max_retries: int, first_calls_s: dict[int, float]
+) -> Iterator[None]:
+    """Within this block, the user functions among the steps of the running task may get help.
+
+    Args:
+        first_calls_s: Keeps how long the first call of each step has taken in this process.
+    """
     helpers = functools.cache(lambda: internal.HelperTasks(max_retries))
     outer = getattr(_local, "sharers", {})
-    _local.sharers = {id(step): Sharer(steps, i, task, helpers) for i, step in enumerate(steps) if step.may_share_calls}
+    _local.sharers = {
+        id(step): Sharer(steps, i, task, helpers, first_calls_s) for i, step in enumerate(steps) if step.may_share_calls
+    }
     try:
         yield
     finally:

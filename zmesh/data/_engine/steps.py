@@ -18,7 +18,7 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
 from zmesh.data._engine.lazy_modules import asyncio
-from zmesh.data._engine.passthrough import BatchInput, RowInput, restore_cells
+from zmesh.data._engine.passthrough import BatchInput, RowInput
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.schemas import rebatch
 from zmesh.data._engine.shared_calls import Outcome, outcomes_of, sharer_of
@@ -166,6 +166,12 @@ class UdfStep(Step):
             for candidate in (self.function, type(self.function).__call__)
         )
 
+    @property
+    def may_share_calls(self) -> bool:
+        """See `Step`. A generator's output is not shared, because it may exceed the memory."""
+        callables = self.function, type(self.function).__call__
+        return not (self._is_async or any(map(inspect.isgeneratorfunction, callables)))
+
     def run(self, tables: Iterable[Any], task: TaskContext) -> Iterator[Any]:
         """See `Step`."""
         outputs, sharer = self._run(tables, task), sharer_of(self)
@@ -240,7 +246,7 @@ class BatchStep(UdfStep):
     @property
     def may_share_calls(self) -> bool:
         """See `Step`."""
-        return self.size is not None and not self._is_async
+        return self.size is not None and super().may_share_calls
 
     @property
     def _converts_runs(self) -> bool:
@@ -428,17 +434,12 @@ class RowStep(UdfStep):
         """See `Step`."""
         return self.kind != MAP or self.skips
 
-    @property
-    def may_share_calls(self) -> bool:
-        """See `Step`."""
-        return not self._is_async
-
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield one table for each input table, or several if the output is large."""
         row = task.start
         for table in tables:
             source = RowInput(table)
-            outputs = self._outputs(self._calls(table, source.rows), task, row)
+            outputs = self._outputs(self._calls(table, source), task, row)
             row += len(table)
             if self.kind == FILTER:
                 kept = [bool(output) for output in outputs]
@@ -464,21 +465,23 @@ class RowStep(UdfStep):
         if buffered:
             yield source.to_table(buffered, self.name)
 
-    def _calls(self, table: Table, rows: Iterator[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
+    def _calls(self, table: Table, source: RowInput) -> Iterator[tuple[Any, Callable[[], Any]]]:
         """Like `invocations`, but other workers may have made some of the calls."""
         if (sharer := sharer_of(self)) is None:
-            yield from self.invocations(rows)
+            yield from self.invocations(source.rows)
             return
         function, args, kwargs = self.function, self.args, self.kwargs
-        for outcome, row in zip(sharer.each(_as_run(table, 1)), rows, strict=True):
+        for outcome, row in zip(sharer.each(_as_run(table, 1)), source.rows, strict=True):
             yield (
                 row,
-                partial(function, row, *args, **kwargs) if outcome is None else partial(self._replay, row, outcome),
+                partial(function, row, *args, **kwargs)
+                if outcome is None
+                else partial(self._replay, source, row, outcome),
             )
 
-    def _replay(self, row: Any, outcome: Outcome) -> Any:
+    def _replay(self, source: RowInput, row: Any, outcome: Outcome) -> Any:
         details = iter(outcome.details)
-        values = (restore_cells(row, value, next(details)) for value in outcome.replay())
+        values = (source.with_own_cells(row, value, next(details)) for value in outcome.replay())
         return values if self.kind == FLAT_MAP else next(values)
 
     def outcomes(self, run: GroupRun, task: TaskContext) -> Iterator[Outcome]:

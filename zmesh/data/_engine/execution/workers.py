@@ -5,7 +5,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -65,6 +65,7 @@ class ChainFunction:
     __preload__: tuple[str, ...]
     has_run: bool = False  # set in the worker, which caches the function for later tasks
     helper_retries: int | None = None  # None if other workers may not take over calls; see shared_calls.py
+    first_calls_s: dict[int, float] = field(default_factory=dict)  # in this worker, by the index of the step
 
     def __call__(self, parts: Any, task: TaskContext, *tables: Table) -> Any:
         """Run the steps over pieces, and return the block and its `TaskResult`. A helper gets a `Chunk` instead."""
@@ -74,7 +75,7 @@ class ChainFunction:
         if isinstance(parts, Chunk):
             return parts.run(self.steps, is_helper=True), None
         retries = getattr(self, "helper_retries", None)  # a driver of an earlier release sends none
-        with nullcontext() if retries is None else sharing_calls(self.steps, task, retries):
+        with nullcontext() if retries is None else sharing_calls(self.steps, task, retries, self.first_calls_s):
             return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
 
 
@@ -86,7 +87,8 @@ class TaskPool:
         options = settings.options_for(dict(chain.resources.options), has_libraries=bool(libraries))
         decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
         may_share = chain.resources.limit is None and rows_max is None and settings.may_use_idle_workers
-        retries = options.get("max_retries", TASK_RETRIES) if may_share else None
+        # Sharing may repeat a failed call, and a helper has no timeout.
+        retries = options.get("max_retries", TASK_RETRIES) or None if may_share and "timeout" not in options else None
         function = decorator(ChainFunction(chain.steps, rows_max, settings.modules + libraries, helper_retries=retries))
         self._function = partial(settings.placed, function, options)
         self._resources, self._settings = chain.resources, settings
