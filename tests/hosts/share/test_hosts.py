@@ -148,7 +148,7 @@ def test_hidden_files_and_links_that_leave(lab):
         cached = zmesh.remote(memo="memo")(lambda: os.path.exists("outside"))
         assert all("Add /etc" in error_on(0, zmesh.get, cached.remote()) for _ in range(2))
         os.symlink("/mnt/unplugged/data", "dangling")
-        assert "Add /mnt/unplugged" in error_on(1, os.path.exists, "dangling")
+        assert "Add /mnt/unplugged" in error_on(1, read, "dangling") and not on(1, os.path.exists, "dangling")
         with zmesh.Executor(1) as executor:
             assert "Add /etc to ZMESH_SHARE" in str(executor.submit(os.path.exists, "outside").exception())
             assert executor.submit(os.path.exists, "main.py").result()

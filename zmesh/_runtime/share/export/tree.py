@@ -198,6 +198,8 @@ class Tree:
             return target
         directory = real if os.path.isdir(real) else os.path.dirname(real)
         note = f"The link {shown(path)} leaves the shared directories. Add {shown(directory)} to {SHARE_VARIABLE}"
+        if not os.path.exists(joined):  # a task that ignores this, as `os.walk` does, gets the local result
+            raise ExplainedError(errno.ENOENT, f"{note} once {shown(real)} exists")
         raise ExplainedError(errno.EACCES, f"{note}, or list the link in {_IGNORE_FILE}", fails_task=True)
 
     def _root_of(self, path: bytes) -> bytes:
