@@ -148,6 +148,15 @@ def test_each_task_whose_write_fails_is_failed_and_an_open_file_recovers(lab):
     finish(lab.program(program, share=".:/mnt/brief"))
 
 
+def test_a_read_only_shared_directory_is_not_called_unshared(lab):
+    lab.as_root(0, "mkdir -p /mnt/fixed; mount -t tmpfs -o ro none /mnt/fixed")
+    program = """
+        error = error_on(1, write, "/mnt/fixed/file", "")
+        assert "Read-only file system" in error and "ZMESH_SHARE" not in error
+    """
+    finish(lab.program(program, share=".:/mnt/fixed"))
+
+
 def test_a_file_that_cannot_be_created_after_others_could_is_an_error(lab):
     lab.as_root(0, "mkdir -p /mnt/few; mount -t tmpfs -o nr_inodes=4 none /mnt/few")
     program = """

@@ -137,7 +137,15 @@ class Shared:
         notes = [note for _, note, _ in self.take_errors()]
         if isinstance(error, OSError) and self.view.status_file:
             if error.errno == errno.EROFS and self.view.scaffolds:
-                notes.append(self.why_missing(str(error.filename or "The file")))
+                paths = (
+                    name for name in (error.filename, error.filename2) if isinstance(name, str | bytes | os.PathLike)
+                )
+                with contextlib.suppress(OSError):  # the working directory has been deleted
+                    notes += [
+                        self.why_missing(path)
+                        for path in map(os.fsdecode, paths)
+                        if not self.contains(os.path.realpath(path))
+                    ]
             elif error.errno == errno.EXDEV:
                 notes.append(f"Each directory of {SHARE_VARIABLE} is a mount: use shutil.move, or share their parent")
         with contextlib.suppress(AttributeError):  # its attributes are frozen
