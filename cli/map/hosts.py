@@ -57,7 +57,7 @@ def survey(
     existing, read_stamp = directory, stamps.read
     while not os.path.lexists(existing):  # --wd may name a new directory
         existing = os.path.dirname(existing)
-    is_live = shares.is_shared(directory)
+    is_live, live = shares.is_shared(directory), shares.directories()
     locate = shares.locate if is_live else str  # earlier releases lack it, but are then left out
     names = variables.portable()  # the values stay here, since a host may be left out
 
@@ -65,7 +65,8 @@ def survey(
     def visible_files() -> Iterator[str]:
         for folder, folders, files in os.walk(directory):
             yield from (os.path.join(folder, name) for name in files if name[0] != "." and name not in sent)
-            folders[:] = [name for name in folders if not name.startswith((".", "__pycache__"))]
+            visible = (name for name in folders if not name.startswith((".", "__pycache__")))
+            folders[:] = [name for name in visible if os.path.join(folder, name) not in live]
 
     def look() -> tuple[Any, ...]:
         ancestor, changed_ns, files = (here := locate(directory)), 0, {}

@@ -1,13 +1,19 @@
 """What libraries and commands ask about shared directories. `zmesh map` imports this, so keep it light."""
 
 from zmesh._api.connection import auto_init, is_initialized
+from zmesh._runtime.share.settings import is_below
 from zmesh._runtime.share.worker import shared
+
+
+def directories() -> list[str]:
+    """Return the absolute paths of the directories that this program shares with all hosts."""
+    share = shared.share or (auto_init().environments.share if is_initialized() else None)
+    return [*share.roots, *share.aliases] if share else []
 
 
 def is_shared(path: str) -> bool:
     """Return whether this program shares an absolute path with all hosts."""
-    share = shared.share or (auto_init().environments.share if is_initialized() else None)
-    return share is not None and share.contains(path)
+    return any(is_below(path, top) for top in directories())
 
 
 def locate(path: str) -> str:

@@ -103,6 +103,12 @@ def test_shell_jobs(lab):
     assert lab.check(0, script, lab.project()).split() == [*"ABCD", "4"]
 
 
+def test_shell_jobs_that_start_above_a_shared_directory_leave_no_files(lab):
+    script = "mkdir -p above; zmesh map --share above --wd ~ 'echo {} >above/{}' ::: a b 2>&1; cat above/*"
+    output = lab.check(0, script)
+    assert (output.split()[-2:], "left files" in output) == (["a", "b"], False), output
+
+
 def test_a_job_shares_the_directories_of_its_host(lab):
     directory = lab.project("""
         os.makedirs(data := os.path.expanduser("~/job-data"), exist_ok=True)
