@@ -49,6 +49,7 @@ def test_a_host_that_cannot_start_its_supervisor_does_not_block_actor_failover(t
 
 @pytest.mark.slow
 @pytest.mark.parametrize("defect", DEFECTS)
+@pytest.mark.expects_warnings("jobs.few_copies")
 def test_a_host_that_cannot_start_its_job_manager_does_not_block_jobs(defect, tmp_path_factory):
     folder = tmp_path_factory.mktemp("two")
     marker = folder / "broken"

@@ -198,6 +198,7 @@ def save_all(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", ["7d573ba2", "c5f72b68", None])
+@pytest.mark.expects_warnings("rl.eval_mode", "rl.unscaled_inputs")
 def test_a_checkpoint_of_any_release_keeps_its_outputs_and_its_filter(commit, tmp_path):
     if commit is None:
         save_all(tmp_path)

@@ -70,6 +70,7 @@ def test_a_mask_that_allows_nothing_gets_a_warning(caplog, use):
 
 
 @pytest.mark.parametrize("runners", [0, 2])
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_training_continues_after_an_environment_has_raised(tmp_path, runners):
     (fault := tmp_path / "fault").touch()
     config = config_for(Board, fault=fault).env_runners(num_env_runners=runners, num_cpus_per_env_runner=0)

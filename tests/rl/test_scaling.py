@@ -62,6 +62,7 @@ def test_several_learners_make_the_same_update_as_one(algo, count, options):
         assert group_result["learners"][name] == pytest.approx(metrics, rel=1e-3, abs=1e-5)
 
 
+@pytest.mark.expects_warnings("rl.unused_gpu")
 def test_the_torch_networks_that_sac_uses_on_a_gpu_match_the_numpy_ones():
     config = small_config("SAC", training_intensity=0.1)
     expected, _ = trained(config)
@@ -85,6 +86,7 @@ def hooked_module(on_forward):
 
 
 @pytest.mark.parametrize(("algo", "rank", "options"), [("PPO", "1", {}), ("DQN", "0", PRIORITIZED)])
+@pytest.mark.expects_warnings("rl.restart")
 def test_a_learner_that_is_killed_during_an_update_loses_nothing(algo, rank, options, tmp_path):
     def die_once(rows):
         if os.environ["RANK"] == rank:
@@ -100,6 +102,7 @@ def test_a_learner_that_is_killed_during_an_update_loses_nothing(algo, rank, opt
     assert (actual == expected).all()
 
 
+@pytest.mark.expects_warnings("rl.restart")
 def test_errors_of_learners_are_raised_and_release_their_resources():
     with pytest.raises(ZeroDivisionError):
         trained(
@@ -114,6 +117,7 @@ def test_errors_of_learners_are_raised_and_release_their_resources():
 
 
 @pytest.mark.parametrize(("name", "rows"), [("train_batch_size", 10), ("train_batch_size_per_learner", 20)])
+@pytest.mark.expects_warnings("rl.unused_gpu")
 def test_learners_get_their_own_gpus_and_their_share_of_the_batch(name, rows, tmp_path):
     def record(count):
         device = fake_gpu_driver.devices()[int(os.environ["LOCAL_RANK"])]
@@ -126,6 +130,7 @@ def test_learners_get_their_own_gpus_and_their_share_of_the_batch(name, rows, tm
         assert json.loads((tmp_path / device).read_text()) == [rows, [device], {"CPU": 0.5, "GPU": 1}]
 
 
+@pytest.mark.expects_warnings("rl.unused_gpu")
 def test_a_trial_reserves_what_its_learners_need(tmp_path):
     assert rl.PPOConfig.algo_class.default_resource_request({"num_gpus_per_learner": 1}) == {"cpu": 1, "gpu": 1}
     config = small_config("PPO", num_learners=2, num_cpus_per_learner=0.5, num_gpus_per_learner=1, num_env_runners=1)
@@ -180,6 +185,7 @@ class Gated(Drift):
         return super().step(action)
 
 
+@pytest.mark.expects_warnings("rl.close_failed")
 def test_one_stuck_runner_times_out_while_the_others_deliver(tmp_path):
     config = small_config("APPO", Gated, {"gate": tmp_path / "gate"}, num_env_runners=2, sample_timeout_s=2)
     with config.build_algo() as algo, pytest.raises(GetTimeoutError):

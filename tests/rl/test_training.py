@@ -245,6 +245,7 @@ def test_an_untrusted_checkpoint_cannot_run_code_through_its_env_class(tmp_path:
 
 
 @pytest.mark.parametrize("actors", [0, 2])
+@pytest.mark.expects_warnings("rl.ignored_option")
 def test_evaluation_runs_whole_episodes_with_greedy_actions(actors: int) -> None:
     """There are fewer CPUs than actors, which share them."""
     config = (
@@ -428,6 +429,7 @@ class DiesOnce(Corridor):
         return super().step(action)
 
 
+@pytest.mark.expects_warnings("rl.restart")
 def test_a_runner_that_dies_is_restarted_and_counted(tmp_path: pathlib.Path) -> None:
     config = corridor_config().environment(DiesOnce, env_config={"path": str(tmp_path / "dead")})
     with config.env_runners(num_env_runners=1).build_algo() as algo:

@@ -71,6 +71,7 @@ def test_a_mapping_that_varies_gets_no_warning(caplog):
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("rl.fixed_policies", "rl.local_learner")
 def test_a_mapping_and_a_model_need_not_be_picklable():
     pytest.importorskip("torch", reason=".ci/run installs it")
     lock = threading.Lock()
