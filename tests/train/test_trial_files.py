@@ -104,7 +104,11 @@ FORMATS = {
     "pickle": ("import pickle", "path.write_bytes(pickle.dumps(name))", "pickle.loads(path.read_bytes())"),
     "numpy": ("import numpy", "numpy.save(path, name)", "str(numpy.load(path))"),
     "renamed": ("", "Path(name).write_text(name); os.replace(name, path)", "path.read_text()"),
-    "torch": ("from torch import load, save", "save(name, path)", "load(path)"),
+    "torch": (
+        "import importlib; torch = importlib.import_module('torch')",
+        "torch.save(name, path)",
+        "torch.load(path)",
+    ),
     "safetensors": (
         "import numpy; from safetensors.numpy import load_file, save_file",
         "save_file({name: numpy.ones(1)}, path)",
@@ -198,7 +202,8 @@ print(*(Path(result.checkpoint.path, "weights").read_text() for result in result
 
 
 @pytest.mark.expects_warnings("files.written_outside")
-def test_one_path_on_the_disks_of_two_hosts_is_no_conflict(tmp_path):
+def test_one_path_on_the_disks_of_two_hosts_is_no_conflict(tmp_path, monkeypatch):
+    monkeypatch.delenv("TEST_SEPARATE_HOSTS", raising=False)  # it has hosts of its own
     project = Project(tmp_path, "laptop")
     assert [project.run(OWN_DISKS).stdout for _ in range(2)] == ["a b\n"] * 2
 

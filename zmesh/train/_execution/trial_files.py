@@ -122,6 +122,7 @@ class TrialFiles:
         self._send([access for name in names for access in self._writes(target + name, source + name)])
 
     def _on_mkdir(self, path: Any, *details: int) -> None:
+        self._inputs.pop(_path_of(path), None)  # `rmtree` opens a directory
         self._send(self._writes(_path_of(path)))
 
     def _on_mkdtemp(self, path: Any) -> None:
@@ -171,13 +172,13 @@ class TrialFiles:
 
     def _wrap(self, library: str) -> None:
         """Import one of `_NATIVE_LIBRARIES`, and make it announce its files."""
-        self._unwrapped.remove(library)
+        name = "save" if library == "torch" else "serialize_file"
         try:
             module = importlib.import_module(library)
-        except ImportError:
+            original = getattr(module, name)
+        except (ImportError, AttributeError):  # it is missing, or still being imported
             return
-        name = "save" if library == "torch" else "serialize_file"
-        original = getattr(module, name)
+        self._unwrapped.remove(library)
 
         @functools.wraps(original)
         def save(*args: Any, **kwargs: Any) -> Any:
