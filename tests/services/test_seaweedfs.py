@@ -102,12 +102,15 @@ zmesh.init(num_cpus=2)
 url = sys.argv[1]
 store = Store(url + "/store")
 
-@zmesh.remote(memo=url + "/memo")
 def use():
     store.save("state", 7)
     zmesh.data.range(4).write_parquet(url + "/rows")
 
-zmesh.get(use.remote())
+@zmesh.remote(num_cpus=0)
+def outer():
+    zmesh.get(zmesh.remote(memo=url + "/memo")(use).remote())
+
+zmesh.get(outer.remote())
 """
 
 
