@@ -139,8 +139,14 @@ def preload_modules(order: dict[str, Any]) -> bool:
                 importlib.import_module(name)
                 for deferred in DEFERRED.get(name, ()):
                     importlib.import_module(f"{name}.{deferred}")
-    gc.collect()  # garbage may hold descriptors, and workers must not inherit it
-    return not with_ids and _system.open_descriptors() == before and not _has_threads()
+
+    def is_clean() -> bool:
+        return _system.open_descriptors() == before and not _has_threads()
+
+    if with_ids or is_clean():
+        return not with_ids
+    gc.collect()  # garbage may hold descriptors; after large imports, this takes a twentieth of their time
+    return is_clean()
 
 
 def _without_shared_paths(config: dict[str, Any]) -> dict[str, Any]:
