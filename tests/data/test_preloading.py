@@ -1,5 +1,7 @@
 """A host imports a heavy package once for all workers of a program's datasets."""
 
+import mmap
+import platform
 import subprocess
 import sys
 
@@ -34,7 +36,25 @@ print(len(importers), importers.isdisjoint(workers), all(row["listed"] for row i
 """
 
 
-def test_actors_tasks_and_later_executions_share_one_import(tmp_path, monkeypatch):
+RETAINING = """
+import resource, sys
+sys.path.append(sys.argv[1])
+import library, zmesh
+
+def model(batch):
+    for _ in range(3):
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        activations = [bytearray(12 << 20) for _ in library.__name__[:3]]
+        del activations
+    return {"faults": [resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before]}
+
+zmesh.init(num_cpus=1)
+print(zmesh.data.range(1).map_batches(model).sum("faults"))
+"""
+
+
+@pytest.fixture
+def packages(tmp_path, monkeypatch):
     monkeypatch.delenv("TEST_SEPARATE_HOSTS", raising=False)  # only this host has the package
     package = tmp_path / "site-packages" / "library"
     package.mkdir(parents=True)
@@ -43,4 +63,14 @@ def test_actors_tasks_and_later_executions_share_one_import(tmp_path, monkeypatc
         (package / f"{part}.py").touch()
     (package / "__init__.py").write_text(f"from . import {', '.join(parts)}")
     (package / "on_demand.py").write_text("import os\nPID = os.getpid()\ndef importer(): return PID")
-    assert subprocess.check_output([sys.executable, "-c", PROGRAM, package.parent], text=True) == "1 True True\n"
+    return package.parent
+
+
+def test_actors_tasks_and_later_executions_share_one_import(packages):
+    assert subprocess.check_output([sys.executable, "-c", PROGRAM, packages], text=True) == "1 True True\n"
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators have other rules")
+def test_a_model_reuses_the_memory_of_its_activations(packages):
+    pages = (12 << 20) // mmap.PAGESIZE  # of one of them
+    assert int(subprocess.check_output([sys.executable, "-c", RETAINING, packages])) < pages

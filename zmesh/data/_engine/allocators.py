@@ -3,6 +3,7 @@
 Arrow's allocator reserves several MB of huge pages on first use, so small copies use the system allocator instead.
 """
 
+import os
 from typing import Any
 
 import pyarrow as pa
@@ -12,6 +13,8 @@ from zmesh.data._engine.arrow_numpy import DTYPES
 
 SMALL_BYTES = 64 << 10  # smaller copies use the system allocator; larger aligned allocations would fragment its heap
 KEPT_BYTES = 8 << 20  # the system allocator retains freed arrays up to this size, and twice this in total
+MODEL_KEPT_BYTES = 31 << 20  # the same for a model's activations; the allocator would ignore more than 32 MiB
+LIBRARIES_VARIABLE = "_DATASET_LIBRARIES"  # set in the workers of operators that need heavy packages
 
 
 def size_of(table: Table) -> int:
@@ -59,6 +62,6 @@ def polars_variables(threads: int) -> dict[str, str]:
 def reset() -> None:
     """Prepare the allocators for a new kind of work by releasing the memory that they have retained."""
     # Freeing a large allocation raises how much the C library retains. Source: mallopt(3), M_MMAP_THRESHOLD.
-    bytes(KEPT_BYTES)
+    bytes(MODEL_KEPT_BYTES if LIBRARIES_VARIABLE in os.environ else KEPT_BYTES)
     pa.default_memory_pool().release_unused()
     pa.system_memory_pool().release_unused()

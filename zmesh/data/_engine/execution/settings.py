@@ -15,7 +15,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._version import __version__
-from zmesh.data._engine.allocators import polars_variables
+from zmesh.data._engine.allocators import LIBRARIES_VARIABLE, polars_variables
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.pieces import (
     SLACK,
@@ -146,7 +146,7 @@ class RunSettings:
                 started for other operators would import them again.
         """
         options = requested | self._options
-        variables = {"_DATASET_LIBRARIES": "1"} if has_libraries and not internal.node_info().is_in_process else {}
+        variables = {LIBRARIES_VARIABLE: "1"} if has_libraries and not internal.node_info().is_in_process else {}
         if self._limits_polars:
             threads = max(1, int(requested.get("num_cpus") or 1))
             variables |= {POLARS_THREADS: str(threads), **polars_variables(threads)}
