@@ -163,7 +163,9 @@ CACHED = """
 def loop(config):
     Path(config["name"]).write_text("rows")
     os.replace(config["name"], "cache")
+    os.makedirs("out", exist_ok=True)
     meet(config["name"])
+    os.fsync(os.open("out", os.O_RDONLY))
     assert Path("cache").read_text() == "rows"
     save(config, "out/" + config["name"])
 

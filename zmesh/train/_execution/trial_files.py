@@ -52,8 +52,13 @@ class TrialFiles:
         self._unwrapped = {*_NATIVE_LIBRARIES}
         for name in self._unwrapped & sys.modules.keys():
             self._wrap(name)
-        handlers = {"open": self._on_open, "os.rename": self._on_rename, "os.mkdir": self._on_mkdir}
-        handlers |= {"import": self._on_import, "tempfile.mkdtemp": self._on_mkdtemp}
+        handlers: dict[str, Callable[..., None]] = {
+            "open": self._on_open,
+            "os.rename": self._on_rename,
+            "os.mkdir": self._on_mkdir,
+            "import": self._on_import,
+            "tempfile.mkdtemp": self._on_mkdtemp,
+        }
 
         def hook(event: str, arguments: tuple[Any, ...]) -> None:
             # The runtime may hold a lock that an announcement needs while it opens its own files.
@@ -153,7 +158,7 @@ class TrialFiles:
             self._inputs[path] = None
             if len(self._inputs) > MAX_INPUTS:
                 del self._inputs[next(iter(self._inputs))]
-        elif (status := _status(path)) is None or status != self._written[path]:
+        elif not os.path.isdir(path) and ((status := _status(path)) is None or status != self._written[path]):
             self._announce([(READ, self._place(path))])
             self._written[path] = status
 
