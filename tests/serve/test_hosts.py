@@ -164,6 +164,7 @@ def test_a_host_that_was_suspended_during_an_update_gets_the_new_version(three_n
     assert {status for status, _ in client.responses} == {200}
 
 
+@pytest.mark.expects_warnings("serve.host_failed")
 def test_creating_a_controller_is_retried_with_exponential_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -437,6 +437,7 @@ def test_only_a_connection_without_any_request_is_closed_before_the_keep_alive_t
         ("127.0.0.1, 10.0.0.0/8", b"https 192.0.2.7"),
     ],
 )
+@pytest.mark.expects_warnings("serve.untrusted_proxy")
 def test_x_forwarded_headers_are_trusted_only_from_listed_proxies(
     proxies: Any, seen: bytes, tmp_path: pathlib.Path
 ) -> None:

@@ -133,6 +133,7 @@ def test_an_update_may_turn_autoscaling_on() -> None:
             call.cancel()
 
 
+@pytest.mark.expects_warnings("serve.waiting_for_hosts")
 def test_no_host_has_more_replicas_than_it_may() -> None:
     serve.run(endless.options(num_replicas=3, max_replicas_per_node=2).bind())
     status = serve.status().applications["default"].deployments["endless"]
@@ -276,6 +277,7 @@ def test_a_replicas_placement_group_holds_its_children_and_is_removed_with_it() 
     until(lambda: not groups() and zmesh.available_resources().get("CPU") == 4)
 
 
+@pytest.mark.expects_warnings("serve.waiting_for_hosts")
 def test_a_start_that_fails_leaves_no_placement_group() -> None:
     with pytest.raises(ZeroDivisionError):
         serve.run(Grouped.bind(0))

@@ -197,6 +197,7 @@ def test_a_rollback_does_not_wait_for_a_deployment_that_calls_the_retired_replic
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("serve.long_requests")
 def test_an_endless_request_does_not_prevent_reconfiguring():
     stream = serve.run(Process.bind()).options(stream=True).endless.remote()
     next(stream)
