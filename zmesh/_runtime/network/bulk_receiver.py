@@ -12,22 +12,14 @@ from zmesh._core.effects import Address
 from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Measured, Receiver
 from zmesh._runtime.host.mailbox import Mailbox
 from zmesh._runtime.network import bulk_frames as wire
-from zmesh._runtime.network import sealed
 from zmesh._runtime.network.bulk_owner import BulkOwner
-from zmesh._runtime.network.bulk_segments import Mapped, Segments
+from zmesh._runtime.network.bulk_segments import Segments
 from zmesh._runtime.network.bulk_server import BulkServer
 from zmesh._runtime.network.curve import CurveKeys
 from zmesh._runtime.network.mesh_sockets import ROUTING_ID, Dialled, open_client
-from zmesh._runtime.network.sealed import SealedLink, TamperedError
 from zmesh._runtime.network.tcp import DONTWAIT, endpoint
 from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
-
-# A source gets a sealed connection once it has sent this many bytes, if this host receives at this rate. On slower
-# links the cipher makes no difference.
-SEALED_AFTER_BYTES, SEALED_RATE_MIN = 4 * CHUNK_BYTES, 30e6
-SEALED_RETRY_S = 60.0  # after a grant was refused, or its connection has failed
-_SEALED_LANE = -1
 
 
 class _TunnelledMessage:
@@ -104,10 +96,6 @@ class BulkReceiver:
         self._blocked: dict[NodeID, bool] = {}
         self._old: dict[NodeID, None] = {}  # the members that serve only chunks of the full size
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # connections, by (node, connection index)
-        self._sealed: dict[NodeID, SealedLink] = {}
-        self._requested_bytes: dict[NodeID, int] = {}
-        self._grant_due_s: dict[NodeID, float] = {}  # when another grant may be requested
-        self._rate = 0
         self._effects: list[Ask | Finished | Measured] = []
         self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
 
@@ -135,7 +123,6 @@ class BulkReceiver:
         self._key_ids.pop(node, None)
         self._tunnelled.pop(node, None)
         self._old.pop(node, None)
-        self._requested_bytes.pop(node, None)
         self._receiver.node_gone(node, monotonic())
         self._hang_up(node)
 
@@ -158,12 +145,11 @@ class BulkReceiver:
         When a socket is readable, pass it to `read`.
         """
         self.sockets_changed = False
-        links = self._links | {(node, _SEALED_LANE): one.link for node, one in self._sealed.items()}
-        return {socket: key for key, link in links.items() for socket in (link.socket, link.monitor)}
+        return {socket: key for key, link in self._links.items() for socket in (link.socket, link.monitor)}
 
     def close(self) -> None:
         """Close all connections immediately."""
-        for link in (*self._links.values(), *(one.link for one in self._sealed.values())):
+        for link in self._links.values():
             link.close()
 
     def _dial(self, node: NodeID, lane: int, address: Address) -> Dialled | None:
@@ -183,48 +169,10 @@ class BulkReceiver:
 
     def _hang_up(self, node: NodeID) -> None:
         self._blocked.pop(node, None)
-        self._grant_due_s.pop(node, None)
-        self._close_sealed(node)
         for lane in range(self._lanes):
             if (link := self._links.pop((node, lane), None)) is not None:
                 link.close()
                 self.sockets_changed = True
-
-    def _uses_sealed(self, ask: Ask, link: Dialled) -> bool:
-        """Return whether a chunk should take the sealed connection. Request or give up that connection if it is due."""
-        node, current = ask.node, self._sealed.get(ask.node)
-        if ask.repeated:  # the connection may be the reason
-            if current is not None:
-                self._close_sealed(node)
-                self._receiver.reconnected(node, monotonic())
-            return False
-        if current is not None and current.link.connected and current.seal.nbytes <= sealed.KEY_BYTES_MAX:
-            return True
-        self._requested_bytes[node] = nbytes = self._requested_bytes.get(node, 0) + ask.length
-        is_worn = current is not None and current.seal.nbytes > sealed.KEY_BYTES_MAX
-        if is_worn:
-            self._close_sealed(node)
-            self._receiver.reconnected(node, monotonic())
-        is_due = nbytes > SEALED_AFTER_BYTES and monotonic() >= self._grant_due_s.get(node, 0.0)
-        if is_worn or (is_due and self._rate >= SEALED_RATE_MIN):
-            self._grant_due_s[node] = monotonic() + SEALED_RETRY_S
-            wire.keep_buffers()
-            if sealed.cipher_class() is not None:
-                with contextlib.suppress(zmq.ZMQError):
-                    link.socket.send(wire.GRANT, DONTWAIT)
-        return False
-
-    def _granted(self, node: NodeID, grant: bytes) -> None:
-        if node in self._grant_due_s and node in self._addresses and sealed.cipher_class() is not None:
-            self._close_sealed(node)
-            with contextlib.suppress(zmq.ZMQError):
-                self._sealed[node] = SealedLink(self._context, self._addresses[node][0], grant)
-                self.sockets_changed = True
-
-    def _close_sealed(self, node: NodeID) -> None:
-        if (current := self._sealed.pop(node, None)) is not None:
-            current.link.close()
-            self.sockets_changed = True
 
     # Transfers.
 
@@ -270,7 +218,6 @@ class BulkReceiver:
                 elif isinstance(effect, Finished):
                     self._finish(effect)
                 else:
-                    self._rate = effect.rate
                     self._to_loop.stage(functools.partial(self._owner.on_bandwidth_measured, effect.rate))
 
     def _request_chunk(self, ask: Ask) -> None:
@@ -295,8 +242,6 @@ class BulkReceiver:
         if not link.connected and ask.node in self._blocked:
             self._tunnel(ask.node, request)
             return
-        if self._uses_sealed(ask, link):
-            request = wire.SEALED_REQUEST + request[1:]
         with contextlib.suppress(zmq.ZMQError):
             link.socket.send(request, DONTWAIT)
 
@@ -316,9 +261,6 @@ class BulkReceiver:
 
     def read(self, node: NodeID, lane: int, socket: Any) -> None:
         """Handle the replies of one connection unless it has been closed, and its events if `socket` is its monitor."""
-        if lane == _SEALED_LANE:
-            self._read_sealed(node)
-            return
         link = self._links.get((node, lane))
         if link is None:
             return
@@ -329,38 +271,6 @@ class BulkReceiver:
             # socket, not lost.
             if link.handshakes > 1:
                 self._receiver.reconnected(node, monotonic())
-
-    def _read_sealed(self, node: NodeID) -> None:
-        """Handle the events and chunks of a sealed connection. If it has failed, request its chunks over CURVE."""
-        if (current := self._sealed.get(node)) is None:
-            return
-        current.link.read_events()
-        is_intact = current.link.connected or not current.link.handshakes
-        try:
-            for _ in range(wire.MESSAGES_MAX):
-                self._receive_sealed(node, current.seal, current.link.socket.recv_multipart(DONTWAIT, copy=False))
-                self.run_effects()
-                if self._sealed.get(node) is not current:
-                    return
-        except zmq.Again:
-            pass
-        except TamperedError:
-            is_intact = False
-        if not is_intact:
-            self._close_sealed(node)
-            self._grant_due_s[node] = monotonic() + SEALED_RETRY_S
-            self._receiver.reconnected(node, monotonic())
-
-    def _receive_sealed(self, node: NodeID, seal: sealed.Seal, frames: list[Any]) -> None:
-        if len(frames) != 2 or len(header := frames[0].bytes) != wire.CHUNK_HEADER.size:
-            raise TamperedError
-        (_, oid, offset, is_compressed), data = wire.CHUNK_HEADER.unpack(header), frames[1].buffer
-        # The header is not authentic yet, but it can only name a range that has not arrived, and that nobody reads.
-        mapped, buffer = self._destination(oid, offset)
-        is_direct = mapped is not None and not is_compressed and len(data) == len(buffer) + sealed.TAG_BYTES
-        opened = seal.open(header, data, buffer if is_direct else None)
-        if mapped is not None and (is_direct or (is_compressed and _decompress(opened, buffer))):
-            self._store_chunk(node, oid, offset, buffer, len(opened))
 
     def receive_tunnelled(self, node: NodeID, frames: list[bytes]) -> None:
         """Handle a reply that arrived through the control sockets."""
@@ -376,8 +286,6 @@ class BulkReceiver:
             if header[:1] == wire.CHUNK and len(header) == wire.CHUNK_HEADER.size and has_payload:
                 _, oid, offset, is_compressed = wire.CHUNK_HEADER.unpack(header)
                 self._receive_chunk(node, socket, oid, offset, bool(is_compressed))
-            elif header[:1] == wire.GRANT and len(header) == sealed.GRANT.size:
-                self._granted(node, header)
             elif len(header) >= wire.STATUS_HEADER.size:
                 kind, oid = wire.STATUS_HEADER.unpack_from(header)
                 body = header[wire.STATUS_HEADER.size :]
@@ -393,47 +301,36 @@ class BulkReceiver:
 
     def _receive_chunk(self, node: NodeID, socket: Any, oid: ObjectID, offset: int, is_compressed: bool) -> None:
         """Read one chunk into its segment. An unexpected chunk, or one of the wrong length, is dropped."""
-        mapped, buffer = self._destination(oid, offset)
-        if mapped is None:
-            return
-        if is_compressed:
-            if _decompress(compressed := socket.recv(DONTWAIT), buffer):
-                self._store_chunk(node, oid, offset, buffer, len(compressed))
-        elif socket.recv_into(buffer, flags=DONTWAIT) == len(buffer):
-            self._store_chunk(node, oid, offset, buffer, len(buffer))
-
-    def _destination(self, oid: ObjectID, offset: int) -> tuple[Mapped | None, memoryview]:
-        """Return a chunk's object and the memory for it. The object is None if the chunk is not expected."""
         mapped = self._segments.objects.get(oid)
-        is_missing = mapped is not None and mapped.received is not None and offset not in mapped.received
-        if mapped is None or not is_missing or offset >= mapped.nbytes or offset % mapped.chunk_bytes:
-            return None, memoryview(b"")
-        return mapped, mapped.buffer(offset, min(mapped.chunk_bytes, mapped.nbytes - offset))
-
-    def _store_chunk(self, node: NodeID, oid: ObjectID, offset: int, buffer: memoryview, wire_bytes: int) -> None:
-        mapped = self._segments.objects[oid]
-        assert mapped.received is not None
+        if mapped is None or mapped.received is None or offset in mapped.received or not 0 <= offset < mapped.nbytes:
+            return
+        if offset % mapped.chunk_bytes:
+            return
+        length = wire_bytes = min(mapped.chunk_bytes, mapped.nbytes - offset)
+        buffer = mapped.buffer(offset, length)
+        if is_compressed:
+            compressed = socket.recv(DONTWAIT)
+            try:
+                data = lz4.block.decompress(compressed, uncompressed_size=length)
+            except lz4.block.LZ4BlockError:
+                return
+            if len(data) != length:
+                return
+            buffer[:], wire_bytes = data, len(compressed)
+        elif socket.recv_into(buffer, flags=DONTWAIT) != length:
+            return
         try:
             mapped.store(offset, buffer)
         except OSError as error:
             self._receiver.stop(oid, monotonic(), _no_memory(error))
             return
-        self.received_bytes += len(buffer)
+        self.received_bytes += length
         mapped.received[offset] = True
         self._receiver.arrived(node, oid, offset, monotonic(), wire_bytes)
         if mapped.parked:
             self._bulk_server.serve_parked(oid, mapped)
         if mapped.extent is not None and oid not in self._receiver.transfers:
             self._segments.forget(oid)  # a small object is opened again for each request
-
-
-def _decompress(compressed: bytes | memoryview, buffer: memoryview) -> bool:
-    """Fill a buffer from a compressed chunk, and return whether that has its length."""
-    with contextlib.suppress(lz4.block.LZ4BlockError):
-        if len(data := lz4.block.decompress(compressed, uncompressed_size=len(buffer))) == len(buffer):
-            buffer[:] = data
-            return True
-    return False
 
 
 def _no_memory(error: OSError) -> str:
