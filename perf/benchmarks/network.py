@@ -20,11 +20,11 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
+from perf.support.latency import delayed
 from perf.support.table import LEAD, OURS, Round, format_number, lead, markdown, rotated, with_spread
 from perf.workloads import network_programs, uneven_programs
 from perf.workloads.network_programs import HOSTS, PROGRAMS
 from tests.hosts.namespaces import Hosts, why_not
-from tests.relay import Relay
 
 TITLES = {"zmesh": OURS, "ray": "Ray", "dask": "Dask"}
 TURN_S_MAX = 1500.0
@@ -37,6 +37,7 @@ SUMMARIES = {
 }
 CLIENT_PORTS = {"zmesh": 27700, "ray": 10001, "dask": 8786}
 DISTANT_DELAY_S, DISTANT_RATE = 0.02, 5e6
+WITH_HEADERS = 1514 / 1448  # a link's limit counts the headers of Ethernet, IP and TCP
 QUIET = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
 Figures = tuple[float, float, float]  # seconds, MB sent by all hosts, MB through the driver's link
 
@@ -70,7 +71,8 @@ def take_turn(system: str, python: str, rate: float, setting: str, names: Sequen
     variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": os.urandom(16).hex()}
     installed = [os.path.dirname(os.path.dirname(python)), *filter(None, os.getenv("PYTHONPATH", "").split(":"))]
     limit = rate if setting in ("uniform", "hosts") else None
-    with Hosts(HOSTS + 1, rate=limit, installed=installed) as hosts, contextlib.ExitStack() as stack:
+    own = HOSTS + 1 if setting == "distant" else 0  # the driver's host
+    with Hosts(max(HOSTS, own) + 1, rate=limit, installed=installed) as hosts, contextlib.ExitStack() as stack:
         if setting == "hosts":
             hosts.throttle(2, rate / 10)
         if system == "zmesh":
@@ -80,19 +82,17 @@ def take_turn(system: str, python: str, rate: float, setting: str, names: Sequen
             process = hosts.popen(host, command, env=variables, cwd=hosts.home(host), **QUIET)
             if system != "dask" and process.wait():
                 sys.exit(f"{' '.join(command)} failed")
-        os.mkdir(project := f"{hosts.home(0)}/project")
+        os.mkdir(project := f"{hosts.home(own)}/project")
         script, address = shutil.copy(network_programs.__file__, project), hosts.address(0)
         if setting != "uniform":
             script = shutil.copy(uneven_programs.__file__, project)
         if setting == "distant":
-            with hosts.inside(0):
-                relay = stack.enter_context(Relay(address, CLIENT_PORTS[system]))
-            relay.delay(DISTANT_DELAY_S)
-            relay.throttle(DISTANT_RATE)
-            address = f"127.0.0.1:{relay.port}"
+            hosts.throttle(own, DISTANT_RATE * WITH_HEADERS)
+            stack.enter_context(delayed(hosts, own, DISTANT_DELAY_S))
+            address = f"{address}:{CLIENT_PORTS[system]}"
         command = [python, script, system, address, *names]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
-        driver = hosts.popen(0, command, env=variables, cwd=project, **pipes)
+        driver = hosts.popen(own, command, env=variables, cwd=project, **pipes)
         watchdog = threading.Timer(TURN_S_MAX, driver.kill)
         watchdog.daemon = True
         watchdog.start()
@@ -103,7 +103,7 @@ def take_turn(system: str, python: str, rate: float, setting: str, names: Sequen
                 moved = [
                     (sent - was[0], received - was[1]) for (sent, received), was in zip(after, before, strict=True)
                 ]
-                figures[event["name"]] = event["seconds"], sum(sent for sent, _ in moved) / 1e6, sum(moved[0]) / 1e6
+                figures[event["name"]] = event["seconds"], sum(sent for sent, _ in moved) / 1e6, sum(moved[own]) / 1e6
                 print(system, event["name"], *map(format_number, figures[event["name"]]), file=sys.stderr)
             before = after
             driver.stdin.write("\n")
@@ -152,7 +152,7 @@ def main() -> None:
         sys.exit(f"no namespaces here: {why_not()}")
     peer = given.peers and shutil.which(given.peers)
     pythons = {"zmesh": sys.executable} | ({"ray": peer, "dask": peer} if given.peers else {})
-    rate = given.rate * 1e6 * 1514 / 1448  # the limit counts the headers of Ethernet, IP and TCP
+    rate = given.rate * 1e6 * WITH_HEADERS
     print_tables(
         [
             {
