@@ -25,6 +25,16 @@ settings.register_profile("all", deadline=None, max_examples=100)
 settings.load_profile("few")
 
 
+class _Loggers(dict):
+    """pytest 9.2 iterates over all loggers before each phase of a test, and fails if another thread creates one."""
+
+    def values(self):
+        return list(super().values())
+
+
+logging.root.manager.loggerDict = _Loggers(logging.root.manager.loggerDict)
+
+
 @pytest.hookimpl(tryfirst=True)  # before the directories are made
 def pytest_configure(config: pytest.Config) -> None:
     """Keep the paths of `tmp_path` short in processes of `-n 2`, too: a socket's may have 107 bytes.
