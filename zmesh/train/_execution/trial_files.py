@@ -27,6 +27,7 @@ MAX_INPUTS = 100_000  # those that were read longest ago are forgotten
 MAX_FILES_PER_DIRECTORY = 200  # each access costs a round trip, and further files are not announced
 
 _NATIVE_LIBRARIES = ("torch", "safetensors")  # they write files without Python's audit events
+_NOT_STORED = (os.devnull, *_system.KERNEL_DIRECTORIES)
 _ZMESH = os.path.join(Path(__file__).parents[2], "")
 
 
@@ -139,7 +140,7 @@ class TrialFiles:
 
     def _writes(self, path: str, contents: str = "") -> list[Access]:
         """Record a write, and return the access to announce, if any. `contents` is a file with what will be written."""
-        if not path or path in self._inputs or path.startswith(("/dev/null", "/proc/")) or self._is_temporary(path):
+        if not path or path in self._inputs or path.startswith(_NOT_STORED) or self._is_temporary(path):
             return []
         if path not in self._written:
             self._counts[os.path.dirname(path)] += 1
