@@ -41,7 +41,7 @@ def copied_size_of(table: Table) -> int:
 
 def _has_no_bitmaps(array: Any) -> bool:
     if isinstance(array.type, pa.FixedShapeTensorType):
-        return array.type.value_type.id in DTYPES and array.buffers()[:2] == [None, None]
+        return array.type.value_type.id in DTYPES and all(bitmap is None for bitmap in array.buffers()[:2])
     return array.type in (pa.string(), pa.binary(), pa.large_string(), pa.large_binary()) and array.buffers()[0] is None
 
 
