@@ -237,7 +237,7 @@ def test_headers_from_an_untrusted_local_proxy_get_one_warning(tmp_path, caplog,
 def test_a_request_that_waits_behind_websockets_gets_a_warning(tmp_path, caplog, monkeypatch):
     from websockets.asyncio.client import connect as open_websocket
 
-    monkeypatch.setattr("zmesh.serve._server.http_server.WEBSOCKET_WAIT_S", 0)
+    monkeypatch.setattr("zmesh.serve._server.request_queue.WEBSOCKET_WAIT_S", 0)
     app = fastapi.FastAPI()
 
     @app.websocket("/")
