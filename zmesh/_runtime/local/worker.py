@@ -16,9 +16,10 @@ from zmesh._core.records import Entry
 from zmesh._core.roles.blocking import BLOCK_AFTER_S
 from zmesh._core.tasks.execution import Running, WorkSpec
 from zmesh._runtime.host.rundir import RunDir
-from zmesh._runtime.worker.actor import ActorDefinition, ActorProcess, Outcome, Selector, stream_ended
+from zmesh._runtime.worker.actor import ActorDefinition, ActorProcess
 from zmesh._runtime.worker.actor_loop import ActorLoop
 from zmesh._runtime.worker.forkserver import WorkerStart
+from zmesh._runtime.worker.interface import Outcome, Selector, stream_ended
 from zmesh._runtime.worker.loaded_functions import Loaded
 from zmesh._runtime.worker.main import Worker, items_of
 from zmesh._wire.ids import NODE_ID_BYTES, node_peer

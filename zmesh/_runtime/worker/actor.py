@@ -6,7 +6,6 @@ _core/actors/server.py decides which call runs next.
 """
 
 import contextlib
-import contextvars
 import gc
 import os
 import queue
@@ -19,7 +18,6 @@ from time import monotonic
 from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
-from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.records import Entry
 from zmesh._core.tasks.execution import Running
@@ -31,16 +29,12 @@ from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import task_errors
 from zmesh._runtime.worker.checkpoints import Checkpoints
 from zmesh._runtime.worker.exit_handlers import exit_process
+from zmesh._runtime.worker.interface import LEAVE, Outcome, WorkerInterface, current_call
 from zmesh._wire.ids import actor_id
 from zmesh._wire.messages import CANCELLED, END, ERROR
 
 if TYPE_CHECKING:
-    from selectors import DefaultSelector
-
     from zmesh._runtime.worker.actor_loop import ActorLoop
-    from zmesh._runtime.worker.main import Worker
-
-    Selector = DefaultSelector
 
     # The value of `options["actor"]` in an actor's creation task.
     ActorPlan = TypedDict(
@@ -59,25 +53,13 @@ if TYPE_CHECKING:
             "earlier_attempts": NotRequired[int],
         },
     )
-else:
-    # Look up the selector class for actor_loop.py now, before gevent's monkey-patching can remove the class.
-    Selector = _system.selector_class()
 
-# (status, value, IDs of the refs in the value, size in bytes). This is a plain tuple for speed, because every task
-# creates an outcome.
-Outcome = tuple[int, Any, list[bytes], int]
 # An actor's creation task carries this tuple instead of a function: (class, metadata for actor handles, checkpoint
 # settings). The checkpoint settings are (store, name, interval in seconds), or None.
 ActorDefinition = tuple[type[Any], Any, tuple[Any, str, float] | None]
 
 READY, CALL, TERMINATE = "__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__"
-# If an async actor defines a method with this name, the method is called when the actor's host leaves the mesh. See
-# docs/operations/clusters.md.
-LEAVE = "__zmesh_leave__"
 SHUTDOWN = ("__zmesh_shutdown__", "__ray_shutdown__")  # names of the method that is called when an actor exits
-
-# The actor call that the current thread or asyncio task is running.
-_running: contextvars.ContextVar[Running] = contextvars.ContextVar("_running")
 
 
 @dataclass(slots=True)
@@ -88,19 +70,9 @@ class _ThreadPool:
     size: int = 0
 
 
-def stream_ended(running: Running) -> Outcome:
-    """Return the final outcome of a generator task: why it stopped, and how many items it yielded."""
-    return running.stopped or END, running.items, [], 0
-
-
-def set_current_call(call: Running) -> None:
-    """Record which call the current thread or asyncio task is running."""
-    _running.set(call)
-
-
 def _current_call_id() -> tuple[bytes, int] | None:
     """Return (caller ID, sequence number) of the actor call that the current thread or asyncio task is running."""
-    running = _running.get(None)
+    running = current_call.get(None)
     return None if running is None else (running.victim, running.seq)
 
 
@@ -124,7 +96,7 @@ class ActorProcess:
         plan: The actor options that the worker needs.
     """
 
-    def __init__(self, worker: "Worker", creation: Running, plan: "ActorPlan") -> None:
+    def __init__(self, worker: WorkerInterface, creation: Running, plan: "ActorPlan") -> None:
         self._worker = worker
         self._core = worker.core
         self._reactor = worker.reactor
@@ -152,7 +124,7 @@ class ActorProcess:
 
     def current(self) -> Running | None:
         """Return the call that this thread is running. Outside a call, return the actor's creation task."""
-        running = _running.get(None)
+        running = current_call.get(None)
         return running if running is not None else self.in_main_thread
 
     @property
@@ -441,7 +413,7 @@ class ActorProcess:
         while True:
             if call is None:
                 call = waiting.get()
-            set_current_call(call)
+            current_call.set(call)
             # Restart the clock, so that waiting for a thread or a lock is not counted as the method's run time.
             call.started = monotonic()
             self._finished.append((call, self.run(call), monotonic()))

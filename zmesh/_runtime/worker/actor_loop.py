@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from time import monotonic, thread_time
 from types import CoroutineType, SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from zmesh._core.effects import Warn
 from zmesh._core.tasks.execution import Running
@@ -29,15 +29,19 @@ from zmesh._runtime.reactor.waiter import IDLE_S, Waiter
 from zmesh._runtime.session.futures import settle
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.share.worker import shared
-from zmesh._runtime.worker.actor import LEAVE, Outcome, Selector, set_current_call, stream_ended
 from zmesh._runtime.worker.group_loops import SharedLoop, run_until, start_loop
 from zmesh._runtime.worker.init_loop import as_if_running
+from zmesh._runtime.worker.interface import (
+    LEAVE,
+    ActorInterface,
+    Outcome,
+    Selector,
+    WorkerInterface,
+    current_call,
+    stream_ended,
+)
 from zmesh._wire.messages import CANCELLED, STORED
 from zmesh.exceptions import MeshError
-
-if TYPE_CHECKING:
-    from zmesh._runtime.worker.actor import ActorProcess
-    from zmesh._runtime.worker.main import Worker
 
 # A loop iteration is reported if it uses more CPU time than this, because such an iteration delays other calls.
 SLOW_ITERATION_S = 0.3
@@ -111,7 +115,7 @@ class ActorLoop:
         may_wait: If true, a `get` that blocks the loop is considered intentional and causes no warning.
     """
 
-    def __init__(self, actor: "ActorProcess", worker: "Worker") -> None:
+    def __init__(self, actor: ActorInterface, worker: WorkerInterface) -> None:
         self._actor = actor
         self._leaving: asyncio.Task[None] | None = None
         self._worker = worker
@@ -333,7 +337,7 @@ class ActorLoop:
                 settle(future, functools.partial(session.values.read, ref._entry))
 
     async def _run(self, call: Running) -> None:
-        set_current_call(call)
+        current_call.set(call)
         worker, spec = self._worker, call.spec
         try:
             if call.cancelled:

@@ -60,9 +60,10 @@ from zmesh._runtime.values.errors import TaskInterrupt
 from zmesh._runtime.values.spawn import install_main
 from zmesh._runtime.values.state import PROCESS
 from zmesh._runtime.worker import exit_handlers, host_errors
-from zmesh._runtime.worker.actor import ActorProcess, Outcome, stream_ended
+from zmesh._runtime.worker.actor import ActorProcess
 from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart
+from zmesh._runtime.worker.interface import Outcome, stream_ended
 from zmesh._runtime.worker.loaded_functions import Loaded, LoadedFunctions
 from zmesh._runtime.worker.package_fetch import fetch_in_child
 from zmesh._runtime.worker.task_arguments import ArgumentLost, TaskArguments
