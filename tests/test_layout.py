@@ -8,6 +8,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 import zmesh
 from zmesh._wire.messages import MESSAGES
 
@@ -119,8 +121,6 @@ CYCLES = {  # {why: {module: its lazy or TYPE_CHECKING imports that may close a 
         "_base.pickling": ["_base.sparse_dicts"],
         "_runtime.local.mesh": ["_runtime.local.session", "_runtime.local.worker"],
         "_runtime.local.worker": ["_runtime.local.mesh", "_runtime.local.session"],
-        "_runtime.worker.actor": ["_runtime.worker.actor_loop", "_runtime.worker.main"],
-        "_runtime.worker.actor_loop": ["_runtime.worker.main"],
         "_wire.messages.monitoring": ["_wire.rows"],
         "tune.reporting": ["tune._execution.session"],
         **{
@@ -138,7 +138,7 @@ PUBLIC = (
         for name in ("_dashboard.process", "_runtime.session.object_ref", "actor", "exceptions", "hosts")
     ),
     *(f"zmesh.{name}" for name in ("keys", "lifecycle", "pools", "remote_function", "runtime_context", "stored")),
-    *(f"zmesh.{name}" for name in ("testing", "util", "watch")),
+    *(f"zmesh.{name}" for name in ("testing", "util", "watch", "_wire.versions")),
 )
 MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh._core": ("zmesh._base.dataclass", "zmesh._version", "zmesh._core", "zmesh.exceptions", "zmesh._wire"),
@@ -301,6 +301,39 @@ def test_there_are_no_import_cycles_except_the_known_ones():
             for name in names:
                 graph[f"zmesh.{module}"].remove(f"zmesh.{name}")
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
+
+
+def version_tests(tree):
+    """Return the lines that compare a version of zmesh with another, or draw conclusions from a rank's protocol."""
+    release = re.compile(r"__version__|'0\.\d+\.[\w.]*'|\['version'\]|\.get\('version'|'protocol'")
+    return [
+        node.lineno
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Compare) or getattr(getattr(node, "func", None), "attr", "") == "startswith"
+        if release.search(ast.unparse(node))
+    ]
+
+
+@pytest.mark.parametrize(
+    "line", ['node["version"].startswith(OLD)', 'its == "0.3.0"', "its != __version__", '"protocol" in info']
+)
+def test_a_version_test_is_recognized(line):
+    assert version_tests(ast.parse(line)) == [1]
+
+
+def test_only_the_table_of_capabilities_tests_versions():
+    """Other code asks `zmesh._wire.versions.supports`."""
+    exempt = (
+        "zmesh._wire.versions",
+        "zmesh._options.uv_projects",  # the versions of other packages
+        "zmesh.data._identity",  # the release whose cache key is wanted, not that of a peer
+        "zmesh.data.dataset",  # likewise
+        "zmesh.data._engine.execution.settings",
+        "zmesh.train._execution.controller",
+        "zmesh._parallel.inheritance",
+    )
+    modules = [module for module in FILES if not is_allowed(module, (*exempt, "tests"))]
+    assert [f"{module}:{line}" for module in modules for line in version_tests(tree_of(module))] == []
 
 
 def test_values_rebinds_no_module_globals():

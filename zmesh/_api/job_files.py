@@ -27,6 +27,7 @@ from zmesh._runtime.files import copies, job_copies, layout, merge, outputs, sen
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.job_copies import lacks as lacks
 from zmesh._runtime.program.files import is_below
+from zmesh._wire import versions
 from zmesh._wire.messages import CopyEvent, CopyReport
 from zmesh.exceptions import MeshError
 
@@ -48,7 +49,7 @@ def _members() -> list[dict[str, Any]]:
 
 
 def _is_old(member: dict[str, Any]) -> bool:
-    return bool(member.get("version", "").startswith(("0.2.", "0.3.", "0.4.")))
+    return not versions.supports(member.get("version", ""), versions.JOB_COPIES)
 
 
 def _takes_jobs(member: dict[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from zmesh._runtime.connect import connect
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
 from zmesh._runtime.files import host_tasks
 from zmesh._runtime.host import rundir
+from zmesh._wire import versions
 from zmesh.exceptions import MeshError, NotRunningError
 
 TIMEOUT_S = 60.0
@@ -34,7 +35,7 @@ def in_mesh(*, remove: bool = False) -> tuple[list[Row], list[str]]:
     members = [member for member in members if member["total"] and member["state"] != "left"]
     problems: list[str] = []
     if remove:
-        current = [member for member in members if not (is_old(member) or member["version"].startswith("0.4."))]
+        current = [member for member in members if versions.supports(member["version"], versions.LEFTOVER_REMOVAL)]
         # Hosts may share a cache, so each must spare the programs of all.
         jobs, problems = _run([(member, running_jobs) for member in current])
         if not problems:

@@ -25,6 +25,7 @@ from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE, SHARE_VARIABLE, is_amount, is_text
+from zmesh._wire.versions import ESCAPED_JOB_IDS, supports
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 
 PACKAGE_BYTES_MAX = 64 << 20  # three hosts keep a package in memory until its job has finished
@@ -380,7 +381,7 @@ def check_id(job_id: str) -> str:
 def _check_id_is_supported(job_id: str) -> None:
     """Raise ConfigError if the job could run on a host that would use its ID as a path without escaping it."""
     for member in internal.node_status().get("members", ()) if "/" in job_id or "@" in job_id else ():
-        if member["state"] in ("alive", "suspect") and member["version"].startswith(("0.2.", "0.3.")):
+        if member["state"] in ("alive", "suspect") and not supports(member["version"], ESCAPED_JOB_IDS):
             raise ConfigError(
                 f"the node at {member['address']} has zmesh {member['version']}, which does not support '/' and '@' "
                 "in a job ID: upgrade it"

@@ -9,6 +9,7 @@ from zmesh._api import internal
 from zmesh._jobs.record import Order
 from zmesh._options import archives
 from zmesh._options.limits import JOB_CONFIG_VARIABLE
+from zmesh._wire import versions
 from zmesh.exceptions import ConfigError, RuntimeEnvError
 
 VARIABLE = "ZMESH_JOB_RUNTIME_ENV"
@@ -26,7 +27,8 @@ def check_supported(runtime_env: Mapping[str, Any]) -> None:
         )
     keys = [key for key in runtime_env if key not in _COMMAND_KEYS]
     for member in internal.node_status().get("members", ()) if keys else ():
-        if member["state"] in ("alive", "suspect") and member["total"] and member["version"].startswith("0.2."):
+        is_supported = versions.supports(member["version"], versions.JOB_RUNTIME_ENV)
+        if member["state"] in ("alive", "suspect") and member["total"] and not is_supported:
             raise ConfigError(
                 f"the node at {member['address']} has zmesh {member['version']}, which does not support {keys[0]!r} in "
                 "the runtime_env of a job: upgrade it"

@@ -4,6 +4,7 @@ from typing import Any
 
 from zmesh._api import cluster
 from zmesh._version import __version__
+from zmesh._wire import versions
 from zmesh.exceptions import ConfigError
 from zmesh.util.placement_group import get_current_placement_group
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -23,7 +24,7 @@ def same_release_options(count: int, gpus: float, is_portable: bool = False) -> 
         ConfigError: The hosts of this release cannot fit the actors.
     """
     members = [member for member in cluster._members() if member["state"] in ("alive", "suspect")]
-    current = [member for member in members if member.get("version", __version__) == __version__]
+    current = [member for member in members if versions.is_this_release(member.get("version", __version__))]
     if len(current) == len(members) or (gpus and get_current_placement_group()):  # the GPUs are already reserved
         return []
     resource = "GPU" if gpus else "CPU"

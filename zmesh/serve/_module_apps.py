@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 from zmesh._api import internal
 from zmesh._base.fingerprints import Fingerprinter, qualified_name
 from zmesh._base.log import warn
-from zmesh._base.pickling import Call
+from zmesh._base.pickling import Call, name_or
 from zmesh.exceptions import ConfigError, SerializationError
 from zmesh.serve._module_variables import (
     importable_modules,
@@ -100,7 +100,7 @@ def pack(plan: DeploymentPlan) -> PackedDeployment:
     has_runtime_env = bool(plan.options.ray_actor_options.get("runtime_env"))
     origin = names, outline, tuple(map(".".join, shared)), has_runtime_env, ()
     # Earlier releases lack `choose_app`, so they call `{}.get`, which returns the arguments unchanged.
-    choose = Call(getattr, Call(importlib.import_module, "zmesh.serve._deploy"), "choose_app", {}.get)
+    choose = name_or("zmesh.serve._deploy", "choose_app", {}.get)
     chosen = Call(operator.call, choose, origin, Call(internal.deserialize, blob))
     return PackedDeployment(internal.serialize(Call(operator.getitem, chosen, slice(3)), name)[0], refs, comparable)
 

@@ -7,9 +7,8 @@ from zmesh._core.members.gossip_sender import GossipSender
 from zmesh._core.members.limits import GossipLimits
 from zmesh._core.members.member_table import Members
 from zmesh._core.timers import Timers
-from zmesh._version import __version__
 from zmesh._wire.gossip import Busy, Join, JoinRefused, parse_address
-from zmesh._wire.versions import FIRST_VERSION, different_release
+from zmesh._wire.versions import join_refusal
 
 
 class Joiner:
@@ -71,10 +70,7 @@ class Joiner:
     def refused(self, message: JoinRefused) -> None:
         """Report that a member has refused this node's request to join."""
         if message.to == self._members.me.node and not self.joined:
-            # A member that sends no version runs the first release, whose refusal does not name the conflicting zmesh
-            # versions. Build a message that does.
-            why = message.why if message.version else different_release(__version__, FIRST_VERSION)
-            self._effects.append(Joined(refused=why))
+            self._effects.append(Joined(refused=join_refusal(message.why, message.version)))
 
     def busy(self, message: Busy, now: float) -> None:
         """Handle a Busy reply from an overloaded member by trying a suggested address after a random delay."""

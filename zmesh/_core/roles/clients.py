@@ -41,7 +41,7 @@ class Clients:
         self.dead_elsewhere: dict[PeerID, bool] = {}
         self._remote_configs: dict[PeerID, dict[str, Any]] = {}  # worker configuration of each remote job
         self.others_lack_files = False  # whether some member may be unable to read this host's files
-        self.old_members: dict[NodeID, None] = {}  # the members whose workers run a release before 0.4.0
+        self.old_members: dict[NodeID, None] = {}  # those whose workers lack `versions.REPEATED_ARGUMENTS`
         self._node = node
         self._host = host
         self._effects = effects

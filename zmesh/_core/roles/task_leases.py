@@ -17,6 +17,7 @@ from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tasks.queues import CLOSING, TaskQueue, Thief
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
+from zmesh._wire import versions
 from zmesh._wire.errors import own_error
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, home_of
 from zmesh._wire.messages import (
@@ -183,8 +184,9 @@ class TaskLeases:
         _, _, status, error, _ = unpack_result(result)
         is_retryable = status == RETRYABLE
         self._victim.returned(thief, task)
-        is_old = thief.is_remote and not thief.fetches_functions  # remote workers set that since 0.4.0
-        deps = task.inputs.deps if is_old and task.inputs is not None else ()
+        version = versions.of_worker(is_remote=thief.is_remote, fetches_functions=thief.fetches_functions)
+        reads_repeated = versions.supports(version, versions.REPEATED_ARGUMENTS)
+        deps = () if reads_repeated or task.inputs is None else task.inputs.deps
         if any(dep.status == INLINE and dep.value[:1] == LAYOUT for dep in deps):
             report = HostFailure(task.seq, False, "its release of zmesh cannot read calls made before it joined")
         if report is not None and not report.started:

@@ -10,6 +10,7 @@ from zmesh._core.shapes import host_of
 from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
+from zmesh._wire import versions
 from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import NodeID, node_peer
 from zmesh._wire.messages import PENDING
@@ -23,7 +24,7 @@ _WAIT_MIN_S = 0.5  # a result that is ready at its deadline may still have to be
 
 def is_old(member: Mapping[str, Any]) -> bool:
     """Return whether a member runs tasks, with a release of zmesh that lacks _runtime/files/host_tasks.py."""
-    return bool(member["total"]) and member["version"].startswith(("0.2.", "0.3."))
+    return bool(member["total"]) and not versions.supports(member["version"], versions.HOST_TASKS)
 
 
 class PinnedTasks:

@@ -5,6 +5,7 @@ import time
 from zmesh._core.scheduling.remote_nodes import UNDECIDED
 from zmesh._options.limits import SHARE_VARIABLE
 from zmesh._runtime.session.session import Session
+from zmesh._wire import versions
 from zmesh._wire.messages.nodes import LIVE_STATES
 from zmesh.exceptions import ConfigError
 
@@ -14,7 +15,7 @@ POLL_S = 0.02
 
 def await_hosts(session: Session, node_version: str) -> None:
     """Raise ConfigError if the mesh has hosts, but none that can work for this program."""
-    if node_version.startswith(("0.1.", "0.2.", "0.3.", "0.4.")):
+    if not versions.supports(node_version, versions.SHARED_DIRECTORIES):
         raise ConfigError(
             f"this machine's node runs zmesh {node_version}, which cannot share directories: restart it with "
             f"`zmesh down` and `zmesh up`, or unset {SHARE_VARIABLE}"

@@ -101,9 +101,9 @@ class BulkReceiver:
 
     # Members and connections.
 
-    def add_member(self, node: NodeID, address: Address, key_id: str, *, tunnelled: bool, is_old: bool) -> None:
+    def add_member(self, node: NodeID, address: Address, key_id: str, *, tunnelled: bool, small_chunks: bool) -> None:
         """Record or update how to reach a member."""
-        if is_old:
+        if not small_chunks:
             self._old[node] = None
         if tunnelled:
             self._tunnelled[node] = True

@@ -35,10 +35,10 @@ from zmesh._runtime.node.log import log_line
 from zmesh._runtime.share import ability
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._version import __version__
+from zmesh._wire import versions
 from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, Row
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages.nodes import IT_LEFT
-from zmesh._wire.versions import PROTOCOL_MAJOR
 from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 
 KEYRING_CHECK_INTERVAL_S = 2.0
@@ -119,7 +119,7 @@ class Mesh:
         meta = {
             "total": dict(core.resources.total),
             "version": __version__,
-            "protocol": PROTOCOL_MAJOR,
+            "protocol": versions.PROTOCOL_MAJOR,
             "python": platform.python_version() if core.host.python else "",
             "numpy": packages.versions().get("numpy", ""),
             "host": escape_unprintable(os.uname().nodename),
@@ -309,10 +309,11 @@ class Mesh:
             return
         name = row.meta.get("host") or row.host  # earlier releases announce no name
         host_names.remember(row.node, name, machine.format_address(row.host, row.port))
-        key_id, is_old = row.meta.get("key", ""), row.meta.get("version", "").startswith(("0.2.", "0.3."))
+        key_id, version = row.meta.get("key", ""), row.meta.get("version", "")
+        small_chunks = versions.supports(version, versions.SMALL_CHUNKS)
         self._sockets.add_member(row.node, (row.host, row.port), key_id, row.relay)
-        self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay), is_old=is_old)
-        if total and is_old:
+        self._bulk.add_member(row.node, (row.host, row.port), key_id, guest=bool(row.relay), small_chunks=small_chunks)
+        if total and not versions.supports(version, versions.REPEATED_ARGUMENTS):
             self._core.clients.old_members[row.node] = None
         self._choose_key_soon()
         if total and row.meta.get("files") != self.membership.me.meta["files"]:
@@ -327,7 +328,8 @@ class Mesh:
                 "one may fail to load in the other"
             )
         if total:
-            self._core.shares.member_up(row.node, row.meta["mounts"] == ability.FULL if "mounts" in row.meta else None)
+            can_share = versions.supports(version, versions.SHARED_DIRECTORIES)
+            self._core.shares.member_up(row.node, row.meta.get("mounts") == ability.FULL if can_share else None)
         self._core.member_up(row.node, total, monotonic(), minor)
         if row.relay:  # resend unacknowledged messages, as a remote client's node may have switched relays
             self._core.links.reconnected(row.node, monotonic())

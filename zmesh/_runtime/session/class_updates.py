@@ -20,6 +20,7 @@ from zmesh._runtime.session.object_ref import ANY_CLASS, ObjectRef
 from zmesh._runtime.session.sent_classes import Group, SentClasses, pickle_classes
 from zmesh._runtime.values.change_detection import CapturedGlobals
 from zmesh._runtime.values.state import CAPSULE_BYTES_MAX, PROCESS, THREAD, ClassVersions
+from zmesh._wire.versions import CLASS_UPDATES, MERGED_CLASS_UPDATES, supports
 from zmesh.exceptions import SerializationError, StoreFullError
 
 if TYPE_CHECKING:
@@ -150,9 +151,9 @@ class ClassUpdates:
             from zmesh._runtime.values.updates import ClassUpdate  # few drivers need it
 
             identities = [PROCESS.by_value_classes[cls] for cls in members]
-            # A worker of zmesh 0.3.0 replaces whole classes. It needs all variables, and would reset an actor's state.
+            # A worker that replaces whole classes needs all variables, and would reset an actor's state.
             nodes = self._session.status(brief=True).get("members", ()) if omitted else ()
-            omitted = frozenset() if any(node.get("version") == "0.3.0" for node in nodes) else omitted
+            omitted = frozenset() if any(_replaces_classes(node.get("version", "")) for node in nodes) else omitted
             try:
                 update = ClassUpdate(identities, problem) if problem else _pickled(identities, members, omitted)
                 if omitted or is_for_actor:
@@ -164,6 +165,10 @@ class ClassUpdates:
             self.sent.watch(group)
         group.was_used = True
         return ref
+
+
+def _replaces_classes(version: str) -> bool:
+    return supports(version, CLASS_UPDATES) and not supports(version, MERGED_CLASS_UPDATES)
 
 
 def _to_forward(refs: Sequence[object], recorded: list[ClassVersions]) -> list["ClassUpdate"]:

@@ -32,6 +32,7 @@ from zmesh._runtime.session import active
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
+from zmesh._wire import versions
 from zmesh._wire.constraints import NODE, OWNER_ENVIRONMENT, SPREAD, amounts_of
 from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
 from zmesh._wire.messages import PENDING, STORED, Shape
@@ -64,7 +65,7 @@ def name_hash(full_name: tuple[str, str]) -> bytes:
 
 def can_supervise(member: dict[str, Any]) -> bool:
     """Return whether a node's zmesh version can move detached actors and placement groups to other nodes."""
-    return not member.get("version", "").startswith("0.2.")
+    return versions.supports(member.get("version", ""), versions.SUPERVISION)
 
 
 class RecordsInterface(Protocol):

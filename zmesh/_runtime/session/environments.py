@@ -21,6 +21,7 @@ from zmesh._runtime.program.files import program_context, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, importability
+from zmesh._wire import versions
 from zmesh.exceptions import StoreFullError
 
 if TYPE_CHECKING:
@@ -272,8 +273,8 @@ class Environments:
 
     def _reads_layers(self) -> bool:
         members = self._session.status(None, brief=True)["members"]
-        versions = [member["version"] for member in members if member["state"] not in ("dead", "left")]
-        return not any(version.startswith(("0.2.", "0.3.", "0.4.")) for version in versions)
+        live = [member for member in members if member["state"] not in ("dead", "left")]
+        return all(versions.supports(member["version"], versions.LAYERED_PACKAGES) for member in live)
 
     def _revisions_in_use(self) -> set[str]:
         return self._session.tasks.revisions_in_use()

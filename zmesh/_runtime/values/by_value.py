@@ -9,7 +9,6 @@ Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickl
 """
 
 import functools
-import importlib
 import io
 import math
 import operator
@@ -21,7 +20,7 @@ from contextlib import AbstractContextManager
 from typing import Annotated, Any, get_origin
 
 from zmesh._base.digest import blake2b
-from zmesh._base.pickling import Call, LimitedFile
+from zmesh._base.pickling import Call, LimitedFile, name_or
 from zmesh._runtime.program import surprises
 from zmesh._runtime.values import (
     classes,
@@ -51,8 +50,8 @@ _ALWAYS_IMPORTABLE = ("zmesh.", "cloudpickle.")
 _SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")
 # Earlier releases must load these pickles too. For them, this registration does nothing, and nor does `slice`.
 _HAS_VERSIONS: registrations.Registration = id, ()
-_RECEIVE = Call(getattr, Call(importlib.import_module, __name__), "_receive", slice)
-_WATCH = Call(getattr, Call(importlib.import_module, __name__), "_watch", slice)
+_RECEIVE = name_or(__name__, "_receive", slice)
+_WATCH = name_or(__name__, "_watch", slice)
 _receive = merging.receive
 
 # Keep these aliases: existing pickles on disk refer to the functions by these names.

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._base.pickling import REDUCERS, Call, DispatchTable
+from zmesh._base.pickling import REDUCERS, Call, DispatchTable, name_or
 from zmesh._runtime.values import slices
 from zmesh._runtime.values.state import PROCESS, SentinelKey
 
@@ -30,7 +30,7 @@ _SINGLETONS = _GENERATORS | {
     ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
 }
 # An earlier release lacks `load_sentinel`. It calls `{}.get` instead, which returns the fallback.
-_LOAD_SENTINEL = Call(getattr, Call(importlib.import_module, __name__), "load_sentinel", Call(getattr, {}, "get"))
+_LOAD_SENTINEL = name_or(__name__, "load_sentinel", Call(getattr, {}, "get"))
 
 
 def plain_table() -> DispatchTable:
