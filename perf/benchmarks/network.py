@@ -29,7 +29,7 @@ from tests.hosts.namespaces import Hosts, why_not
 TITLES = {"zmesh": OURS, "ray": "Ray", "dask": "Dask"}
 TURN_S_MAX = 1500.0
 SUMMARIES = {
-    "uniform": "Programs on 10 MB/s links",
+    "uniform": "Data movement on 10 MB/s links",
     "items": "Items of unequal cost",
     "hosts": "Hosts of unequal speed",
     "distant": "A distant client",

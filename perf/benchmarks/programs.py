@@ -14,7 +14,7 @@ from perf.support.program_systems import OPT_IN
 from perf.support.table import OURS, ROUNDS_MIN, Round, print_table, rotated
 from perf.workloads.task_bench import METG
 
-MEAN = "Realistic programs on {hosts}, geometric mean of relative times"
+MEAN = "Overhead in small programs on {hosts}, geometric mean of relative times"
 
 
 def add_mean(turns: Round, title: str) -> None:
