@@ -14,6 +14,7 @@ import pytest
 from hypothesis import settings
 
 from zmesh._base.log import forget_warnings
+from zmesh._runtime.monitoring import series
 
 pytest_plugins = ["tests.suites", "tests.separate.plugin", "tests.warning_check"]
 
@@ -100,6 +101,12 @@ def level_of_the_log() -> Iterator[None]:
     before = logger.level
     yield
     logger.setLevel(before)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_counts_yet() -> None:
+    """Metrics that an earlier file has recorded in this process would count as those of the next program."""
+    series.take_counts()
 
 
 @pytest.fixture(scope="session", autouse=True)
