@@ -26,6 +26,15 @@ def test_mappings_are_rows_and_batches(use, mapping):
     assert USES[use](lambda a, b: mapping({"a": a, "b": b})).take_all() == [{"a": [1, 2], "b": 3}]
 
 
+class Labelled(UserDict):
+    attrs = {"unit": "m"}  # noqa: RUF012
+
+
+@pytest.mark.parametrize("item", [Labelled({"a": 1}), UserDict({1: 2})])
+def test_a_mapping_that_a_row_cannot_hold_is_an_item(item):
+    assert data.from_items([item]).take_all() == [{"item": item}]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.parametrize("library", ["torch", "jax.numpy"])

@@ -190,6 +190,13 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
     return recipes.with_source(dataset, recipes.TABLES, *tables, name=name, wanted=wanted, are_blocks=are_blocks)
 
 
+def _is_row(item: object) -> bool:
+    """Return whether a row can hold all of an item. An xarray dataset or HDF5 group also has attributes."""
+    if isinstance(item, dict) or not isinstance(item, Mapping):
+        return isinstance(item, dict)
+    return not hasattr(type(item), "attrs") and all(isinstance(key, str) for key in item)
+
+
 @_accepts_parallelism
 def from_items(items: Iterable[object], *, override_num_blocks: int | None = None) -> Dataset:
     """Create a dataset from Python objects. A mapping becomes a row; any other object becomes the column `item`.
@@ -198,9 +205,9 @@ def from_items(items: Iterable[object], *, override_num_blocks: int | None = Non
         >>> zmesh.data.from_items(["a", "b"]).take_all()
         [{'item': 'a'}, {'item': 'b'}]
     """
-    if isinstance(items, Mapping) or hasattr(items, "columns"):
+    if isinstance(items, dict) or hasattr(items, "columns"):
         raise TypeError(f"from_items requires a list of rows; got {type(items).__name__}. Use from_pandas for columns")
-    rows: list[Any] = [item if isinstance(item, Mapping) else {"item": item} for item in items]
+    rows: list[Any] = [item if _is_row(item) else {"item": item} for item in items]
     rows = [row if isinstance(row, dict) else dict(row) for row in rows]
     # Each run of rows with the same keys becomes a table, so that a missing key does not turn into None.
     runs = [list(run) for _, run in itertools.groupby(rows, dict.keys)]
