@@ -18,6 +18,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._api import internal
+from zmesh._base import record_locks
 from zmesh._base.files.local import files_below
 from zmesh.tune._execution.claims import FLUSH, READ, REPORT, WRITE, Access, Place
 from zmesh.tune._storage.file_systems import is_on_network
@@ -230,7 +231,7 @@ def _status(path: str) -> tuple[int, int, int] | None:
 
 def _checksum(path: str) -> int:
     checksum = 0
-    with open(path, "rb") as file:
+    with record_locks.reading(path) as file:
         while chunk := file.read(2**20):
             checksum = zlib.crc32(chunk, checksum)
     return checksum
