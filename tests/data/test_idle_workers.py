@@ -62,9 +62,7 @@ def test_a_helper_does_not_get_what_the_task_has_cached(table):
 
 def test_an_error_in_a_helper_names_its_row(table):
     def fail_elsewhere(row):
-        if not hasattr(fail_elsewhere, "first"):
-            fail_elsewhere.first = row["id"]
-        if fail_elsewhere.first:
+        if os.environ.setdefault("FIRST_ROW", str(row["id"])) != "0":
             raise KeyError(row["id"])
         return slowly(row)
 
@@ -82,6 +80,28 @@ def test_a_model_is_not_loaded_again_for_little_work(table):
     loaded = []
 
     def model():
-        loaded[:] = loaded or [time.sleep(8)]
+        loaded[:] = loaded or [time.sleep(8) or threading.Lock()]
 
     assert len(table.map(lambda row: model() or time.sleep(0.005) or {"pid": os.getpid()}).unique("pid")) == 1
+
+
+def first_of_its_kind():
+    seen = set()
+    return lambda number: number // 25 not in seen and not seen.add(number // 25)
+
+
+def random_draws():
+    generator = np.random.default_rng(0)
+    return lambda number: generator.random()
+
+
+def rare_events():
+    events = []  # unchanged until helpers are at work
+    return lambda number: len(events) if number not in (60, 110, 140) else events.append(number) or -len(events)
+
+
+@pytest.mark.parametrize("create", [first_of_its_kind, random_draws, rare_events])
+def test_a_function_with_state_has_its_serial_result(table, create):
+    function = create()
+    rows = table.map(lambda row: time.sleep(0.03) or {"value": function(row["id"])}).take_all()
+    assert [row["value"] for row in rows] == [*map(create(), range(150))]

@@ -84,10 +84,12 @@ def always_helped(rng, moved):
 
         def submit(self, chunk, task):
             moved.append(chunk)
-            return zmesh.put(zmesh.get(zmesh.put(chunk)).run(self.steps, is_helper=True)), None
+            memory = shared_calls.StepMemory(self.steps[chunk.step])
+            return zmesh.put(zmesh.get(zmesh.put(chunk)).run(self.steps, memory, is_helper=True)), None
 
-    def create_sharer(sharer, steps, index, task, *_, create=shared_calls.Sharer.__init__):
-        create(sharer, steps, index, task, lambda: Helpers(steps), {index: 0.0})
+    def create_sharer(sharer, steps, index, task, _, memory, create=shared_calls.Sharer.__init__):
+        memory.first_call_s = 0.0
+        create(sharer, steps, index, task, lambda: Helpers(steps), memory)
         sharer._call_s = 1e-4
 
     with pytest.MonkeyPatch.context() as patch:
@@ -140,9 +142,9 @@ def test_blocks_and_errors_are_the_same_with_help(seed, monkeypatch):
 def test_an_error_that_only_another_host_has_skips_no_row(monkeypatch):
     run, calls = shared_calls.Chunk.run, []
 
-    def run_on_a_broken_host(chunk, steps, *, is_helper):
+    def run_on_a_broken_host(chunk, *args, is_helper):
         monkeypatch.setenv("BROKEN", "1" * is_helper)
-        report = run(chunk, steps, is_helper=is_helper)
+        report = run(chunk, *args, is_helper=is_helper)
         monkeypatch.setenv("BROKEN", "")
         return report._replace(failure=report.failure and ("another node", report.failure[1]))
 

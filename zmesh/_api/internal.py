@@ -29,6 +29,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import definitions, module_constants, serialization
 from zmesh._runtime.values.by_value import sending_annotations as sending_annotations
 from zmesh._runtime.values.foreign_classes import cloud_loads as cloud_loads
+from zmesh._runtime.values.function_state import FunctionState as FunctionState
 from zmesh._runtime.values.importability import is_by_value
 from zmesh._runtime.values.state import THREAD
 from zmesh._runtime.values.task_errors import pack_error as pack_error

@@ -136,12 +136,12 @@ class Snapshot:
         return _differs(self.value, self._record) if differs is None else bool(differs)
 
 
-def _differs(value: Any, before: "_Record | None") -> bool:
+def _differs(value: Any, before: "Record | None") -> bool:
     now = None if before is None else _record_of(value, before.size)
     return before is None or now is None or now.parts != before.parts
 
 
-def _compare_late(name: str, value: Any, before: "_Record | None") -> bool:
+def _compare_late(name: str, value: Any, before: "Record | None") -> bool:
     if differs := _differs(value, before):
         warn(
             "program.large_variable",
@@ -151,7 +151,7 @@ def _compare_late(name: str, value: Any, before: "_Record | None") -> bool:
     return differs
 
 
-class _Record:
+class Record:
     """A file-like object that collects a value's pickle for later comparison.
 
     Attributes:
@@ -176,8 +176,10 @@ class _Record:
         self.parts.append(bytes(view) if self.size <= EXACT_BYTES_MAX else zlib.crc32(view))
 
 
-class _Pickler(pickle.Pickler):
-    def __init__(self, record: _Record) -> None:
+class RecordingPickler(pickle.Pickler):
+    """Pickles into a `Record`."""
+
+    def __init__(self, record: Record) -> None:
         # Use cloudpickle's reducers only if the function itself may have needed them. A driver that has not imported
         # cloudpickle pickled the function without it, and importing it here would be slow.
         if "cloudpickle" in sys.modules or main_module.is_worker():
@@ -201,11 +203,11 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-def _record_of(value: Any, size_max: int) -> _Record | None:
+def _record_of(value: Any, size_max: int) -> Record | None:
     """Pickle a value for comparison. Return None if it cannot be pickled or exceeds `size_max` bytes."""
-    record = _Record(size_max)
+    record = Record(size_max)
     try:
-        _Pickler(record).dump(value)
+        RecordingPickler(record).dump(value)
     except Exception:
         return None
     return record

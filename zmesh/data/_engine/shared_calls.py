@@ -3,6 +3,9 @@
 Only the calls move. The task still reads its piece, forms the batches, handles errors and builds the blocks, so its
 output does not depend on who has helped. It offers chunks of its next calls as tasks of the lowest priority, and takes
 each back unless a worker has it. It therefore never waits for a worker to become free.
+
+Calls move only while they leave the function's variables unchanged. From the first chunk that changes them, the task
+makes all calls itself, including those that helpers have already made.
 """
 
 import functools
@@ -50,6 +53,19 @@ class Outcome(NamedTuple):
             raise internal.unpack_error(self.error) if type(self.error) is bytes else self.error
 
 
+class StepMemory:
+    """What a worker keeps about a step for all of its tasks. It is created before the first call."""
+
+    def __init__(self, step: Any) -> None:
+        self.state = internal.FunctionState(step.function, step.args, step.kwargs)
+        self.first_call_s: float | None = None
+
+
+def memories_of(steps: Sequence[Any]) -> dict[int, StepMemory]:
+    """Return a new memory for each step whose calls may move, by its index."""
+    return {index: StepMemory(step) for index, step in enumerate(steps) if step.may_share_calls}
+
+
 class Chunk(NamedTuple):
     """Consecutive calls of one step of a chain. Each "group" of `inputs` is the input of one call."""
 
@@ -57,7 +73,7 @@ class Chunk(NamedTuple):
     inputs: GroupRun
     task: TaskContext
 
-    def run(self, steps: Sequence[Any], *, is_helper: bool) -> "Report":
+    def run(self, steps: Sequence[Any], memory: StepMemory, *, is_helper: bool) -> "Report":
         """Make calls until the chunk ends or overruns, or one fails."""
         step, outcomes, began_s = steps[self.step], list[Outcome](), perf_counter()
         with collect_diagnostics() as diagnostics:
@@ -72,7 +88,7 @@ class Chunk(NamedTuple):
             if len(outcomes) == 1:
                 report_caught(error)
         nbytes = sum(_size_of_value(value) for outcome in outcomes for value in outcome.values)
-        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure)
+        return Report(outcomes, seconds, nbytes, diagnostics.warnings, failure, memory.state.has_changed())
 
 
 class Report(NamedTuple):
@@ -83,6 +99,7 @@ class Report(NamedTuple):
     nbytes: int  # roughly, of their values
     warnings: list[tuple[str, str]]
     failure: tuple[str, str] | None  # (node, exception class), if the last call has failed in a helper
+    has_changed_state: bool
 
 
 def _size_of_value(value: Any) -> int:
@@ -98,6 +115,7 @@ class _Offer:
     stop: int
     ref: Any = None  # while a helper has it, or may take it
     outcomes: list[Outcome] | None = None
+    is_own: bool = False  # the task has made its calls
 
 
 class Sharer:
@@ -109,9 +127,9 @@ class Sharer:
         index: int,
         task: TaskContext,
         helpers: Callable[[], Any],
-        first_calls_s: dict[int, float],
+        memory: StepMemory,
     ) -> None:
-        self._first_calls_s = first_calls_s
+        self._memory = memory
         self._genuine: set[tuple[str, str]] = set()  # the failures of helpers that have recurred here
         self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
@@ -141,7 +159,8 @@ class Sharer:
         while done < count:
             # A helper's first call may take as long as the first in this process did.
             saved_s = (count - done - 1) * self._call_s
-            if saved_s > max(0.0, self._first_calls_s.get(self._index, 0.0) - self._call_s) and self._is_slow(run):
+            if saved_s > max(0.0, (self._memory.first_call_s or 0.0) - self._call_s) and self._may_offer(run):
+                self._is_off = self._memory.state.has_changed()
                 for outcome in self._share(run, done):
                     done += 1
                     yield outcome
@@ -161,16 +180,19 @@ class Sharer:
             if self._calls:
                 self._call_s = (now - self._began_s) / self._calls
                 self._output_bytes = self._sample_bytes / self._calls or self._output_bytes
-            else:
-                self._first_calls_s.setdefault(self._index, now - self._began_s)
+            elif self._memory.first_call_s is None:
+                self._memory.first_call_s = now - self._began_s
             self._begin_sample()
 
     def _begin_sample(self) -> None:
         self._calls, self._sample_bytes, self._began_s = 0, 0, perf_counter()
         self._due_s = self._began_s + SAMPLE_S
 
+    def _may_offer(self, run: GroupRun) -> bool:
+        return not self._is_off and self._is_slow(run)
+
     def _is_slow(self, run: GroupRun) -> bool:
-        if self._call_s < CALL_MIN_S or self._is_off or self._output_bytes > self._task.block_bytes:
+        if self._call_s < CALL_MIN_S or self._output_bytes > self._task.block_bytes:
             return False
         nbytes = size_of(run.table) / (len(run.places) - 1) + self._output_bytes
         return self._call_s >= CALL_MIN_S + nbytes / BYTES_PER_S
@@ -182,7 +204,7 @@ class Sharer:
         self._offers_max = self._offers_max or min(OFFERS_FIRST, 2 * cpus)
         try:
             while True:
-                while offered < count and len(offers) < self._offers_allowed() and self._is_slow(run):
+                while offered < count and len(offers) < self._offers_allowed() and self._may_offer(run):
                     offers.append(self._offer(run, offered, count))
                     offered = offers[-1].stop
                 if not offers:
@@ -192,21 +214,26 @@ class Sharer:
                     yield from outcomes
                     continue
                 by_ref = {offer.ref: offer for offer in offers if offer.ref is not None}
-                if ready := api.wait([*by_ref], timeout=0, fetch_local=False)[0]:
-                    self._receive(run, done := by_ref[ready[0]])
+                if offers[0].ref is None:
+                    report = self._run_here(run, done := offers[0])
+                elif ready := api.wait([*by_ref], timeout=0, fetch_local=False)[0]:
+                    report = self._receive(run, done := by_ref[ready[0]])
                 elif own := next(filter(self._helpers().take_back, by_ref), None):
-                    self._run_here(run, done := by_ref[own])
+                    report = self._run_here(run, done := by_ref[own])
                 elif offered < count and self._offers_max < 2 * cpus:
                     self._offers_max *= 2
                     continue
                 else:
                     api.wait([*by_ref], timeout=RECHECK_S, fetch_local=False)
                     continue
-                self._offer_remainder(run, offers, done)
+                self._record(done, report)
+                if report.has_changed_state:
+                    self._is_off = True
+                    _withdraw(offer for offer in offers if offer.start >= done.start and not offer.is_own)
+                if done.outcomes is not None:
+                    self._offer_remainder(run, offers, done)
         finally:
-            for offer in offers:
-                if offer.ref is not None:
-                    api.cancel(offer.ref)
+            _withdraw(offers)
 
     def _offers_allowed(self) -> float:
         """Return how many chunks may be unread. Their output is outside the execution's memory budget."""
@@ -218,7 +245,7 @@ class Sharer:
         assert done.outcomes is not None
         start, stop = done.start + len(done.outcomes), done.stop
         if start < stop and (done.outcomes[-1].error is None or self._steps[self._index].skips):
-            position = offers.index(done)
+            position, done.stop = offers.index(done), start
             while start < stop:
                 position += 1
                 offers.insert(position, offer := self._offer(run, start, stop))
@@ -231,28 +258,31 @@ class Sharer:
 
     def _offer(self, run: GroupRun, start: int, stop: int) -> _Offer:
         offer = _Offer(start, min(stop, start + max(1, int(SAMPLE_S / max(self._call_s, 1e-6)))))
-        chunk = self._chunk(run, offer)
-        inputs = GroupRun(blocks.compact(chunk.inputs.table), chunk.inputs.places)
-        offer.ref, _ = self._helpers().submit(chunk._replace(inputs=inputs), self._task)
+        if not self._is_off:
+            chunk = self._chunk(run, offer)
+            inputs = GroupRun(blocks.compact(chunk.inputs.table), chunk.inputs.places)
+            offer.ref, _ = self._helpers().submit(chunk._replace(inputs=inputs), self._task)
         return offer
 
-    def _run_here(self, run: GroupRun, offer: _Offer) -> None:
-        self._record(offer, self._chunk(run, offer).run(self._steps, is_helper=False))
+    def _run_here(self, run: GroupRun, offer: _Offer) -> Report:
+        offer.is_own = True
+        return self._chunk(run, offer).run(self._steps, self._memory, is_helper=False)
 
-    def _receive(self, run: GroupRun, offer: _Offer) -> None:
+    def _receive(self, run: GroupRun, offer: _Offer) -> Report:
         try:
             report: Report = api.get(offer.ref)
         except SerializationError:  # the function returns something that can be converted, but not pickled
             self._is_off = True
-            self._run_here(run, offer)
-            return
+            return self._run_here(run, offer)
+        if report.has_changed_state:
+            return report
         # Another host may lack a file or package. Its errors are repeated here, until one has proved genuine.
         if report.failure and report.failure[0] != internal.node_info().id and report.failure not in self._genuine:
             index = offer.start + len(report.outcomes) - 1
-            repeated = self._chunk(run, _Offer(index, index + 1)).run(self._steps, is_helper=False)
+            repeated = self._run_here(run, _Offer(index, index + 1))
             self._genuine |= set() if repeated.outcomes[0].error is None else {report.failure}
             report.outcomes[-1:], report.warnings[:] = repeated.outcomes, report.warnings + repeated.warnings
-        self._record(offer, report)
+        return report
 
     def _record(self, offer: _Offer, report: Report) -> None:
         offer.ref, offer.outcomes = None, report.outcomes
@@ -264,20 +294,22 @@ class Sharer:
             record_warning(*warning)
 
 
+def _withdraw(offers: Iterable[_Offer]) -> None:
+    """Discard what helpers have done or will do for these offers."""
+    for offer in offers:
+        if offer.ref is not None:
+            api.cancel(offer.ref)
+        offer.ref = offer.outcomes = None
+
+
 @contextmanager
 def sharing_calls(
-    steps: Sequence[Any], task: TaskContext, max_retries: int, first_calls_s: dict[int, float]
+    steps: Sequence[Any], task: TaskContext, max_retries: int, memories: dict[int, StepMemory]
 ) -> Iterator[None]:
-    """Within this block, the user functions among the steps of the running task may get help.
-
-    Args:
-        first_calls_s: Keeps how long the first call of each step has taken in this process.
-    """
+    """Within this block, the user functions among the steps of the running task may get help."""
     helpers = functools.cache(lambda: internal.HelperTasks(max_retries))
     outer = getattr(_local, "sharers", {})
-    _local.sharers = {
-        id(step): Sharer(steps, i, task, helpers, first_calls_s) for i, step in enumerate(steps) if step.may_share_calls
-    }
+    _local.sharers = {id(steps[i]): Sharer(steps, i, task, helpers, memory) for i, memory in memories.items()}
     try:
         yield
     finally:

@@ -4,8 +4,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -25,7 +24,7 @@ from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     load_pieces,
 )
-from zmesh.data._engine.shared_calls import Chunk, sharing_calls
+from zmesh.data._engine.shared_calls import Chunk, StepMemory, memories_of, sharing_calls
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.remote_function import remote
@@ -65,17 +64,20 @@ class ChainFunction:
     __preload__: tuple[str, ...]
     has_run: bool = False  # set in the worker, which caches the function for later tasks
     helper_retries: int | None = None  # None if other workers may not take over calls; see shared_calls.py
-    first_calls_s: dict[int, float] = field(default_factory=dict)  # in this worker, by the index of the step
+    memories: dict[int, StepMemory] | None = None  # set in the worker
 
     def __call__(self, parts: Any, task: TaskContext, *tables: Table) -> Any:
         """Run the steps over pieces, and return the block and its `TaskResult`. A helper gets a `Chunk` instead."""
         if not self.has_run:
             self.has_run = True
             allocators.reset()
+        if (retries := getattr(self, "helper_retries", None)) is None:  # a driver of an earlier release sends none
+            return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
+        if self.memories is None:
+            self.memories = memories_of(self.steps)
         if isinstance(parts, Chunk):
-            return parts.run(self.steps, is_helper=True), None
-        retries = getattr(self, "helper_retries", None)  # a driver of an earlier release sends none
-        with nullcontext() if retries is None else sharing_calls(self.steps, task, retries, self.first_calls_s):
+            return parts.run(self.steps, self.memories[parts.step], is_helper=True), None
+        with sharing_calls(self.steps, task, retries, self.memories):
             return run_chain(self.steps, load_pieces(parts, tables), task, self.rows_max)
 
 

@@ -1,0 +1,68 @@
+"""Which calls count as changing the variables of their function."""
+
+import functools
+import random
+import sys
+import threading
+import types
+
+import numpy as np
+import pytest
+
+from zmesh._runtime.values.function_state import FunctionState
+
+CHANGING = [
+    "count = 0\ndef f():\n global count\n count += 1",
+    "def f():\n global first\n first = 5",
+    "seen = set()\ndef add(): seen.add(1)\ndef f(): add()",
+    "seen = set(range(100_000))\ndef f(): seen.add(-1)",
+    "def f(seen={}): seen[1] = None",
+    "def f(): f.calls = 1",
+    "def outer():\n n = 0\n def f():\n  nonlocal n\n  n += 1\n return f\nf = outer()",
+    "rng = np.random.default_rng(0)\nf = lambda: rng.random()",
+    "f = random.Random(0).random",
+    "counts = np.zeros(10)\ndef f(): counts[3] += 1",
+    "last = None\ndef f():\n global last\n last = np.zeros(100_000)",
+    "f = functools.partial(lambda big, seen: seen.append(1), np.zeros(100_000), [])",
+    "class A:\n n = 0\n @classmethod\n def add(cls): cls.n += 1\ndef f(): A.add()",
+    "class A:\n def __init__(self): self.lock, self.n = threading.Lock(), 0\n def f(self): self.n += 1\nf = A().f",
+    "seen = []\nclass A:\n def __call__(self): seen.append(1)\nclass B(A): pass\nf = B()",
+    "state = {'model': threading.Lock(), 'n': 0}\ndef f(): state['n'] += 1",
+    "def f(): helpers.count += 1",
+    "def f(): helpers.add()",
+]
+UNCHANGED = [
+    "table = {i: str(i) for i in range(100_000)}\ndef f(): return table[3]",
+    "def f(): return np.random.default_rng(3).random() + random.random()",
+    "def f():\n seen = set()\n seen.add(1)",
+    "client = None\ndef f():\n global client\n client = client or threading.Lock()",
+    "class Net:\n def __init__(self): self.w, self.n = np.ones(100_000), 3\n"
+    "models = {}\ndef f(): models.setdefault('a', Net())",
+    "load = functools.cache(lambda: [1])\ndef f(): return load()",
+    "def f(): return helpers.count",
+    "a = [threading.Lock()]\na.append(a)\ndef f(): return a, f",
+]
+
+
+@pytest.mark.parametrize("source", CHANGING + UNCHANGED)
+def test_a_change_of_the_variables_is_detected(source, monkeypatch, tmp_path):
+    helpers = types.ModuleType("own_helpers")
+    helpers.__file__ = str(tmp_path / "own_helpers.py")
+    exec("count = 0\ndef add():\n global count\n count += 1", vars(helpers))
+    monkeypatch.setitem(sys.modules, helpers.__name__, helpers)
+    modules = {module.__name__: module for module in (functools, random, threading)}
+    exec(source, namespace := {"__name__": "__main__", "np": np, "helpers": helpers, **modules})
+    state = FunctionState(namespace["f"])
+    assert not state.has_changed()
+    for _ in range(2):
+        namespace["f"]()
+        assert state.has_changed() == (source in CHANGING)
+
+
+def test_a_mapped_array_is_not_read(tmp_path):
+    class Unreadable(np.memmap):
+        def __reduce_ex__(self, protocol):
+            pytest.fail("the array was pickled")
+
+    arrays = {"x": Unreadable(tmp_path / "x", "u1", "w+", shape=1 << 20)}
+    assert not FunctionState(lambda: arrays).has_changed()

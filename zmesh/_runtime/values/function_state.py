@@ -1,0 +1,148 @@
+"""Detects that the calls of a function have changed its variables, so that their order matters. Runs user code.
+
+The variables are the closure, globals, defaults and attributes of the function, and of the program's own functions,
+classes and modules that it refers to. Small values are compared by their pickles. Of a large or unpicklable one, only
+the length and the program's own parts are compared. A variable may come to hold a large or unpicklable object that is
+no array or collection: a model or a connection that is created on first use is not state.
+"""
+
+import functools
+import types
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
+
+from zmesh._base.user_modules import is_user_module
+from zmesh._runtime.values.code_names import global_names
+from zmesh._runtime.values.snapshots import Record, RecordingPickler
+
+SMALL_BYTES = 64 * 1024
+ITEMS_MAX = 32  # a large collection of up to this many items, such as a dict of models, is compared item by item
+
+Getter = Callable[[], Any]
+
+
+class FunctionState:
+    """The variables that some functions or other values reach, as they are now."""
+
+    def __init__(self, *values: Any) -> None:
+        self._variables: list[_Variable] = []
+        pending, visited = [*_items(values)], dict[int, Any]()
+        while pending:
+            self._variables.append(variable := _Variable(pending.pop()))
+            for holder in [variable.value] if variable.record is None else variable.record.identities:
+                if id(holder) not in visited:
+                    visited[id(holder)] = holder
+                    pending += _variables_of(holder)
+
+    def has_changed(self) -> bool:
+        """Return whether any variable differs from what it was."""
+        return any(variable.has_changed() for variable in self._variables)
+
+
+class _Variable:
+    def __init__(self, get: Getter) -> None:
+        self._get = get
+        self.value = get()
+        self.record = _record_of(self.value)
+        self._length = _length_of(self.value)
+
+    def has_changed(self) -> bool:
+        value = self._get()
+        if self.record is None:
+            return value is not self.value or _length_of(value) != self._length
+        if (record := _record_of(value)) is not None:
+            return record.parts != self.record.parts
+        if hasattr(type(value), "__array__") or _length_of(value) > ITEMS_MAX:
+            return True
+        self.value, self.record, self._length = value, None, _length_of(value)
+        return False
+
+
+class _Pickler(RecordingPickler):
+    def reducer_override(self, value: Any) -> Any:
+        reduced = super().reducer_override(value)
+        if reduced is NotImplemented and hasattr(type(value), "nbytes") and value.nbytes > SMALL_BYTES:
+            raise OverflowError("pickling a mapped array would read its whole file")
+        return reduced
+
+
+def _record_of(value: Any) -> Record | None:
+    record = Record(SMALL_BYTES)
+    try:
+        _Pickler(record).dump(value)
+    except Exception:
+        return None
+    return record
+
+
+def _length_of(value: Any) -> int:
+    return len(value) if isinstance(value, dict | list | tuple | set | frozenset) else 0
+
+
+def _items(values: Mapping[Any, Any] | list[Any] | tuple[Any, ...]) -> Iterator[Getter]:
+    if isinstance(values, Mapping):
+        return (functools.partial(values.get, key) for key in [*values])
+    return (functools.partial(_item_at, values, index) for index in range(len(values)))
+
+
+def _item_at(values: list[Any] | tuple[Any, ...], index: int) -> Any:
+    return values[index] if index < len(values) else None
+
+
+def _variables_of(holder: Any) -> Iterator[Getter]:
+    """Yield the variables of a function or class, or the parts of a large value."""
+    if isinstance(holder, types.FunctionType):
+        yield from _function_variables(holder)
+    elif isinstance(holder, type):
+        if is_user_module(holder.__module__):
+            names = [name for name, value in vars(holder).items() if name[:2] != "__" or callable(value)]
+            yield from (functools.partial(vars(holder).get, name) for name in names)
+            yield from _items(holder.__bases__)
+    elif isinstance(holder, types.MethodType):
+        yield from _items((holder.__self__, holder.__func__))
+    elif isinstance(holder, staticmethod | classmethod):
+        yield from _items((holder.__func__,))
+    elif isinstance(holder, functools.partial):
+        yield from _items((holder.func, holder.args, holder.keywords))
+    elif isinstance(holder, dict | list | tuple):
+        yield from _items(holder) if len(holder) <= ITEMS_MAX else ()
+    elif _may_hold_user_state(type(holder).__module__):
+        yield from _items((type(holder),))
+        yield from _items(vars(holder)) if type(holder).__dictoffset__ else ()
+
+
+def _may_hold_user_state(module: str) -> bool:
+    return is_user_module(module) or module.startswith("zmesh.data.")  # which wraps the user's functions
+
+
+def _function_variables(function: types.FunctionType) -> Iterator[Getter]:
+    namespace = function.__globals__
+    if not _may_hold_user_state(namespace.get("__name__", "__main__")):
+        yield from _items((getattr(function, "__wrapped__", None),))
+        return
+    yield from _items((function.__defaults__, function.__kwdefaults__, vars(function)))
+    yield from (functools.partial(_contents, cell) for cell in function.__closure__ or ())
+    if is_user_module(namespace.get("__name__", "__main__")):
+        names = global_names(function.__code__)
+        yield from (functools.partial(namespace.get, name) for name in names)
+        for value in *map(namespace.get, names), *map(_contents, function.__closure__ or ()):
+            yield from _module_variables(value, _names_in(function.__code__))
+
+
+def _module_variables(module: Any, names: Collection[str]) -> Iterator[Getter]:
+    if isinstance(module, types.ModuleType) and is_user_module(module.__name__):
+        for name in vars(module).keys() & names:
+            yield functools.partial(vars(module).get, name)
+            yield from _module_variables(vars(module)[name], {*names} - {name})
+
+
+def _names_in(code: types.CodeType) -> set[str]:
+    nested = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
+    return {*code.co_names}.union(*map(_names_in, nested))
+
+
+def _contents(cell: types.CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:  # not assigned yet
+        return None
