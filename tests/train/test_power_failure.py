@@ -56,6 +56,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.expects_warnings("tune.damaged_checkpoint")
 @pytest.mark.parametrize("kind", DAMAGE)
 @pytest.mark.parametrize("library", ["train", "tune"])
 def test_a_run_resumes_from_its_last_intact_checkpoint(tmp_path, library, kind):

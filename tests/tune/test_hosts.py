@@ -83,7 +83,7 @@ def is_backed_up(folder: pathlib.Path) -> bool:
     return all(max(checkpoints.get(trial, [0])) == 4 for checkpoints in contents for trial in (3, 4, 5))
 
 
-@pytest.mark.expects_warnings("connect.few_replicas")
+@pytest.mark.expects_warnings("connect.few_replicas", "tune.not_saved")
 def test_trials_restart_if_both_hosts_with_their_checkpoints_die(mesh: Nodes, tmp_path: pathlib.Path) -> None:
     search = program(tmp_path, mesh.all[0].name)
     with zmesh.init(mesh.all[0].name):

@@ -43,6 +43,7 @@ def test_output_of_trials_and_callbacks_appears_above_the_status_line(tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.expects_warnings("tune.failed_trials")
 def test_the_first_error_is_shown_while_the_search_runs(tmp_path: pathlib.Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(
