@@ -13,7 +13,7 @@ INTRODUCTION = """\
 
 # Ray API compatibility
 
-This appendix to the [migration guide](../start/coming-from-ray.md) has one row for each name or behavior of Ray.
+This appendix to the [migration guide](../start/coming-from-ray.md) lists each name or behavior of Ray.
 `ray.x` is `zmesh.x`, and Ray's exceptions are in `zmesh.exceptions`. A test checks the Python names, and the arguments
 and defaults shown, against zmesh's code. Another compares the decisions of Tune's schedulers and stoppers, and the
 distributions of its samplers, with those of Ray 2.61. See also the [ignored options](../reference/ignored-options.md).
@@ -82,11 +82,18 @@ def code(names):
     return ", ".join(f"`{name}`" for name in sorted(names))
 
 
+def merged(group):
+    """Return the lines of a table. Adjacent names with the same description share a line."""
+    return [
+        (topic or ", ".join(f"`{row.name}`" for row in alike), description)
+        for (topic, description), alike in itertools.groupby(group, lambda row: (row.topic, describe(row)))
+    ]
+
+
 def page():
     blocks = [INTRODUCTION]
     for section, group in itertools.groupby(rows(), lambda row: row.section):
-        lines = [(row.topic or f"`{row.name}`", describe(row)) for row in group]
-        blocks += [f"## {section}", table(("Ray", "In zmesh"), lines)]
+        blocks += [f"## {section}", table(("Ray", "In zmesh"), merged(group))]
     blocks += [
         "## Names under zmesh as-ray",
         STAND_IN,
