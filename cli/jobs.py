@@ -291,14 +291,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
         _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if has_separate_stderr else FOLLOWED: "1"}, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
         print_output(jobs, job_id, follow=True, consume=True)
-        exit_code = _exit_code(record := jobs.wait(job_id))
-        if _may_have_files(record) and record.started_s:
-            is_complete = _fetch(job_id, record, record.node, allows_conflicts=options["working_dir"] is not None)
-            if is_complete is None:
-                click.echo("zmesh: any files that the job has written stay on its host", err=True)
-            elif not is_complete:
-                click.echo(f"zmesh: not all of the job's files are in place; {advice}", err=True)
-                exit_code = exit_code or 1
+        exit_code = _finish(job_id, jobs.wait(job_id), advice, allows_conflicts=options["working_dir"] is not None)
     except NodeDiedError:
         if is_remote:
             raise MeshError(
@@ -325,6 +318,19 @@ def run(name: str, detach: bool, **options: Any) -> None:
             "zmesh: a job gets no standard input, so it was not read. Use a file, or `zmesh map --pipe`", err=True
         )
     sys.exit(exit_code)
+
+
+def _finish(job_id: str, record: "Record", advice: str, *, allows_conflicts: bool) -> int:
+    """Fetch the files of a job that has ended, and return the exit code of `run`."""
+    exit_code = _exit_code(record)
+    if _may_have_files(record) and record.started_s:
+        is_complete = _fetch(job_id, record, record.node, allows_conflicts=allows_conflicts)
+        if is_complete is None:
+            click.echo("zmesh: any files that the job has written stay on its host", err=True)
+        elif not is_complete:
+            click.echo(f"zmesh: not all of the job's files are in place; {advice}", err=True)
+            exit_code = exit_code or 1
+    return exit_code
 
 
 def _has_input() -> bool:

@@ -43,7 +43,6 @@ def objects(name: str, as_json: bool) -> None:
 
 def describe(name: str, report: dict[str, Any]) -> str:
     """Format a node's status report. `zmesh.status` lists its keys."""
-    total, available = report["resources"]["total"], report["resources"]["available"]
     members = with_host_names(_current_members(report.get("members") or []))
     address = next((f"  address {one['address']}" for one in members if one["node"] == report["node"]), "")
     lines = [f"node {name}  id {report['node']}  pid {report['pid']}{address}"]
@@ -52,6 +51,12 @@ def describe(name: str, report: dict[str, Any]) -> str:
         lines.append(f"  {'zmesh':10} {', '.join(versions)} (this command: {__version__})")
     if pythons := describe_pythons(members):
         lines.append(f"  {'Python':10} {pythons}: different minor versions share no work")
+    return "\n".join([*lines, *_resource_lines(report), *_work_lines(report), *_member_lines(report, members)])
+
+
+def _resource_lines(report: dict[str, Any]) -> list[str]:
+    total, available = report["resources"]["total"], report["resources"]["available"]
+    lines = []
     for resource, amount in sorted(total.items()):
         used = amount - available.get(resource, 0)
         if resource == "memory":
@@ -64,11 +69,15 @@ def describe(name: str, report: dict[str, Any]) -> str:
         used = f"{size(store['used'])} of {size(store['capacity'])} used"
         kept = " by objects, or kept for the next" if store["used"] else ""
         lines.append(f"  {'store':10} {used}{kept}{spilled}")
+    return lines
+
+
+def _work_lines(report: dict[str, Any]) -> list[str]:
     states: dict[str, int] = {}
     for worker in report["workers"]:
         states[worker["state"]] = states.get(worker["state"], 0) + 1
     busy = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
-    lines.append(f"  {'workers':10} {busy}")
+    lines = [f"  {'workers':10} {busy}"]
     lines += [f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in report["workers"]]
     demands = report["demands"]
     queue = f"{len(demands)} kind(s) of work" if demands else "empty"
@@ -88,6 +97,11 @@ def describe(name: str, report: dict[str, Any]) -> str:
         lines += [
             f"    {one['name'] or one['placement_group_id']}  {one['strategy']}  {one['state']}" for one in groups
         ]
+    return lines
+
+
+def _member_lines(report: dict[str, Any], members: list[dict[str, Any]]) -> list[str]:
+    lines = []
     if len(members) > 1:
         dead = sum(member["state"] == "dead" for member in members)
         lines.append(f"  {'members':10} {len(members) - dead}{f', and {dead} dead' if dead else ''}")
@@ -101,7 +115,7 @@ def describe(name: str, report: dict[str, Any]) -> str:
     if troubled:
         lines.append(f"  {'problems':10} {len(troubled)}")
         lines += [f"    {one['name'] or '-'} at {one['address']}: {one['problem']}" for one in troubled]
-    return "\n".join(lines)
+    return lines
 
 
 def with_host_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:

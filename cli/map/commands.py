@@ -32,11 +32,8 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     runner: Runner | None = None
     submitter.select()
     plan = Plan(words, settings, submitter.slots, lambda: runner is not None and runner.on_idle())
-    timeout, median_factor = parse_timeout(settings.timeout)
+    timeout = parse_timeout(settings.timeout)
     delay = parse_seconds("--delay", settings.delay) if settings.delay else 0.0
-    one_by_one = (
-        settings.delay or settings.timeout or settings.load or settings.memfree or settings.pipe or settings.pipe_part
-    )
     is_resuming = settings.resume or settings.resume_failed or settings.retry_failed
     log = None
     if settings.joblog:
@@ -70,26 +67,9 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
             zmesh.init("local")
             submitter = Submitter(words, settings)
             submitter.select()
-    is_light = not (settings.pipe or settings.transferfile or settings.trc)  # a job holds no data
-    options = RunOptions(
-        slots=submitter.slots,
-        queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
-        # Send several jobs to a worker at once only if all jobs run on this host. If a remote host died, there would be
-        # no way to know which jobs of its batch had started.
-        batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
-        keep_order=settings.keep_order,
-        live=submitter.live,
-        whole_lines=not settings.ungroup,
-        attempts=settings.retries,
-        delay=delay,
-        verbose=settings.verbose,
-        timeout=timeout,
-        timeout_factor=median_factor,
-        read_ahead=READ_AHEAD_JOBS if is_light and growth.planned_pool_cpus() else 0,
-    )
     runner = Runner(
         jobs,
-        options,
+        _run_options(plan, settings, submitter, delay, timeout),
         HaltPolicy(settings.halt),
         submitter.submit,
         submitter.journal,
@@ -105,6 +85,32 @@ def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter)
     code = runner.run()
     submitter.finish(has_failed=code != 0)
     return code
+
+
+def _run_options(
+    plan: Plan, settings: Settings, submitter: Submitter, delay: float, timeout: tuple[float | None, float | None]
+) -> RunOptions:
+    """Decide how jobs are queued and batched. `timeout` is the result of `parse_timeout`."""
+    one_by_one = (
+        settings.delay or settings.timeout or settings.load or settings.memfree or settings.pipe or settings.pipe_part
+    )
+    is_light = not (settings.pipe or settings.transferfile or settings.trc)  # a job holds no data
+    return RunOptions(
+        slots=submitter.slots,
+        queue_ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
+        # Send several jobs to a worker at once only if all jobs run on this host. If a remote host died, there would be
+        # no way to know which jobs of its batch had started.
+        batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
+        keep_order=settings.keep_order,
+        live=submitter.live,
+        whole_lines=not settings.ungroup,
+        attempts=settings.retries,
+        delay=delay,
+        verbose=settings.verbose,
+        timeout=timeout[0],
+        timeout_factor=timeout[1],
+        read_ahead=READ_AHEAD_JOBS if is_light and growth.planned_pool_cpus() else 0,
+    )
 
 
 def run_once(command: str, on: Sequence[str]) -> int:

@@ -23,7 +23,7 @@ from .settings import Settings
 
 if TYPE_CHECKING:
     from .arguments.blocks import RecordFormat
-    from .reporting.joblog import LoggedJob
+    from .reporting.joblog import CompletedJobs, LoggedJob
 
 T = TypeVar("T")
 
@@ -47,22 +47,8 @@ class Plan:
         self._settings, self._slots = settings, slots
         self.names: list[str] = []  # the column names from --header
         self.width = 0  # the largest number of arguments of a job so far
-        self._completed = None
-        if settings.resume or settings.resume_failed or settings.retry_failed:
-            if not settings.joblog:
-                raise ConfigError("--resume, --resume-failed and --retry-failed require a job log: add --joblog FILE")
-            if settings.retry_failed and not os.path.exists(settings.joblog.removeprefix("+")):
-                raise ConfigError(f"--retry-failed: the job log {settings.joblog} does not exist")
-            if settings.retry_failed and (
-                settings.results or settings.transferfile or settings.returned or settings.trc
-            ):
-                raise ConfigError(
-                    "--retry-failed cannot be used with --results or file transfers, because the job log does not "
-                    "record arguments: give the arguments again and use --resume-failed"
-                )
-            from .reporting import joblog
-
-            self._completed = joblog.CompletedJobs(joblog.read(settings.joblog), rerun_failed=not settings.resume)
+        is_resuming = settings.resume or settings.resume_failed or settings.retry_failed
+        self._completed = _completed_jobs(settings) if is_resuming else None
         command, sources = split_command_line(words)
         self._files = source_files(settings.arg_file, sources)
         if not settings.replace:
@@ -445,3 +431,19 @@ def _expand_escapes(text: str) -> str:
 
 def _unescape_separator(text: str) -> str:
     return re.sub(r"\\([nt0r\\])", lambda match: _ESCAPES[match[1]], text)
+
+
+def _completed_jobs(settings: Settings) -> "CompletedJobs":
+    """Read the job log of the run that is resumed."""
+    if not settings.joblog:
+        raise ConfigError("--resume, --resume-failed and --retry-failed require a job log: add --joblog FILE")
+    if settings.retry_failed and not os.path.exists(settings.joblog.removeprefix("+")):
+        raise ConfigError(f"--retry-failed: the job log {settings.joblog} does not exist")
+    if settings.retry_failed and (settings.results or settings.transferfile or settings.returned or settings.trc):
+        raise ConfigError(
+            "--retry-failed cannot be used with --results or file transfers, because the job log does not "
+            "record arguments: give the arguments again and use --resume-failed"
+        )
+    from .reporting import joblog
+
+    return joblog.CompletedJobs(joblog.read(settings.joblog), rerun_failed=not settings.resume)

@@ -129,19 +129,8 @@ class Jobs:
         record = Record(order, why="waiting to be scheduled")
         if first_node in live_nodes:
             record = record.changed(node=first_node, why="starting")
-        error: MeshError | None = None
-        # The first pass skips hosts whose managers are slow to start. The second pass waits for them.
-        for timeout_s, node in itertools.product((START_TIMEOUT_S, None), ranked(job_id, live_nodes)):
-            try:
-                manager = ensure_manager(node, timeout_s)
-                copies = api.get(manager.submit.remote(record))
-            except MeshError as failure:  # try the next host, which is safe because submission is idempotent
-                error = failure
-                continue
-            if copies < min(COPIES, len(live_nodes)):
-                warn("jobs.few_copies", f"job {job_id} is recorded on only {copies} host(s) so far")
-            return job_id
-        raise MeshError(f"no host accepted the job: {error}")
+        _hand_to_manager(record, live_nodes)
+        return job_id
 
     def find(self, job_id: str, *, stop: bool = False, delete: bool = False) -> Record:
         """Return the record of a job, optionally requesting that it be stopped or deleted.
@@ -376,6 +365,24 @@ def check_id(job_id: str) -> str:
             f"count three times; got {job_id!r}"
         )
     return job_id
+
+
+def _hand_to_manager(record: Record, live_nodes: list[str]) -> None:
+    """Submit a new record to the first of the job's hosts that accepts it."""
+    job_id = record.order.job_id
+    error: MeshError | None = None
+    # The first pass skips hosts whose managers are slow to start. The second pass waits for them.
+    for timeout_s, node in itertools.product((START_TIMEOUT_S, None), ranked(job_id, live_nodes)):
+        try:
+            manager = ensure_manager(node, timeout_s)
+            copies = api.get(manager.submit.remote(record))
+        except MeshError as failure:  # try the next host, which is safe because submission is idempotent
+            error = failure
+            continue
+        if copies < min(COPIES, len(live_nodes)):
+            warn("jobs.few_copies", f"job {job_id} is recorded on only {copies} host(s) so far")
+        return
+    raise MeshError(f"no host accepted the job: {error}")
 
 
 def _check_id_is_supported(job_id: str) -> None:

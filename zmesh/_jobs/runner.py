@@ -65,31 +65,7 @@ class JobRunner:
         Raises:
             OSError: Its working directory does not exist.
         """
-        environment = dict(order.environment)
-        scripts = environment.pop(outdated_scripts.VARIABLE, "{}")
-        explicit = job_environment.decode(environment)[0].get("env_vars", {})
-        if order.home != node:
-            # Paths are specific to a host, so use this host's values unless the user has set them explicitly.
-            from_host = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
-            from_host |= _activation(environment)
-            from_submitter = {
-                key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"
-            }
-            # Make `python` the node's interpreter, which has zmesh. A node started by ssh has only a minimal PATH.
-            from_host["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), from_host.get("PATH", os.defpath)))
-            environment = with_local_stand_in(
-                from_submitter | from_host | {key: environment[key] for key in explicit if key in environment}
-            )
-        if job_environment.has_ray_semantics(environment):
-            # As in Ray, inherit the node's variables and GPUs, which launch scripts set before they call `ray start`.
-            submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
-            address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
-            environment = node_variables() | submitted | {"RAY_ADDRESS": address}
-        environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
-        if order.resources.get("GPU"):  # expose only the reserved GPUs
-            environment = {key: value for key, value in environment.items() if key not in GPUS}
-            environment |= {key: os.environ[key] for key in GPUS if key in os.environ}
-        environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
+        environment = _variables(order, node, name)
         directory, command = "", order.command
         if (details := environment.pop(COPY_VARIABLE, None)) and order.package:
             from zmesh._api import job_files
@@ -102,16 +78,7 @@ class JobRunner:
                 if SHARE_VARIABLE in environment:
                     environment[SHARE_VARIABLE] = _shared_here(shared, root, directory)
         elif order.package:
-            recreate(os.path.dirname(log))
-            # Backdate the files, so that any write changes their modification time even if the clock is coarse.
-            uploaded_s = int(time.time()) - 1
-            # The name is unique, because actors may still use the files of a deleted job with the same ID.
-            directory = tempfile.mkdtemp(suffix_for(uploaded_s), f"{os.path.basename(log)}-", os.path.dirname(log))
-            hold(directory)
-            with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
-                for file in archive.infolist():
-                    os.chmod(path := archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
-                    os.utime(path, (uploaded_s, uploaded_s))
+            directory = _unpack(order.package, log)
         is_in_place = not directory
         directory = job_environment.enter(environment, directory, order)
         os.chdir(directory)
@@ -122,6 +89,7 @@ class JobRunner:
         self._rotates = not order.metadata.keys() & {FOLLOWED, SEPARATE_STDERR}
         stdout, stderr = pipes[0][1], pipes[-1][1]
         if order.home != node and is_in_place:
+            scripts = order.environment.get(outdated_scripts.VARIABLE, "{}")
             os.write(stderr, os.fsencode(outdated_scripts.warning(directory, scripts, order.submitted_s)))
         self._pid = os.posix_spawn(
             "/bin/sh",
@@ -179,6 +147,50 @@ class JobRunner:
             _system.signal_group(self._pid, signal.SIGTERM)
             select.select([self._pidfd], [], [], TERMINATE_GRACE_S)
             _system.signal_group(self._pid, signal.SIGKILL)
+
+
+def _variables(order: Order, node: str, name: str) -> dict[str, str]:
+    """Return the environment variables of a job on the node with this ID and name."""
+    environment = {key: value for key, value in order.environment.items() if key != outdated_scripts.VARIABLE}
+    explicit = job_environment.decode(environment)[0].get("env_vars", {})
+    if order.home != node:
+        # Paths are specific to a host, so use this host's values unless the user has set them explicitly.
+        from_host = {key: value for key, value in os.environ.items() if key in HOST_PATHS or key.startswith("XDG_")}
+        from_host |= _activation(environment)
+        from_submitter = {
+            key: value for key, value in environment.items() if key not in HOST_PATHS and key[:4] != "XDG_"
+        }
+        # Make `python` the node's interpreter, which has zmesh. A node started by ssh has only a minimal PATH.
+        from_host["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), from_host.get("PATH", os.defpath)))
+        environment = with_local_stand_in(
+            from_submitter | from_host | {key: environment[key] for key in explicit if key in environment}
+        )
+    if job_environment.has_ray_semantics(environment):
+        # As in Ray, inherit the node's variables and GPUs, which launch scripts set before they call `ray start`.
+        submitted = {key: value for key, value in environment.items() if key not in GPUS or key in explicit}
+        address = explicit["RAY_ADDRESS"] if "RAY_ADDRESS" in explicit else _head_address(node) or name
+        environment = node_variables() | submitted | {"RAY_ADDRESS": address}
+    environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
+    if order.resources.get("GPU"):  # expose only the reserved GPUs
+        environment = {key: value for key, value in environment.items() if key not in GPUS}
+        environment |= {key: os.environ[key] for key in GPUS if key in os.environ}
+    environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
+    return environment
+
+
+def _unpack(package: bytes, log: str) -> str:
+    """Extract a job's package into a new directory beside its log, and return that directory."""
+    recreate(os.path.dirname(log))
+    # Backdate the files, so that any write changes their modification time even if the clock is coarse.
+    uploaded_s = int(time.time()) - 1
+    # The name is unique, because actors may still use the files of a deleted job with the same ID.
+    directory = tempfile.mkdtemp(suffix_for(uploaded_s), f"{os.path.basename(log)}-", os.path.dirname(log))
+    hold(directory)
+    with zipfile.ZipFile(io.BytesIO(package)) as archive:
+        for file in archive.infolist():
+            os.chmod(path := archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
+            os.utime(path, (uploaded_s, uploaded_s))
+    return directory
 
 
 def _activation(submitted: dict[str, str]) -> dict[str, str]:

@@ -120,6 +120,13 @@ def run_in_replicas(
         creator=here,
     )
     controller = bootstrap.ensure_controller(spec, here, listener)
+    _start(name, plans, controller, listener)
+    if scarce:
+        _wait_for_update(controller.wait_until_all_ready.remote())
+
+
+def _start(name: str, plans: list[DeploymentPlan], controller: Any, listener: Any) -> None:
+    """Start the replicas of a new controller. If that fails, stop it."""
     failed = False
     try:
         superseded = api.get(listener.begin_start.remote(name, controller))
@@ -139,8 +146,6 @@ def run_in_replicas(
         raise
     finally:
         listener.end_start.remote(name, controller, failed)
-    if scarce:
-        _wait_for_update(controller.wait_until_all_ready.remote())
 
 
 def _wait_for_update(ref: Any) -> None:

@@ -291,19 +291,7 @@ class DeploymentOptions:
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or "#" in self.name:
             raise ConfigError(f"name must be a string without '#'; got {self.name!r}")
-        if self.num_replicas == "auto":
-            overrides: Any = self.autoscaling_config or {}
-            if isinstance(overrides, AutoscalingConfig):
-                values = [
-                    (option.name, getattr(overrides, option.name), option.default) for option in fields(overrides)
-                ]
-                overrides = {name: value for name, value, default in values if value != default}
-            self.autoscaling_config = parse(AutoscalingConfig, {**AUTO, **overrides}, "autoscaling_config")
-            self.num_replicas = None
-        if isinstance(self.autoscaling_config, Mapping):
-            self.autoscaling_config = parse(AutoscalingConfig, self.autoscaling_config, "autoscaling_config")
-        elif self.autoscaling_config is not None:
-            self.autoscaling_config = replace(self.autoscaling_config)
+        self._parse_autoscaling()
         if isinstance(self.logging_config, Mapping):
             self.logging_config = parse(LoggingConfig, self.logging_config, "logging_config")
         if self.num_replicas is not None:
@@ -326,14 +314,7 @@ class DeploymentOptions:
             if not isinstance(getattr(self, name), Mapping | None):
                 raise ConfigError(f"{name} must be a dict; got {getattr(self, name)!r}")
             setattr(self, name, {key: value for key, value in (getattr(self, name) or {}).items() if value is not None})
-        check_seconds("retry_after_s", self.backpressure_config.get("retry_after_s", 1))
-        status = self.backpressure_config.get("status_code", 503)
-        unknown = [name for name in self.backpressure_config if name not in ("status_code", "retry_after_s")]
-        if unknown or status not in (429, 503):
-            raise ConfigError(
-                "backpressure_config accepts only status_code (503 or 429) and retry_after_s; got "
-                f"{self.backpressure_config!r}"
-            )
+        self._check_backpressure()
         unknown = [name for name in self.ray_actor_options if name not in _ACTOR_OPTIONS]
         if unknown:
             raise ConfigError(
@@ -344,6 +325,31 @@ class DeploymentOptions:
             self._check_placement_group()
         elif self.placement_group_strategy is not None:
             raise ConfigError("placement_group_strategy requires placement_group_bundles")
+
+    def _parse_autoscaling(self) -> None:
+        if self.num_replicas == "auto":
+            overrides: Any = self.autoscaling_config or {}
+            if isinstance(overrides, AutoscalingConfig):
+                values = [
+                    (option.name, getattr(overrides, option.name), option.default) for option in fields(overrides)
+                ]
+                overrides = {name: value for name, value, default in values if value != default}
+            self.autoscaling_config = parse(AutoscalingConfig, {**AUTO, **overrides}, "autoscaling_config")
+            self.num_replicas = None
+        if isinstance(self.autoscaling_config, Mapping):
+            self.autoscaling_config = parse(AutoscalingConfig, self.autoscaling_config, "autoscaling_config")
+        elif self.autoscaling_config is not None:
+            self.autoscaling_config = replace(self.autoscaling_config)
+
+    def _check_backpressure(self) -> None:
+        check_seconds("retry_after_s", self.backpressure_config.get("retry_after_s", 1))
+        status = self.backpressure_config.get("status_code", 503)
+        unknown = [name for name in self.backpressure_config if name not in ("status_code", "retry_after_s")]
+        if unknown or status not in (429, 503):
+            raise ConfigError(
+                "backpressure_config accepts only status_code (503 or 429) and retry_after_s; got "
+                f"{self.backpressure_config!r}"
+            )
 
     def _check_placement_group(self) -> None:
         """Validate the bundles, and check that a replica fits into the first one."""

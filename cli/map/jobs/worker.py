@@ -14,7 +14,7 @@ printed only when the job finishes.
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import zmesh
@@ -67,17 +67,7 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport
                             yield len(tasks) - count
                         for _ in process.follow():
                             pass
-                    _check_free_space(out, job_env)
-                    disk_was_full = job_env.was_full_since(process.began)
-                    if disk_was_full:
-                        os.write(
-                            err,
-                            b"zmesh: %b was full while this job ran: some of its output may be missing\n"
-                            % os.fsencode(job_env.scratch),
-                        )
-                    written = os.fstat(out).st_size
-                    outcome = process.outcome(written, _output(out, job_env), _output(err, job_env), read_files())
-                    unreported.append(outcome._replace(code=outcome.code or 1) if disk_was_full else outcome)
+                    unreported.append(_outcome(process, job_env, out, err, read_files))
                 if is_slow or len(tasks) == 1:
                     break
                 next_offset = job_env.record_outcome(task.slot, unreported[-1], journal_offset)
@@ -95,6 +85,21 @@ def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport
             yield unreported
             raise
         yield unreported
+
+
+def _outcome(process: Process, job_env: JobEnvironment, out: int, err: int, read_files: Callable[[], Any]) -> Outcome:
+    """Collect the output of a job that has ended. It counts as failed if the disk was full meanwhile."""
+    _check_free_space(out, job_env)
+    disk_was_full = job_env.was_full_since(process.began)
+    if disk_was_full:
+        os.write(
+            err,
+            b"zmesh: %b was full while this job ran: some of its output may be missing\n"
+            % os.fsencode(job_env.scratch),
+        )
+    written = os.fstat(out).st_size
+    outcome = process.outcome(written, _output(out, job_env), _output(err, job_env), read_files())
+    return outcome._replace(code=outcome.code or 1) if disk_was_full else outcome
 
 
 def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[WorkerReport]:

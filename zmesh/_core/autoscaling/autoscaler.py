@@ -24,6 +24,8 @@ from zmesh._core.autoscaling.policy import (
     Group,
     Host,
     Member,
+    Stall,
+    Work,
     backoff_s,
     hosts_for,
     is_wanted,
@@ -336,41 +338,47 @@ class Autoscaler:
         stalls = [item for status in statuses if status.is_active for item in status.stalls]
         groups = self._note_groups(statuses, now)
         for pool in led_pools:
-            self._inherit_orders(pool)
-            preferred = [
-                item
-                for item in self.known.values()
-                if _rank_by_cost(item) < _rank_by_cost(pool) and self._can_grow(item)
-            ]
-            unserved_work = [
-                item for item in work if not any(slots(other.resources, item.needs) for other in preferred)
-            ]
-            stalled = [item for item in stalls if not any(slots(other.resources, item.needs) for other in preferred)]
-            unserved_groups = [
-                item for item in groups if not any(hosts_for(item, other, members, 0, 0.0) for other in preferred)
-            ]
-            closing = self._is_leaving and self._is_last_eligible(pool, statuses)
-            if (
-                pool.keepers[0] != self._node
-                or pool.name not in self._wanted_s
-                or is_wanted(pool, work, stalls, groups)
-            ):
-                self._wanted_s[pool.name] = now
-            changed = review(
-                pool,
-                members,
-                unserved_work,
-                int(now + self._clock()),
-                stalls=stalled,
-                groups=unserved_groups,
-                closing=closing,
-                unwanted_s=now - self._wanted_s[pool.name],
-            )
-            changed = self._without_unstarted(pool, changed)
-            if changed != pool or pool.keepers[0] != self._node or self._needs_other_followers(pool, statuses, now):
-                self._change(changed, statuses, now)
-            self._resend_record(self.known[pool.name], now)
-            self._run_commands(self.known[pool.name], now)
+            self._review_pool(pool, statuses, members, now, work=work, stalls=stalls, groups=groups)
+
+    def _review_pool(
+        self,
+        pool: Pool,
+        statuses: list[MemberStatus],
+        members: list[Member],
+        now: float,
+        *,
+        work: list[Work],
+        stalls: list[Stall],
+        groups: list[Group],
+    ) -> None:
+        """Scale a pool for the demand of the mesh that no cheaper pool can serve."""
+        self._inherit_orders(pool)
+        preferred = [
+            item for item in self.known.values() if _rank_by_cost(item) < _rank_by_cost(pool) and self._can_grow(item)
+        ]
+        unserved_work = [item for item in work if not any(slots(other.resources, item.needs) for other in preferred)]
+        stalled = [item for item in stalls if not any(slots(other.resources, item.needs) for other in preferred)]
+        unserved_groups = [
+            item for item in groups if not any(hosts_for(item, other, members, 0, 0.0) for other in preferred)
+        ]
+        closing = self._is_leaving and self._is_last_eligible(pool, statuses)
+        if pool.keepers[0] != self._node or pool.name not in self._wanted_s or is_wanted(pool, work, stalls, groups):
+            self._wanted_s[pool.name] = now
+        changed = review(
+            pool,
+            members,
+            unserved_work,
+            int(now + self._clock()),
+            stalls=stalled,
+            groups=unserved_groups,
+            closing=closing,
+            unwanted_s=now - self._wanted_s[pool.name],
+        )
+        changed = self._without_unstarted(pool, changed)
+        if changed != pool or pool.keepers[0] != self._node or self._needs_other_followers(pool, statuses, now):
+            self._change(changed, statuses, now)
+        self._resend_record(self.known[pool.name], now)
+        self._run_commands(self.known[pool.name], now)
 
     def _inherit_orders(self, pool: Pool) -> None:
         """If this node is taking over a pool, assume that the previous leader has run the start commands."""

@@ -121,34 +121,8 @@ class NodeMonitoring:
         pending = self._pending[number] = _PendingQuery(peer, message, clock, {}, rows, more, [])
         client_kinds = [kind for kind in message.what if kind in _CLIENT_KINDS]
         if client_kinds:
-            # Query idle workers only when listing actors. An idle worker can still own detached actors, and actors that
-            # its finished tasks created.
-            living = self._clients(ActorInfo.KIND in client_kinds)
-            self._late = {client: until for client, until in self._late.items() if client in living and until > now}
-            tasks = message.filters.get("tasks", b"")  # only a task's owner knows its submission time
-            owners = {tasks[at : at + PEER_ID_BYTES]: True for at in range(0, len(tasks), TASK_ID_BYTES)}
-            for client, pid in living.items():
-                if owners and client not in owners:
-                    continue
-                what = f"process {pid} of {node_text(self._node)}"
-                if self._host.is_stopped(pid):
-                    pending.silent.append(f"{what} is suspended: `kill -CONT {pid}` resumes it")
-                    continue
-                if client in self._late:
-                    pending.silent.append(_late(what))
-                    continue
-                pending.waiting[client] = what
-                query = Query(number, client_kinds, message.filters, message.since, message.limit, message.clock, [])
-                self._effects.append(Send(client, query))
-        for first, *others in [
-            *split_into_subtrees(list(message.members)),
-            *([guest] for guest in self._host.guests()),
-        ]:
-            pending.waiting[node_peer(first)] = node_text(first)
-            # Divide the row limit among the subtrees, so that this node need not sort FAN_OUT full-size replies.
-            limit = max(FORWARDED_LIMIT_MIN, message.limit // FAN_OUT)
-            query = Query(number, list(message.what), message.filters, message.since, limit, clock + now, others)
-            self._effects.append(Send(node_peer(first), query))
+            self._ask_clients(number, client_kinds, now)
+        self._ask_nodes(number, now)
         if StackDump.KIND in message.what:
             pending.waiting[_STACKS] = f"some process of {node_text(self._node)}"
             self._host.stacks(message.filters.get("pid", 0), lambda rows: self._stacks_read(number, rows))
@@ -159,6 +133,44 @@ class NodeMonitoring:
             )
         else:
             self._reply(number, now)
+
+    def _ask_clients(self, number: int, client_kinds: list[str], now: float) -> None:
+        """Forward a pending query to this host's clients, and note those that cannot reply."""
+        pending = self._pending[number]
+        message = pending.query
+        # Query idle workers only when listing actors. An idle worker can still own detached actors, and actors that
+        # its finished tasks created.
+        living = self._clients(ActorInfo.KIND in client_kinds)
+        self._late = {client: until for client, until in self._late.items() if client in living and until > now}
+        tasks = message.filters.get("tasks", b"")  # only a task's owner knows its submission time
+        owners = {tasks[at : at + PEER_ID_BYTES]: True for at in range(0, len(tasks), TASK_ID_BYTES)}
+        for client, pid in living.items():
+            if owners and client not in owners:
+                continue
+            what = f"process {pid} of {node_text(self._node)}"
+            if self._host.is_stopped(pid):
+                pending.silent.append(f"{what} is suspended: `kill -CONT {pid}` resumes it")
+                continue
+            if client in self._late:
+                pending.silent.append(_late(what))
+                continue
+            pending.waiting[client] = what
+            query = Query(number, client_kinds, message.filters, message.since, message.limit, message.clock, [])
+            self._effects.append(Send(client, query))
+
+    def _ask_nodes(self, number: int, now: float) -> None:
+        """Forward a pending query to the first member of each subtree, and to this node's guests."""
+        pending = self._pending[number]
+        message, clock = pending.query, pending.clock
+        for first, *others in [
+            *split_into_subtrees(list(message.members)),
+            *([guest] for guest in self._host.guests()),
+        ]:
+            pending.waiting[node_peer(first)] = node_text(first)
+            # Divide the row limit among the subtrees, so that this node need not sort FAN_OUT full-size replies.
+            limit = max(FORWARDED_LIMIT_MIN, message.limit // FAN_OUT)
+            query = Query(number, list(message.what), message.filters, message.since, limit, clock + now, others)
+            self._effects.append(Send(node_peer(first), query))
 
     def _refusal(self, query: Query) -> str | None:
         """Return the reason for refusing a query, or None to accept it.

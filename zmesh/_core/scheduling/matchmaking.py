@@ -508,12 +508,8 @@ class Matchmaking:
         """Return whether a worker is currently running user code."""
         return self._host.executing(worker.slot) is not None
 
-    def _match_one(self, now: float) -> bool:
-        """Serve one pending request by assigning it a worker or the resources for a bundle, and return True.
-
-        If no request can be served yet, start or detach workers for the pending requests, and return False.
-        """
-        reserved = self._reserved = {}
+    def _unmet_demands(self) -> list[ClientDemand]:
+        """Reset what the last match has noted in each request. Return the unmet ones, in the order of service."""
         unmet = []
         for demand in self.demands.values():
             demand.overflow = demand.delayed = 0
@@ -521,10 +517,18 @@ class Matchmaking:
                 unmet.append(demand)
             else:
                 demand.promised = 0
-        if not unmet:
-            return False
         shares = self._shares() if len(unmet) > 1 else {}
         unmet.sort(key=lambda d: (not d.claiming, -d.priority, shares.get(d.job, 0), -d.depth, d.order))
+        return unmet
+
+    def _match_one(self, now: float) -> bool:
+        """Serve one pending request by assigning it a worker or the resources for a bundle, and return True.
+
+        If no request can be served yet, start or detach workers for the pending requests, and return False.
+        """
+        reserved = self._reserved = {}
+        if not (unmet := self._unmet_demands()):
+            return False
         # How many starting workers of each kind are already earmarked for a resource request.
         expected: dict[Kind, int] = {}
         for demand in unmet:

@@ -167,11 +167,43 @@ def start_node(
         ConfigError: a setting is invalid.
         NotRunningError: the node died before it was ready, or belongs to a remote client and reached no member.
     """
-    import subprocess
-
     config = resolved(settings) | {"name": None if private else name, "driver": os.getpid() if private else 0}
     # Preload libraries only in a private node, because a shared node also serves jobs that do not need them.
     config["libraries"] = libraries if private else []
+    process, ready_read = _launch(private=private)
+    assert process.stdin is not None
+    assert process.stderr is not None
+    join_s = JOIN_TIMEOUT_S + JOIN_BUSY_S if settings.get("join") else 0.0
+    timeout_s = START_TIMEOUT_S + (settings.get("give_up") or join_s)
+    deadline = monotonic() + timeout_s
+    try:
+        with contextlib.suppress(BrokenPipeError):
+            process.stdin.write(json.dumps(config).encode())
+            process.stdin.close()
+        meanwhile()
+        reply = _read_reply(ready_read, deadline)
+    except BaseException:  # usually Ctrl-C; the node does not receive that signal, so it must be killed here
+        process.kill()
+        process.wait()
+        process.stdin.close()
+        process.stderr.close()
+        raise
+    finally:
+        os.close(ready_read)
+    if reply is None:
+        raise _failed_start(process, timeout_s if monotonic() >= deadline else None)
+    process.stderr.close()
+    if "error" in reply:
+        process.wait()
+        raise getattr(exceptions, reply["kind"])(reply["error"])
+    _adopt(process)
+    return NodeProcess(reply)
+
+
+def _launch(*, private: bool) -> "tuple[subprocess.Popen[bytes], int]":
+    """Start the process of a node. Also return the descriptor on which it reports that it is ready."""
+    import subprocess
+
     path_variables = {key: absolute_path(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
     # The node must import the same zmesh as this process, so add zmesh's directory in case it is no longer on sys.path.
     # An editable install is the exception. It needs no path entry, and adding its repository would let the other
@@ -206,33 +238,7 @@ def start_node(
         raise
     finally:
         os.close(ready_write)
-    assert process.stdin is not None
-    assert process.stderr is not None
-    join_s = JOIN_TIMEOUT_S + JOIN_BUSY_S if settings.get("join") else 0.0
-    timeout_s = START_TIMEOUT_S + (settings.get("give_up") or join_s)
-    deadline = monotonic() + timeout_s
-    try:
-        with contextlib.suppress(BrokenPipeError):
-            process.stdin.write(json.dumps(config).encode())
-            process.stdin.close()
-        meanwhile()
-        reply = _read_reply(ready_read, deadline)
-    except BaseException:  # usually Ctrl-C; the node does not receive that signal, so it must be killed here
-        process.kill()
-        process.wait()
-        process.stdin.close()
-        process.stderr.close()
-        raise
-    finally:
-        os.close(ready_read)
-    if reply is None:
-        raise _failed_start(process, timeout_s if monotonic() >= deadline else None)
-    process.stderr.close()
-    if "error" in reply:
-        process.wait()
-        raise getattr(exceptions, reply["kind"])(reply["error"])
-    _adopt(process)
-    return NodeProcess(reply)
+    return process, ready_read
 
 
 def start_dashboard(config: dict[str, Any], log: int, descriptors: Sequence[int] = ()) -> Child:

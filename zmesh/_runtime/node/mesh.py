@@ -116,6 +116,18 @@ class Mesh:
             lambda node, frames: self._sockets.send(node, BULK, *frames),
         )
         self._bulk = self.copies.bulk
+        row = self._own_row(settings)
+        host_names.remember(core.node, row.meta["host"], machine.format_address(*self.address))
+        # A remote client's node announces its departure only once, because its relay tells the other members.
+        limits = GossipLimits(leave_s=0.02, leave_times=1) if self.guest else None
+        self.membership = Membership(
+            row, rng, effects, timers, limits, cluster=keyring.cluster, heard_load=core.load_changed
+        )
+        self.handlers = self._effect_handlers()
+
+    def _own_row(self, settings: dict[str, Any]) -> Row:
+        """Return what this node announces about itself."""
+        core = self._core
         meta = {
             "total": dict(core.resources.total),
             "version": __version__,
@@ -126,21 +138,14 @@ class Mesh:
             "pid": os.getpid(),
             "files": digest_of(f"{_system.file_view_id()} {os.getuid()}".encode())[:8],
             "key": self._key.id,
-            "keys": [key.id for key in keys],
+            "keys": [key.id for key in self._keys],
         }
-        host_names.remember(core.node, str(meta["host"]), machine.format_address(*self.address))
         if self.guest:
             meta |= {"relay": NO_RELAY} | {key: settings[key] for key in ("offline_s", "program") if key in settings}
         else:
             meta["mounts"] = next(iter(core.host.share_ability), ability.NONE)
         advertised_host, advertised_port = self.address
-        row = Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
-        # A remote client's node announces its departure only once, because its relay tells the other members.
-        limits = GossipLimits(leave_s=0.02, leave_times=1) if self.guest else None
-        self.membership = Membership(
-            row, rng, effects, timers, limits, cluster=keyring.cluster, heard_load=core.load_changed
-        )
-        self.handlers = self._effect_handlers()
+        return Row(core.node, 0, ALIVE, settings["name"] or "", advertised_host, advertised_port, meta)
 
     def _open(self, settings: dict[str, Any]) -> MeshSockets | GuestSockets:
         node, keys = self._core.node, self._keys

@@ -285,15 +285,7 @@ class Detached:
         # `drain` is the policy for when the actor's node leaves the mesh. The libraries' own actors have none.
         drain = spec.options["actor"].get("drain") if self.is_in_mesh else None
         home = session.groups.persistent_node()
-        node = home
-        if drain:
-            node = self._expected_host(shapes, home)
-            if node != home and drain == MOVE and not self._can_record(node, inputs):
-                # The actor cannot move without a replicated record. Start its owner on `home` rather than on the
-                # actor's host, so that the owner survives that host and can restart the actor.
-                node = home
-        elif namespace.startswith("_"):
-            node = host_of(spec.shape) or home
+        node = self._owner_node(shapes, inputs, home, drain, namespace)
         # Try the owner actor's node first, so that only one node's failure can stop the actor. Fall back to other nodes
         # if that node lacks the resources.
         shape, *fallbacks = [shapes[0] | _constraint_for(node), *shapes] if here and node == home else shapes
@@ -324,6 +316,19 @@ class Detached:
             ref._entry.refs += 1
             session.core.actors.set_current_id(session.object_id(ref._entry))
         return ref._entry, holder_description, created
+
+    def _owner_node(
+        self, shapes: list[Shape], inputs: Inputs, home: NodeID, drain: str | None, namespace: str
+    ) -> NodeID:
+        """Return the node for the owner of a new actor. `home` is the default."""
+        if not drain:
+            return (host_of(shapes[0]) or home) if namespace.startswith("_") else home
+        node = self._expected_host(shapes, home)
+        if node != home and drain == MOVE and not self._can_record(node, inputs):
+            # The actor cannot move without a replicated record. Start its owner on `home` rather than on the actor's
+            # host, so that the owner survives that host and can restart the actor.
+            return home
+        return node
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
         """Return whether `node` can replicate the actor's creation request.

@@ -249,6 +249,17 @@ class Values:
             updates += of_nested
             held = [ref._entry for ref in packed.refs]
             self._session.promote(held)
+        return self._to_payload(packed, deps, updates, held, is_recorded)
+
+    def _to_payload(
+        self,
+        packed: serialization.Packed,
+        deps: list[ObjectRef[Any]],
+        updates: list[ObjectRef[Any]],
+        held: list[Entry],
+        is_recorded: bool,
+    ) -> tuple[Any, Inputs | None]:
+        """Put the pickle of a call inline or into the store, without the parts that an earlier call has sent."""
         entries = [ref._entry for ref in deps]
         may_repeat = self._core.sends_repeats_once and not is_recorded and packed.nbytes > self.repeated.bytes_min
         try:
