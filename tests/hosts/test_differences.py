@@ -53,21 +53,19 @@ def test_each_variable_of_the_shell_that_a_task_reads_is_named_once(cluster):
 @pytest.mark.parametrize(
     ("body", "name"),
     [
-        ("save('/tmp/plain')", "/tmp/plain"),
         ("save('../../above')", "/zmesh/above"),
         ("import numpy; numpy.save(os.path.expanduser('~/array'), [1])", "/home/array.npy"),
-        ("os.system('echo > /tmp/shell')", "/tmp/shell"),
-        ("os.close((pair := tempfile.mkstemp())[0]); os.rename(pair[1], '/tmp/renamed')", "/tmp/renamed"),
+        ("os.system('echo > ~/shell')", "/home/shell"),
+        ("os.close((pair := tempfile.mkstemp(dir='.'))[0]); shutil.move(pair[1], HOME + '/moved')", "/home/moved"),
         (
-            "import ctypes; os.makedirs('/tmp/made'); os.close(ctypes.CDLL(None).creat(b'/tmp/made/a', 0o600))",
-            "/tmp/made/a",
+            "import ctypes; os.mkdir(HOME + '/made'); ctypes.CDLL(None).creat(HOME.encode() + b'/made/a', 0o600)",
+            "/home/made/a",
         ),
-        ("import sqlite3; sqlite3.connect('/tmp/a.db').execute('create table t (a)')", "/tmp/a.db"),
     ],
 )
 @pytest.mark.expects_warnings("files.written_outside")
 def test_a_file_that_stays_outside_the_programs_directory_is_named(cluster, body, name):
-    (line,) = Project(cluster).run(in_task(body)).splitlines()
+    (line,) = Project(cluster).run(in_task(f"HOME = os.environ['HOME']\n{body}")).splitlines()
     assert f"{name} was written on the host host-1, outside its copy" in line
 
 
@@ -76,22 +74,25 @@ def test_a_write_in_a_directory_that_an_earlier_task_has_created_is_named(cluste
     code = """
 class Writer:
     def __init__(self):
-        os.mkdir("/tmp/early")
+        os.mkdir(os.path.expanduser("~/early"))
     def write(self, name):
-        return name and save(name)
+        return name and save(os.path.expanduser(name))
 writer = on(1, Writer).remote()
-zmesh.get([writer.write.remote(name) for name in ("", "/tmp/early/late")])
+zmesh.get([writer.write.remote(name) for name in ("", "~/early/late")])
 """
-    assert "/tmp/early/late was written on the host host-1" in Project(cluster).run(code)
+    assert "/home/early/late was written on the host host-1" in Project(cluster).run(code)
 
 
 def test_temporary_cached_and_shared_files_cause_no_warning(cluster):
     library = pathlib.Path(cluster.hosts.config_home, "site-packages")
-    write(library / "cacher.py", "def load(name): open('/tmp/cache-of-' + name, 'w').close()")
+    write(
+        library / "cacher.py", "import os\ndef load(name): open(os.path.expanduser('~/cache-of-') + name, 'w').close()"
+    )
     body = f"""
 save(tempfile.mkdtemp() + '/a'), glob.glob(tempfile.mkdtemp() + '/*')
 tempfile.NamedTemporaryFile(suffix='.csv', prefix='table', delete=False).close()
-save('/tmp/scratch'), os.unlink('/tmp/scratch'), save(os.devnull)
+save(scratch := os.path.expanduser('~/scratch')), os.unlink(scratch), save(os.devnull)
+os.mkdir('/tmp/checkpoint'), save('/tmp/checkpoint/weights'), os.system('echo > /var/tmp/shell')
 save(os.path.expanduser('~/.hidden'))
 save({cluster.hosts.config_home!r} + '/shared'), os.listdir({cluster.hosts.config_home!r})
 sys.path.append({str(library)!r}); import cacher; cacher.load('model')

@@ -284,8 +284,70 @@ def test_a_read_before_the_file_has_come_back_is_named_in_two_runs(cluster, read
 @pytest.mark.expects_warnings("files.conflict")
 def test_the_files_of_a_directory_that_the_program_has_renamed_are_kept_aside(cluster):
     project = Project(cluster)
-    assert "scratch was deleted or renamed here" in project.run(SCRATCH + "os.rename('scratch', 'final')")
-    assert list(project.files()) == [".zmesh-returned/host-1/scratch/a.txt"]
+    err = project.run(SCRATCH + "os.rename('scratch', 'final')")
+    (kept,) = pathlib.Path(cluster.hosts.home(0)).rglob(f"*-{project.here.name}-*/host-1/scratch/a.txt")
+    assert "scratch was deleted or renamed here" in err
+    assert f"kept as {kept}" in err
+    assert (project.files(), leftovers(cluster)["a.txt"]) == ({}, ["host-0", str(kept)])
+
+
+@pytest.mark.parametrize(
+    ("command", "names"),
+    [
+        ("os.system('rm -rf made')", []),
+        ("subprocess.run(['rm', '-r', '-f', 'made/'])", []),
+        ("subprocess.run('rm -f x 2>/dev/null; rm -f *.tmp', shell=True, cwd='.')", ["made/a.txt"]),
+        ("os.system('rm -f made/*.txt && true made')", ["b.tmp"]),
+    ],
+)
+def test_what_the_program_removes_with_a_command_does_not_come_back(cluster, command, names):
+    project, extra = Project(cluster), ", save('b.tmp')" * bool(names)
+    code = f"zmesh.get(on(1, lambda: (os.mkdir('made'), save('made/a.txt'){extra})).remote())\n{command}"
+    assert project.run(code) == ""
+    assert (list(project.files()), (project.here / "made").exists()) == (names, bool(names))
+
+
+@pytest.mark.parametrize(
+    ("task", "warning"),
+    [
+        ("save('large', text)", ""),
+        ("os.system(f'echo {text} > large')", ""),
+        ("subprocess.run(['sh', 'append.sh', text])", "files.conflict"),
+        ("import h5py; h5py.File('large', 'a')[text] = 1", "files.conflict"),
+        ("subprocess.run(['tee', '-a', 'large'], input=text.encode(), stdout=subprocess.DEVNULL)", "files.replaced"),
+    ],
+)
+@pytest.mark.expects_warnings("files.conflict", "files.replaced")
+def test_an_output_that_was_not_sent_is_replaced_silently_only_by_a_whole_file(cluster, task, warning):
+    if "h5py" in task:
+        pytest.importorskip("h5py")
+    project = Project(cluster, {"append.sh": "echo $1 >> large"})
+    code = f"""
+def task(text):
+    {task}
+    os.truncate('large', 17 << 20)
+zmesh.get(on(1, task).remote('RUN'))
+"""
+    assert project.run(code.replace("RUN", "first")) == ""
+    err = project.run(code.replace("RUN", "second"))
+    assert f"[zmesh.{warning}]" in err if warning else err == ""
+    here, other = (b"first", b"second") if warning == "files.conflict" else (b"second", b"first")
+    assert here in (project.here / "large").read_bytes()
+    if warning:
+        assert other in pathlib.Path(err.partition("kept as ")[2].partition(". ")[0]).read_bytes()
+
+
+@pytest.mark.expects_warnings("files.read_too_early")
+@pytest.mark.parametrize("lister", ["names()", "zmesh.get(on(2, names).remote())"])
+@pytest.mark.parametrize("suffix", [".in", ".out"])
+def test_a_listing_gets_a_warning_unless_it_was_made_for_other_files(cluster, lister, suffix):
+    code = f"""
+zmesh.get(on(1, save).remote("data/a.out"))
+names = lambda: [name for name in os.listdir("data") if name.endswith({suffix!r})]
+zmesh.get([on(2, lambda name: open("data/" + name).read()).remote(name) for name in {lister}])
+"""
+    err = Project(cluster, {"data/a.in": ""}).run(code)
+    assert "read or looked for data/a.out" in err if suffix == ".out" else err == ""
 
 
 def test_a_file_that_tasks_read_before_it_is_updated_causes_no_warning(cluster):

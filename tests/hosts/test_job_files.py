@@ -170,7 +170,9 @@ def test_files_are_fetched_after_a_reboot_and_never_replace_an_edit(cluster):
     cluster.up(HOST)
     project.zmesh("job", "fetch", job, status=1)
     assert project.texts() == ["1", "edited"]
-    assert [path.read_text() for path in project.here.glob(".zmesh-returned/*/notes.txt")] == ["mine+job"]
+    assert [path.read_text() for path in Path(cluster.hosts.home(LAPTOP)).rglob(".zmesh-returned/*/*/notes.txt")] == [
+        "mine+job"
+    ]
     assert "fetched already" in project.zmesh("job", "fetch", job, status=1)
 
 

@@ -22,7 +22,7 @@ VOLATILE = re.compile(
     r"|\d{4}-\d\d-\d\d_\d\d-\d\d-\d\d"
     r"|\d[\d,.]* ?([mµun]?s|seconds|times|core-seconds)\b|\d[\d,.]*( \w+)?(/s| (a|per) second)\b"
 )
-IGNORED = {"__pycache__", ".zmesh-returned"}  # the latter comes with a warning, and depends on where tasks ran
+IGNORED = {"__pycache__"}
 WORKER_LINE = re.compile(r"\(\w+ pid=")
 
 

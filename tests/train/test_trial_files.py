@@ -203,7 +203,6 @@ print(*(Path(result.checkpoint.path, "weights").read_text() for result in result
 """
 
 
-@pytest.mark.expects_warnings("files.written_outside")
 def test_one_path_on_the_disks_of_two_hosts_is_no_conflict(tmp_path, monkeypatch):
     monkeypatch.delenv("TEST_SEPARATE_HOSTS", raising=False)  # it has hosts of its own
     project = Project(tmp_path, "laptop")

@@ -256,7 +256,9 @@ def fetch(
             )
             for one, source in sources
         }
-        merged += returning_files.fetch(tasks, hosts, "", has_total_limit=False, releases=has_root)
+        merged += returning_files.fetch(
+            tasks, hosts, "", has_total_limit=False, releases=has_root, reports_replaced=False
+        )
     wanted = [one for copy in merged for one in copy.versions if one.change.holds_data and not one.is_excluded]
     placed, notes = [version for version in wanted if version.path and not version.conflict], []
     if replaced := [one.change.name for one in placed if one.local in older and one.is_news and not one.change.sent]:

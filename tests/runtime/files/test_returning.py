@@ -31,6 +31,17 @@ from zmesh.exceptions import MeshError
 JOB = "ab" * 16
 
 
+@pytest.fixture(autouse=True)
+def own_cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "cache"))
+
+
+def returned(cache):
+    """Return the files that have lost a conflict, as {"lost/HOST/NAME": text}."""
+    files = tree(pathlib.Path(cache, copies.PROJECTS, copies.RETURNED))
+    return {f"lost/{name.partition('/')[2]}": text for name, text in files.items()}
+
+
 class Lab:
     """A program's directory, and a cache for each host."""
 
@@ -83,7 +94,7 @@ class Lab:
 
     def fetch(self):
         returning_files.fetch(self, self.hosts, "")
-        return tree(self.root)
+        return tree(self.root) | returned(self.top / "cache")
 
 
 def release(cache):
@@ -181,9 +192,10 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
                 )
                 assert is_blocked or len(text) > 1000
             else:
-                assert text in [after[other] for other in after if os.path.splitext(name)[0] in other]
+                stem = os.path.splitext(copies.original_name(name))[0]
+                assert text in [after[other] for other in after if stem in other]
                 is_alone = all(other.get(name, text) == text for other in changed.values())
-                is_new = not (name in local or name in deleted)
+                is_new = not (name in local or name in deleted or name.startswith(copies.RETURNED))
                 if is_alone and is_new and not (lab.root / name).is_dir():
                     assert after[name] == text
 
@@ -226,7 +238,7 @@ def test_the_partial_file_of_a_crashed_attempt_does_not_replace_an_equal_result_
     if retry.endswith("again"):
         lab.send("a")
     lab.before_call = fail
-    partial = "out.a.csv" if retry == "other host" else ".zmesh-returned/a/out.csv"
+    partial = "out.a.csv" if retry == "other host" else "lost/a/out.csv"
     assert lab.fetch() == {"out.csv": "complete", partial: "comp"}
 
 
@@ -235,7 +247,7 @@ def test_a_write_protected_file_is_not_replaced(tmp_path):
     lab = Lab(tmp_path, {"raw.csv": "sent"})
     (lab.root / "raw.csv").chmod(0o444)
     write(lab.send("h") / "raw.csv", "task")
-    assert lab.fetch() == {"raw.csv": "sent", ".zmesh-returned/h/raw.csv": "task"}
+    assert lab.fetch() == {"raw.csv": "sent", "lost/h/raw.csv": "task"}
 
 
 @pytest.mark.expects_warnings("files.left_on_host")
@@ -290,7 +302,7 @@ def test_conflicts_and_deletions_are_reported(tmp_path, caplog):
         "gone": "local",
         "edited.txt": "local",
         "edited.h1.txt": "earlier",
-        ".zmesh-returned/h1/edited.txt": "task",
+        "lost/h1/edited.txt": "task",
     }
     assert "kept as both.h1.txt, both.h2.txt" in caplog.text
     assert "edited.txt was also changed here" in caplog.text
@@ -373,7 +385,7 @@ def test_links_are_not_followed_out_of_either_directory(tmp_path):
     write(copy / "linked", "task")
     write(copy / "alias", "task")
     write(copy / ".git/HEAD", "task")
-    assert lab.fetch() == {"real": "task", ".zmesh-returned/h/linked": "task"}
+    assert lab.fetch() == {"real": "task", "lost/h/linked": "task"}
     assert tree(tmp_path / "outside") == {"secret": "secret", "linked": "sent"}
     assert os.readlink(lab.root / "latest") == os.readlink(lab.root / "alias") == "real"
     assert kept(copy) == {"absolute", "relative", ".git/HEAD"}
@@ -573,7 +585,7 @@ CONFLICT = pytest.mark.expects_warnings("files.conflict")
 
 
 def visible(files):
-    return {name: text for name, text in files.items() if not name.startswith(".")}
+    return {name: text for name, text in files.items() if not name.startswith((".", "lost/"))}
 
 
 @CONFLICT
@@ -598,7 +610,7 @@ def test_related_files_are_never_mixed(tmp_path, of_tasks, of_program, resends):
     if resends:
         assert visible(tree(lab.send("h"))) == sent | {of_program: "program"}
     after = lab.fetch()
-    assert visible(after) == sent | {of_program: "program"}
+    assert visible(after) == tree(lab.root) == sent | {of_program: "program"}
     assert sorted(os.path.basename(name) for name, text in after.items() if text == "task") == of_tasks
 
 
@@ -624,7 +636,7 @@ def test_reading_a_database_with_a_log_is_no_conflict(tmp_path, writes, closes, 
             own.execute("INSERT INTO t VALUES (1)")
         returning_files.fetch(lab, lab.hosts, "")
         assert own.execute("SELECT n FROM t").fetchall() == [(1,)] * (1 + resends)
-    assert (lab.root / copies.RETURNED).exists() == writes
+    assert any(tmp_path.glob(f"cache/*/{copies.RETURNED}/*/h/*")) == writes
 
 
 def test_files_that_merely_have_similar_names_come_back(tmp_path):
@@ -647,16 +659,24 @@ def test_an_open_file_is_not_replaced(tmp_path, caplog, holder):
     with held_open(
         lab.root / "a", "pipeline" if holder == "subprocess" else "program", "r" if holder == "reader" else "a"
     ):
-        assert lab.fetch() == {"a": "sent", ".zmesh-returned/h/a": "task"}
+        assert lab.fetch() == {"a": "sent", "lost/h/a": "task"}
     assert "a is still open here" in caplog.text
 
 
 @pytest.mark.parametrize(
-    "case", ["untouched", *(pytest.param(case, marks=CONFLICT) for case in ("edited", "appended", "read", "database"))]
+    ("case", "header"),
+    [
+        ("wrote_ns", ""),
+        ("wrote_ns", "SQLite format 3\0"),
+        ("unseen", "PAR1"),
+        ("unseen", "PK\3\4" + "\0" * 26 + "model/data.pkl"),
+        pytest.param("unseen", "", marks=pytest.mark.expects_warnings("files.replaced")),
+        pytest.param("unseen", "SQLite format 3\0", marks=CONFLICT),
+        *(pytest.param(case, "PAR1", marks=CONFLICT) for case in ("edited", "appended", "read")),
+    ],
 )
-def test_an_earlier_output_that_was_not_sent_is_replaced_unless_it_is_needed(tmp_path, monkeypatch, case):
-    monkeypatch.setenv("ZMESH_CACHE_DIR", str(tmp_path / "cache"))
-    lab, header = Lab(tmp_path, {".gitignore": "out"}), "SQLite format 3\0" * (case == "database")
+def test_an_earlier_output_that_was_not_sent_is_replaced_unless_it_is_needed(tmp_path, caplog, case, header):
+    lab = Lab(tmp_path, {".gitignore": "out"})
     write(lab.send("h") / "out/a", header + "first")
     lab.fetch()
     if case == "edited":
@@ -664,10 +684,24 @@ def test_an_earlier_output_that_was_not_sent_is_replaced_unless_it_is_needed(tmp
     before = visible(tree(lab.root))
     lab.restart()
     write(lab.send("h") / "out/a", header + "second")
-    if case in ("appended", "read"):
+    if case in ("appended", "read", "wrote_ns"):
         getattr(lab.hosts[b"h"], case).update({str(lab.root / "out/a"): 1})
-    assert visible(lab.fetch()) == ({"out/a": "second"} if case == "untouched" else before)
-    assert list(tree(tmp_path / "cache").values()) == ["first"] * (case == "untouched")
+    is_replaced = case == "wrote_ns" or (case == "unseen" and "SQLite" not in header)
+    assert visible(lab.fetch()) == ({"out/a": header + "second"} if is_replaced else before)
+    (kept,) = tmp_path.glob("cache/**/out/a")
+    assert read(kept) == header + ("first" if is_replaced else "second")
+    assert (f"kept as {kept}" in caplog.text) == (not is_replaced or (case, header) == ("unseen", ""))
+
+
+@pytest.mark.expects_warnings("files.several_versions")
+def test_earlier_files_with_host_names_stay_if_tasks_may_have_appended(tmp_path):
+    lab = Lab(tmp_path, {})
+    for run in "12":
+        lab.restart()
+        for host in "ab":
+            write(lab.send(host) / "log.txt", host + run)
+        files = lab.fetch()
+    assert files == {"log.a.txt": "a1", "log.b.txt": "b1", "log.a.2.txt": "a2", "log.b.2.txt": "b2"}
 
 
 @pytest.mark.expects_warnings("files.several_versions")
@@ -677,6 +711,7 @@ def test_each_run_has_only_its_own_files_with_host_names(tmp_path):
         lab.restart()
         for host in hosts:
             write(lab.send(host) / "result.txt", f"{host}{run}")
+            lab.hosts[host.encode()].wrote_ns[str(lab.root / "result.txt")] = 1
         assert lab.fetch() == {f"result.{host}.txt" if hosts[1:] else "result.txt": f"{host}{run}" for host in hosts}
 
 
@@ -696,6 +731,7 @@ def test_the_file_of_a_local_task_is_one_more_version_in_each_run(tmp_path):
     for run in "12":
         lab.restart()
         write(lab.send("h") / "result.txt", f"remote {run}")
+        lab.hosts[b"h"].wrote_ns[str(lab.root / "result.txt")] = 1
         time.sleep(0.02)  # the times of files lag behind the clock
         write(lab.root / "result.txt", f"local {run}")
         assert lab.fetch() == {"result.txt": f"local {run}", "result.h.txt": f"remote {run}"}
@@ -748,7 +784,7 @@ def test_a_sidecar_comes_back_if_its_host_had_the_current_main_file(tmp_path, ho
     write(lab.root / "data.csv", "regenerated")
     lab.send("h0")
     write(hosts[host] / "data.csv.gz", "packed")
-    name = "data.csv.gz" if host == "h0" else ".zmesh-returned/h1/data.csv.gz"
+    name = "data.csv.gz" if host == "h0" else "lost/h1/data.csv.gz"
     assert lab.fetch() == {"data.csv": "regenerated", name: "packed"}
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from zmesh._base.log import Log, warn
 from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.connect.written_files import some
-from zmesh._runtime.files import related
+from zmesh._runtime.files import copies, related
 from zmesh._runtime.files.conflicts import is_database
 from zmesh._runtime.files.copies import Kind
 from zmesh._runtime.files.downloads import Version
@@ -23,9 +23,9 @@ def report_merge(versions: Sequence[Version]) -> None:
         warn(
             "files.conflict",
             f"tasks on {_hosts(lost)} wrote {_names(lost)}, but {some(version.conflict for version in lost)}. Your "
-            f"files stay as they are, and those of the tasks are kept as {some(map(_local_name, lost))}. Let either "
-            "the program or its tasks write a file, close it here before they end, and move old outputs away first. "
-            f"{SHARE_ADVICE}",
+            f"files stay as they are, and those of the tasks are kept as {some(version.path for version in lost)}. "
+            "Let either the program or its tasks write a file, close it here before they end, and move old outputs "
+            f"away first. {SHARE_ADVICE}",
         )
     if renamed := [version for version in placed if version.is_renamed]:
         warn(
@@ -55,6 +55,18 @@ def report_merge(versions: Sequence[Version]) -> None:
         )
 
 
+def report_replaced(versions: Sequence[Version]) -> None:
+    """Name the earlier outputs that tasks may have meant to extend."""
+    if replacing := [version for version in versions if version.replaced]:
+        warn(
+            "files.replaced",
+            f"a command or compiled code on {_hosts(replacing)} wrote {_names(replacing)} without the earlier version, "
+            "which that host did not have, so nothing was appended to that. It is kept as "
+            f"{some(version.replaced for version in replacing)}. If tasks overwrite such an output, delete it in the "
+            f"program first. {SHARE_ADVICE}",
+        )
+
+
 def _is_update(version: Version) -> bool:
     return version.is_appended or (version.is_read and bool(version.change.sent)) or is_database(version.path)
 
@@ -64,7 +76,7 @@ def _hosts(versions: Iterable[Version]) -> str:
 
 
 def _names(versions: Iterable[Version]) -> str:
-    return some(version.change.name for version in versions)
+    return some(copies.original_name(version.change.name) for version in versions)
 
 
 def _local_name(version: Version) -> str:

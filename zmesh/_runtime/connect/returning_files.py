@@ -15,8 +15,8 @@ from zmesh._base.log import warn
 from zmesh._base.status_line import StatusLine
 from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.connect.pinned_tasks import DISCONNECTED, PinnedTasks
-from zmesh._runtime.connect.return_report import report_merge
-from zmesh._runtime.connect.write_order import Copy, missed_by_tasks, order_against_program
+from zmesh._runtime.connect.return_report import report_merge, report_replaced
+from zmesh._runtime.connect.write_order import Copy, missed_by_tasks, order_against_program, reads_of
 from zmesh._runtime.connect.written_files import Host, some, warn_read_too_early
 from zmesh._runtime.files import host_tasks, program_accesses, related
 from zmesh._runtime.files.copies import Kind
@@ -43,12 +43,14 @@ def fetch(
     *,
     has_total_limit: bool = True,
     releases: bool = True,
+    reports_replaced: bool = True,
 ) -> list[Copy]:
     """Fetch the files of these hosts, and report the outcome.
 
     Args:
         last_calls: What `ProgramAccesses.calls` returned after the program's last submission.
         releases: Whether the hosts may remove what has arrived.
+        reports_replaced: False if the caller names the earlier outputs that tasks may have meant to extend.
     """
     unsettled = {node: host for node, host in hosts.items() if host.is_unsettled}
     copies, missed = _copies_of(unsettled), dict[str, list[Version]]()
@@ -58,8 +60,9 @@ def fetch(
             _list(tasks, unsettled, copies, downloads, runs_in_place)
             for copy in copies:
                 _ask_for_main_files(tasks, copy)
+            reads = reads_of(hosts.values())
             missed["the program"] = [
-                version for copy in copies for version in order_against_program(tasks, copy, last_calls)
+                version for copy in copies for version in order_against_program(tasks, copy, last_calls, reads)
             ]
             missed["a task"] = missed_by_tasks(tasks, copies, hosts.values())
             downloads.apply_limits(has_total_limit=has_total_limit)
@@ -77,6 +80,8 @@ def fetch(
             if news := [version for version in versions if version.is_news and not version.conflict]:
                 warn_read_too_early(reader, (one.change.name for one in news), (one.host for one in news))
         report_merge([version for copy in copies for version in copy.versions])
+        if reports_replaced:
+            report_replaced([version for copy in copies for version in copy.versions])
         _report_what_stays(copies)
     return copies
 
@@ -103,6 +108,7 @@ def _list(
         requests[node] = tasks.submit(successor, host_tasks.list_changes, list(hosts[node].copies))
     by_node = {node: [copy for copy in copies if copy.node == node] for node in hosts}
     read = {path for host in hosts.values() for path in host.read}
+    written = {path for host in hosts.values() for path in host.wrote_ns}
     appended = {path for host in hosts.values() for path in host.appended}
     sharers: dict[str, set[str]] = {}
     seen: set[tuple[str, str]] = set()
@@ -133,6 +139,7 @@ def _list(
                 if root in tasks.roots:
                     copy.versions.append(version := downloads.add(host.name, root, change))
                     version.is_read = version.local in read or not host.reports_reads
+                    version.is_written = version.local in written
                     version.is_appended = version.local in appended
                     version.may_have_rival = runs_in_place and not program_accesses.of_process.has_written(
                         version.local

@@ -41,13 +41,19 @@ class Copy:
     problem: str = "the program was interrupted"  # why its changes are unknown, or "" once they have been listed
 
 
-def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> list[Version]:
+def reads_of(hosts: Iterable[Host]) -> listings.OtherReads:
+    """Return the reads of the program and its tasks whose time is known."""
+    of_tasks = [(path, ns) for host in hosts for path, ns in host.read.items() if ns < math.inf]
+    return listings.OtherReads([*program_accesses.of_process.reads(), *of_tasks])
+
+
+def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str, reads: listings.OtherReads) -> list[Version]:
     """Order a copy's changes against the program's deletions, and return those that preceded a read of the program."""
     accesses, affected = program_accesses.of_process, []
     for version in copy.versions:
         if version.root:
-            is_listed = os.path.lexists(version.local) != version.change.holds_data
-            use = None if version.change.is_directory else accesses.last_use(version.local, is_listed=is_listed)
+            listed = reads if os.path.lexists(version.local) != version.change.holds_data else None
+            use = None if version.change.is_directory else accesses.last_use(version.local, listed)
             if not use and (read_ns := tasks.originals.read_ns(version.local)):
                 use = Moment(read_ns + TICK_NS, "unknown")
             deletion = accesses.last_deletion(version.local)
@@ -77,7 +83,7 @@ def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str) -> li
             if version.change.kind is Kind.FILE and (was_read or (was_extended and not version.precedes_deletion)):
                 outdated.append(version.change.name)
     for path in removed_ns.keys() & copy.host.wrote_ns.keys():  # one task has written it, and another deleted it
-        use = accesses.last_use(path, is_listed=False)
+        use = accesses.last_use(path)
         if use and copy.host.wrote_ns[path] < use.time_ns < removed_ns[path]:
             warn_read_too_early("the program", [path], [copy.host.name])
     if outdated:
@@ -122,15 +128,16 @@ def missed_by_tasks(tasks: PinnedTasks, copies: Sequence[Copy], hosts: Iterable[
     for copy in copies:
         for version in copy.versions:
             writers.setdefault(version.local, set()).update(copy.sharers)
-    readers, missed = [host for host in hosts if host.read or host.missing or host.listed], []
-    for copy in copies if readers else ():
+    readers = [(host, listings.OtherReads(host.read.items() if host.listed else ())) for host in hosts]
+    missed = []
+    for copy in copies:
         reads = []
         for version in copy.versions:
-            others = (host for host in readers if host.name not in writers[version.local])
+            others = ((host, own) for host, own in readers if host.name not in writers[version.local])
             if (
                 version.root
                 and version.change.holds_data
-                and (ns := max((_read_ns(host, version) for host in others), default=0))
+                and (ns := max((_read_ns(*other, version) for other in others), default=0))
             ):
                 reads.append((version, ns))
         times = _times(tasks, copy, [version.change.name for version, _ in reads])
@@ -140,9 +147,10 @@ def missed_by_tasks(tasks: PinnedTasks, copies: Sequence[Copy], hosts: Iterable[
     return missed
 
 
-def _read_ns(host: Host, version: Version) -> float:
+def _read_ns(host: Host, reads: listings.OtherReads, version: Version) -> float:
     """Return by when tasks on a host last read or looked for a file, inf if that is unknown, or 0 if they did not."""
     path = version.local
-    if not version.change.sent and any(listings.would_show(*listed, path) for listed in host.listed):
-        return math.inf
+    for directory, pattern, has_hidden in () if version.change.sent else host.listed:
+        if listings.would_show(directory, pattern, has_hidden, path) and not reads.explain(directory, pattern, 0, path):
+            return math.inf
     return host.read.get(path, math.inf if path in host.missing else 0)

@@ -17,7 +17,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CopyEvent
 
 NAMED_MAX = 3  # how many files a message names
-TIMES_MAX = 10_000  # how many written files of each host are remembered
+TIMES_MAX = 200_000  # how many written files of each host are remembered
 WORKERS_MAX = 1000  # how many workers of each host are remembered. One that is killed never reports its last check
 LISTINGS_MAX = 100  # how many patterns of each host are compared with the files of the others
 FIRST_WRITES_MAX = 8  # how many of the files that workers have reported are compared with each miss of the program

@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import os
+import re
 from collections.abc import Mapping, Sequence
 
 from zmesh import _system
@@ -13,18 +14,35 @@ from zmesh._runtime.files.originals import Originals
 from zmesh._runtime.program.files import is_below
 
 _SQLITE_HEADER = b"SQLite format 3\0"  # Source: https://www.sqlite.org/fileformat.html
+_HDF5_HEADER = b"\x89HDF\r\n\x1a\n"
+# The beginnings of the formats that cannot be extended: torch.save, safetensors, Parquet, Arrow, PNG, JPEG and MP4.
+_WRITTEN_WHOLE = rb'(?s)PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"|PAR1|ARROW1|\x89PNG|\xff\xd8\xff|.{4}ftyp'
 
 
 def builds_on_earlier(version: Version) -> bool:
     """Return whether a file would have included its earlier contents, if its host had had them."""
-    return version.is_read or version.is_appended or is_database(version.staged)
+    is_updated_in_place = not version.is_written and _header(version.staged).startswith((_SQLITE_HEADER, _HDF5_HEADER))
+    return version.is_read or version.is_appended or is_updated_in_place
+
+
+def is_from_scratch(version: Version) -> bool:
+    """Return whether a file is known to be the same as if its host had had an earlier version.
+
+    A command or compiled code that finds no file creates it, whether it would have truncated or extended it.
+    """
+    is_whole = version.is_written or version.change.target or re.match(_WRITTEN_WHOLE, _header(version.staged))
+    return bool(is_whole) and not builds_on_earlier(version)
 
 
 def is_database(path: str) -> bool:
     """Return whether a file is SQLite's, which is updated in place without Python's `open`."""
+    return _header(path).startswith(_SQLITE_HEADER)
+
+
+def _header(path: str) -> bytes:
     with contextlib.suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
-        return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER
-    return False
+        return file.read(512)
+    return b""
 
 
 class Conflicts:
@@ -90,6 +108,8 @@ class Conflicts:
         ]
 
     def _of_file(self, name: str, versions: Sequence[Version], keeps_names: bool) -> str:
+        if name != (original := copies.original_name(name)):
+            return f"{original} or a related file was also changed here"
         path = os.path.join(self._root, name)
         if not os.path.lexists(path):
             for version in versions:

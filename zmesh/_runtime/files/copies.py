@@ -30,7 +30,7 @@ AUTOMATIC = "-project"  # ends the name of a copy that has a record
 # The subdirectory of the cache for such copies. A node of zmesh 0.3 that shares the cache evicts whatever it finds.
 PROJECTS = "projects"
 RECORD, MAKING = ".sent", ".making"  # appended to the path of a copy; see cache.py
-RETURNED = ".zmesh-returned"  # in a program's directory or a copy: the files of tasks that have lost a conflict
+RETURNED = ".zmesh-returned"  # in a copy, and beside the copies: the files of tasks that have lost a conflict
 TICK_NS = 10_000_000  # the times of files may lag behind the clock by this much
 
 # A file keeps its time, unless that is so recent that a write may leave it unchanged. The second value is for file
@@ -164,6 +164,11 @@ def names_for_host(path: str, host: str) -> Iterator[str]:
     yield f"{stem}.{host}{suffix}"
     for number in itertools.count(2):
         yield f"{stem}.{host}.{number}{suffix}"
+
+
+def original_name(name: str) -> str:
+    """Return the name that a file of a copy had before it made way for one of the program, or else its own."""
+    return name.split(os.sep, 2)[-1] if name.startswith(RETURNED + os.sep) else name
 
 
 def new_directory(parent: str, name: str) -> str:

@@ -27,6 +27,7 @@ class Version:
     problem: str = ""  # why it stays on its host
     is_excluded: bool = False  # whether that is because files of its kind never return
     is_read: bool = False  # whether tasks have read or looked for an earlier version
+    is_written: bool = False  # whether they were seen to open it for writing, or to rename a file to it
     is_appended: bool = False  # whether they have opened it for appending
     may_have_rival: bool = False  # whether tasks also run in the program's directory, and the program did not write it
     precedes_deletion: bool = False  # whether it was certainly written before the program deleted its path
@@ -37,6 +38,7 @@ class Version:
     path: str = ""  # where it is now; set when it is on disk
     is_news: bool = True  # False if the program's directory already had these contents
     is_renamed: bool = False  # whether `path` includes the name of the host
+    replaced: str = ""  # where the earlier output is kept that it has replaced, if tasks may have meant to extend that
     conflict: str = ""  # why the program's directory does not take this change
 
     @property

@@ -6,6 +6,7 @@ import glob
 import itertools
 import os
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from zmesh._base import stamps
@@ -74,6 +75,29 @@ def would_show(directory: str, pattern: str, has_hidden: bool, path: str) -> boo
 
     inside = path.removeprefix(directory + os.sep)
     return inside != path and matches(pattern.rstrip(os.sep).split(os.sep), inside.split(os.sep))
+
+
+class OtherReads:
+    """Tells a listing that was made for the files which it showed from one that was made for those which it lacked.
+
+    A listing without a pattern, such as that of `os.listdir`, does not say what the program wants. It counts as made
+    for other files if one of those was read afterwards, and has another suffix than the lacking file.
+
+    Args:
+        reads: The (path, time) of each read.
+    """
+
+    def __init__(self, reads: Iterable[tuple[str, float]]) -> None:
+        self._latest_ns: dict[str, dict[str, float]] = {}  # by directory and suffix
+        for path, time_ns in reads:
+            suffixes, suffix = self._latest_ns.setdefault(os.path.dirname(path), {}), os.path.splitext(path)[1]
+            if time_ns > suffixes.get(suffix, 0) and os.path.isfile(path):
+                suffixes[suffix] = time_ns
+
+    def explain(self, directory: str, pattern: str, listed_ns: int, lacking: str) -> bool:
+        """Return whether a listing was made for other files than the one that it lacked."""
+        times_ns, own = self._latest_ns.get(directory, {}), os.path.splitext(lacking)[1]
+        return pattern == "*" and any(ns > listed_ns for suffix, ns in times_ns.items() if suffix != own)
 
 
 def take(directory: str, pattern: str, *, has_hidden: bool) -> Listing | None:

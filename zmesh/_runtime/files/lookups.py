@@ -8,14 +8,13 @@ import os
 import pathlib
 import re
 import subprocess
-from collections.abc import Sequence
 from types import FrameType
 from typing import Any
 
 from zmesh._runtime.files import callers
+from zmesh._runtime.files.commands import Command
 from zmesh._runtime.files.observed_calls import observe
 
-WORDS_MAX = 100  # how much of a command line is searched for paths
 _RESOLVE = pathlib.Path.resolve.__code__
 _PATH_STAT = pathlib.Path.stat.__code__
 _GETSIZE = os.path.getsize.__code__
@@ -51,8 +50,8 @@ class Lookups(abc.ABC):
         """Called before a directory is searched for a pattern."""
 
     @abc.abstractmethod
-    def ran(self, frame: FrameType, line: str, words: Sequence[str], env: Any) -> None:
-        """Called before a command of the user's starts, with those of its words that look like paths."""
+    def ran(self, frame: FrameType, command: Command) -> None:
+        """Called before a command of the user's starts."""
 
     def globbed(self, frame: FrameType, pathname: Any, **options: Any) -> None:
         """Split the argument of `glob` for `matched`."""
@@ -78,12 +77,11 @@ class Lookups(abc.ABC):
             self.matched(frame, path or os.curdir, "*")
 
     def _started(self, frame: FrameType, args: Any, *_: Any, cwd: Any = None, env: Any = None, **__: Any) -> None:
-        line = " ".join(map(os.fsdecode, args if isinstance(args, list | tuple) else [args]))
-        if callers.is_named_by_user(frame, lambda text: len(text) > 1 and text in line):
-            words = re.findall(r"""[^\s'"<>|&;()=]+""", os.path.expandvars(line))[:WORDS_MAX]
-            paths = [os.path.expanduser(word) for word in words if os.sep in word or os.extsep in word]
+        words = list(map(os.fsdecode, args if isinstance(args, list | tuple) else [args]))
+        command = Command(words, os.fsdecode(cwd or ""), env)
+        if callers.is_named_by_user(frame, lambda text: len(text) > 1 and text in command.line):
             users_frame = [frame, *(inner.f_back for inner in callers.library_frames(frame) or ())][-1]
-            self.ran(users_frame or frame, line, [os.path.join(os.fsdecode(cwd or ""), path) for path in paths], env)
+            self.ran(users_frame or frame, command)
 
 
 def is_named(frame: FrameType, path: str) -> bool:

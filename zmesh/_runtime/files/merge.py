@@ -2,9 +2,10 @@
 
 Each group of related files has one of three outcomes:
 
-- It conflicts with the program's directory (conflicts.py), and each host's files go into a hidden directory.
+- It conflicts with the program's directory (conflicts.py), and each host's files go into the cache, where no pattern
+  over the results matches them.
 - The hosts disagree, and each host's files get names that include the host.
-- Otherwise its files take their own names, and those that tasks deleted are moved into another hidden directory.
+- Otherwise its files take their own names, and those that tasks deleted are moved into a hidden directory.
 
 Only a file that the hosts had is overwritten. An earlier output that was not sent is moved into the cache instead.
 """
@@ -21,7 +22,7 @@ from pathlib import PurePath
 
 from zmesh._runtime.files import copies, outputs, related
 from zmesh._runtime.files.cache import cache_root
-from zmesh._runtime.files.conflicts import Conflicts, builds_on_earlier
+from zmesh._runtime.files.conflicts import Conflicts, is_from_scratch
 from zmesh._runtime.files.copies import RETURNED, Kind
 from zmesh._runtime.files.downloads import OutsideError, Version, noting_errors
 from zmesh._runtime.files.originals import Originals
@@ -48,8 +49,9 @@ class Merge:
         for version in versions:
             if not (version.change.is_directory or version.precedes_deletion):
                 self._files.setdefault(version.change.name, []).append(version)
-        self._returned: dict[str, str] = {}  # the hidden directory of each host
-        self._deleted = self._superseded = ""  # the other directories, once they exist
+        self._returned: dict[str, str] = {}  # the directory of each host's conflicting files
+        self._in_cache: dict[str, str] = {}  # this run's directories below RETURNED and SUPERSEDED
+        self._deleted = ""
         self._removed: list[str] = []  # the names of the files that were moved into `_deleted`
 
     def run(self) -> None:
@@ -59,6 +61,7 @@ class Merge:
             version
             for version in self._versions
             if version.change.kind is Kind.DIRECTORY
+            and not is_below(version.change.name, RETURNED)
             and not (version.problem or version.precedes_deletion or self._conflicts.deleted_path(version))
         ]
         for version in directories:
@@ -132,7 +135,9 @@ class Merge:
                 os.chmod(path, mode)
         if local != version.digest:
             if local and local not in (other.change.sent for other in self._files[name]):
-                self._supersede(path, name)
+                is_complete = all(map(is_from_scratch, _arrived(self._files[name])))
+                kept = self._supersede(path, name)
+                version.replaced = "" if is_complete else kept
             os.replace(version.staged, path)
         version.path = path
 
@@ -155,29 +160,33 @@ class Merge:
                     version.path, version.is_renamed = path, is_renamed
 
     def _supersede_host_names(self, versions: Sequence[Version]) -> None:
-        """Remove the `result.HOST.txt` of earlier runs, unless this run would have added to them on one host."""
+        """Remove the `result.HOST.txt` of earlier runs, unless this run might have added to them on one host."""
         names = self._conflicts.host_names(versions[0].change.name)
-        if names and not any(map(builds_on_earlier, versions)):
+        if names and all(map(is_from_scratch, _arrived(versions))):
             for name in names:
                 if name not in self._files:
                     self._supersede(self._destination(name), name)
 
     def _supersede(self, path: str, name: str) -> str:
         """Move a file that one host would no longer have into the cache, and return its new path."""
-        if not self._superseded:
-            top = os.path.join(cache_root(), copies.PROJECTS, SUPERSEDED)
-            for directory in (cache_root(), os.path.join(cache_root(), copies.PROJECTS), top):
-                os.makedirs(directory, mode=0o700, exist_ok=True)
-            _trim(top)
-            prefix = f"{time.strftime('%Y-%m-%d-%H%M%S')}-{os.path.basename(self._root)}-"
-            self._superseded = tempfile.mkdtemp(prefix=prefix, dir=top)
-        return _move(path, os.path.join(self._superseded, name))
+        return _move(path, os.path.join(self._directory_in_cache(SUPERSEDED), name))
 
     def _set_aside(self, version: Version) -> None:
         if version.host not in self._returned:
-            os.makedirs(parent := self._resolved(RETURNED), exist_ok=True)
-            self._returned[version.host] = copies.new_directory(parent, version.host)
-        version.path = _move(version.staged, os.path.join(self._returned[version.host], version.change.name))
+            self._returned[version.host] = copies.new_directory(self._directory_in_cache(RETURNED), version.host)
+        name = version.change.name.removeprefix(RETURNED + os.sep)
+        version.path = _move(version.staged, os.path.join(self._returned[version.host], name))
+
+    def _directory_in_cache(self, kind: str) -> str:
+        if kind not in self._in_cache:
+            top = os.path.join(cache_root(), copies.PROJECTS, kind)
+            for directory in (cache_root(), os.path.join(cache_root(), copies.PROJECTS), top):
+                os.makedirs(directory, mode=0o700, exist_ok=True)
+            if kind == SUPERSEDED:
+                _trim(top)
+            prefix = f"{time.strftime('%Y-%m-%d-%H%M%S')}-{os.path.basename(self._root)}-"
+            self._in_cache[kind] = tempfile.mkdtemp(prefix=prefix, dir=top)
+        return self._in_cache[kind]
 
     def _delete(self, version: Version) -> None:
         name, path = version.change.name, os.path.join(self._real_root, version.change.name)
@@ -222,7 +231,7 @@ class Merge:
             os.path.relpath(version.path, self._real_root): name
             for name, versions in self._files.items()
             for version in versions
-            if version.path and not (version.conflict or is_below(name, RETURNED))
+            if version.path and not version.conflict
         }
         of_user = {version.change.name for version in self._versions if version.conflict}
         # Tasks on this host have written their files in place, and may run on another host next time.
@@ -280,7 +289,12 @@ def _trim(top: str) -> None:
 
 def _move(source: str, target: str) -> str:
     os.makedirs(os.path.dirname(target), exist_ok=True)
-    return shutil.move(source, target)
+    return shutil.move(source, target, copy_function=_copy_durably)
+
+
+def _copy_durably(source: str, target: str) -> None:
+    with open(shutil.copy2(source, target), "rb") as file:
+        os.fsync(file.fileno())
 
 
 def _merged_mode(path: str, version: Version) -> int:

@@ -4,14 +4,16 @@ A program that reads a file before it has come back computes with the old versio
 that deletes a path means to delete what tasks have written there until then.
 """
 
+import glob
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from time import time_ns
 from types import FrameType
 from typing import Any, NamedTuple
 
 from zmesh._runtime.files import callers, listings
+from zmesh._runtime.files.commands import Command
 from zmesh._runtime.files.lookups import Lookups, is_named
 from zmesh._runtime.files.observed_calls import observe
 from zmesh._runtime.files.originals import with_ancestors
@@ -48,6 +50,7 @@ class ProgramAccesses(Lookups):
         self._read: dict[str, Moment] = {}
         self._written: dict[str, Moment] = {}
         self._deleted: dict[str, Moment] = {}
+        self._deleted_patterns: dict[str, Moment] = {}  # relative to "/"
         self._listings: dict[str, dict[tuple[str, bool], Moment]] = {}  # {directory: {(pattern, has_hidden): when}}
 
     def watch(self, root: str) -> None:
@@ -78,24 +81,34 @@ class ProgramAccesses(Lookups):
         """Return whether the program has opened a file for writing, or passed it to a command."""
         return path in self._written
 
-    def last_use(self, path: str, *, is_listed: bool) -> Moment | None:
+    def reads(self) -> list[tuple[str, int]]:
+        """Return the paths that the program has read or looked for, each with the last time."""
+        return [(path, moment.time_ns) for path, moment in self._read.copy().items()]
+
+    def last_use(self, path: str, listed: listings.OtherReads | None = None) -> Moment | None:
         """Return when the program last read or looked for a file.
 
         Args:
-            is_listed: Whether the file's change shows in listings, as it was created or deleted.
+            listed: Given if the file's change shows in listings, as it was created or deleted.
         """
         moments = [self._read.get(path)]
-        for directory in with_ancestors(os.path.dirname(path)) if is_listed else ():
+        for directory in with_ancestors(os.path.dirname(path)) if listed else ():
             if directory in self._read and not os.path.lexists(directory):
                 moments.append(self._read[directory])
             for (pattern, has_hidden), moment in self._listings.get(directory, {}).copy().items():
-                if listings.would_show(directory, pattern, has_hidden, path):
+                is_for_others = listed and listed.explain(directory, pattern, moment.time_ns, path)
+                if not is_for_others and listings.would_show(directory, pattern, has_hidden, path):
                     moments.append(moment)
         return max(filter(None, moments), default=None)
 
     def last_deletion(self, path: str) -> Moment | None:
         """Return when the program last deleted a path or a directory above it, or tried to."""
-        return max(filter(None, map(self._deleted.get, with_ancestors(path))), default=None) if self._deleted else None
+        paths = list(with_ancestors(path))
+        moments = [*map(self._deleted.get, paths)]
+        for pattern, moment in self._deleted_patterns.copy().items():
+            if any(listings.would_show("", pattern, False, part) for part in paths):
+                moments.append(moment)
+        return max(filter(None, moments), default=None)
 
     def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
         """Record a read or a write."""
@@ -122,12 +135,19 @@ class ProgramAccesses(Lookups):
             patterns, key = self._listings.setdefault(directory, {}), (os.fsdecode(pattern), has_hidden)
             if len(patterns) >= PATTERNS_MAX and key not in patterns:
                 del patterns[min(patterns, key=patterns.__getitem__)]
-            patterns[key] = self.now()
-            self.on_miss(lambda path: listings.would_show(directory, *key, path))
+            previous, patterns[key] = patterns.get(key), self.now()
+            # What a listing without a pattern was made for shows later, unless the program is polling.
+            if key[0] != "*" or (previous and previous.calls == self.calls()):
+                self.on_miss(lambda path: listings.would_show(directory, *key, path))
 
-    def ran(self, frame: FrameType, line: str, words: Sequence[str], env: Any) -> None:
+    def ran(self, frame: FrameType, command: Command) -> None:
         """Record the paths and patterns of a command line."""
-        for word in words:
+        removed = list(command.removed())
+        for word in removed:
+            self._deleting(frame, word)
+            if glob.escape(word) != word and len(self._deleted_patterns) < PATHS_MAX:
+                self._deleted_patterns[os.path.normpath(os.path.join(glob.escape(os.getcwd()), word))[1:]] = self.now()
+        for word in set(command.paths()).difference(removed):
             self.opened(frame, word, "r+")
             self.globbed(frame, word)
 

@@ -339,8 +339,8 @@ class Environment:
                 warn(
                     "files.conflict",
                     f"tasks on {host} wrote {some(old for old, _ in moved)}, but the program has changed that or a "
-                    f"related file. They now see the program's version, and theirs is kept as "
-                    f"{some(new for _, new in moved)}. Let either the program or its tasks write a file",
+                    f"related file. They now see the program's version, and theirs is kept aside. Let either the "
+                    "program or its tasks write a file",
                     key=moved[0][0],
                 )
 

@@ -11,7 +11,6 @@ import json
 import os
 import re
 import stat
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -25,6 +24,7 @@ from zmesh._base.log import warn
 from zmesh._options.archives import SCRIPT_SUFFIXES
 from zmesh._runtime.files import callers, copies, listings, missing
 from zmesh._runtime.files.cache import cache_root
+from zmesh._runtime.files.commands import Command
 from zmesh._runtime.files.copies import TICK_NS
 from zmesh._runtime.files.lookups import Lookups, is_named
 from zmesh._runtime.files.observed_calls import observe
@@ -32,7 +32,7 @@ from zmesh._runtime.files.originals import with_ancestors
 from zmesh._runtime.program.files import is_below
 from zmesh._runtime.share import worker as shares
 from zmesh._runtime.worker import shell_variables
-from zmesh._runtime.worker.copy_watcher import ENTRIES_MAX, CopyWatcher, written_file
+from zmesh._runtime.worker.copy_watcher import CopyWatcher, written_file
 from zmesh._wire.messages import CopyEvent
 
 CHECKED_MAX = 32  # how many directories, listings and commands a worker checks of each
@@ -41,16 +41,7 @@ PENDING_MAX = 100  # how many written paths are remembered until a task ends
 USED_MAX = 100_000  # how many paths in copies are remembered, to avoid repeated reports
 SCRIPT_BYTES_MAX = 256 << 10
 DELAY_S = 1.0  # a report is sent when the task ends, or else after this long
-# These libraries write such files without Python's `open`. A worker that has imported one looks for its files at the
-# top of the home and temporary directories.
-_NATIVE_FORMATS = {
-    "pt pth onnx": "torch onnxruntime",
-    "safetensors": "safetensors",
-    "h5 hdf5 nc": "h5py tables netCDF4",
-    "parquet feather arrow csv": "pyarrow polars duckdb",
-    "db sqlite sqlite3": "sqlite3 apsw duckdb",
-    "png jpg tif tiff mp4 wav": "cv2 av pyvips osgeo rasterio soundfile SimpleITK torchvision torchaudio",
-}
+_TEMPORARY = ("/tmp", "/var/tmp", "/run", "/dev")  # what tasks write there is not meant to last
 
 announced: set[str] = set()  # the directories about whose files a library of zmesh warns itself
 
@@ -71,7 +62,6 @@ class FileAccesses(Lookups):
         self.on_command: Callable[[str], None] = lambda text: None
         self._watcher = watcher
         self._pid = os.getpid()
-        self._began_ns = time_ns()
         self._unsent: deque[tuple[CopyEvent, str, str]] = deque()
         self._pending: dict[str, int] = {}  # {path that may be written: since when}
         self._directories: set[str] = set()  # those in which a write has been reported
@@ -118,25 +108,12 @@ class FileAccesses(Lookups):
         for path, since_ns in pending.copy().items():
             with contextlib.suppress(OSError):
                 status = os.stat(path)
-                if _is_temporary(path):
-                    continue
                 if stat.S_ISREG(status.st_mode) and status.st_ctime_ns >= since_ns:
                     self._report_write(path)
                 elif stat.S_ISDIR(status.st_mode) and path not in self._searched and len(self._searched) < CHECKED_MAX:
                     self._searched.add(path)
                     self._report_write(written_file(path, since_ns) or "")
         self._send()
-
-    def finish(self) -> None:
-        """Make the last check, when the worker exits."""
-        formats = [names for names, modules in _NATIVE_FORMATS.items() if sys.modules.keys() & modules.split()]
-        suffixes = tuple(f".{name}" for names in formats for name in names.split())
-        for directory in _common_directories() if suffixes and self._is_installed else ():
-            with contextlib.suppress(OSError), os.scandir(directory) as entries:
-                for _, entry in zip(range(ENTRIES_MAX), entries, strict=False):
-                    if entry.name.endswith(suffixes) and entry.stat().st_uid == os.getuid():
-                        self._expect(entry.path, self._began_ns)
-        self.check()
 
     def _send(self) -> None:
         with contextlib.suppress(IndexError):
@@ -149,13 +126,17 @@ class FileAccesses(Lookups):
         """Note a write, or a read in a copy."""
         if isinstance(file, int):
             return
-        if mode.strip("rbt"):
-            self._written(frame, file)
-        if not (copy := self._copy_of(path := os.path.abspath(os.fsdecode(file)))):
-            return
-        if "a" in mode:
+        copy = self._copy_of(path := os.path.abspath(os.fsdecode(file)))
+        if copy and "a" in mode and (CopyEvent.WROTE, path) not in self._used:
             self._use(CopyEvent.APPENDED, copy, path)
-        elif "r" in mode and (CopyEvent.READ, path) not in self._used and callers.library_frames(frame) is not None:
+        if mode.strip("rbt"):
+            self._written(frame, path)
+        if (
+            copy
+            and "r" in mode
+            and (CopyEvent.READ, path) not in self._used
+            and callers.library_frames(frame) is not None
+        ):
             self._check_foreign([path])
             if not path.endswith(".py"):
                 is_written = os.path.lexists(path) and self._sent_paths(path).get(path) != os.lstat(path).st_mtime_ns
@@ -221,8 +202,7 @@ class FileAccesses(Lookups):
         if copy := self._copy_of(path):
             self._use(CopyEvent.WROTE, copy, path)
         self._create_parent(path)
-        is_candidate = self._is_outside(path) and path not in _common_directories()  # tempfile opens its directory
-        if is_candidate and is_named(frame, path):
+        if not copy and self._is_outside(path) and is_named(frame, path):
             self._expect(path, time_ns() - TICK_NS)
 
     def _create_parent(self, path: str) -> None:
@@ -232,12 +212,16 @@ class FileAccesses(Lookups):
             os.makedirs(parent, exist_ok=True)
 
     def _is_outside(self, path: str) -> bool:
-        """Return whether a write may go unnoticed: it is not in a copy, or in a shared or hidden directory."""
+        """Return whether a write may go unnoticed: it is not in a copy, or in a shared, hidden or temporary place."""
         if len(self._directories) >= CHECKED_MAX or not self._directories.isdisjoint((path, os.path.dirname(path))):
             return False
         if is_below(path, cache := cache_root()):  # only a path such as ../../x leads out of the copies
             return not path.startswith((f"{copies.PROJECTS}/", copies.WORK, "unlocked/"), len(cache) + 1)
-        known = (self._watcher.shared_root, *announced)
+        home = os.path.expanduser("~")
+        temporary = [
+            top for top in (_temporary_directory(), *_TEMPORARY) if not (is_below(path, home) and is_below(home, top))
+        ]
+        known = (self._watcher.shared_root, *announced, *temporary)
         is_known = shares.shared.contains(path) or any(directory and is_below(path, directory) for directory in known)
         return not (is_known or f"{os.sep}." in path or path.startswith(_system.KERNEL_DIRECTORIES))
 
@@ -256,7 +240,7 @@ class FileAccesses(Lookups):
         self._directories.add(directory)
         if is_below(path, cache_root()):  # even a shared cache is not where the program looks for the file
             evidence = []
-        elif directory in _common_directories():  # these change too often for their stamps to tell hosts apart
+        elif directory == os.path.expanduser("~"):  # it changes too often for its stamp to tell hosts apart
             evidence = [stamps.read(path)]
         else:
             evidence = [stamps.read(path), stamps.stamp(directory)]
@@ -354,12 +338,15 @@ class FileAccesses(Lookups):
 
     # Subprocesses.
 
-    def ran(self, frame: FrameType, line: str, words: Sequence[str], env: Any) -> None:
-        """Note the inputs that a command lacks, and what it may write outside the copy."""
+    def ran(self, frame: FrameType, command: Command) -> None:
+        """Note the inputs that a command lacks, and what it writes."""
+        line, words = command.line, command.paths()
         paths = list(map(os.path.abspath, words))
         self._check_foreign(paths)
-        for target in re.findall(r""">>\s*['"]?([^\s'"<>|&;()]+)""", line):
-            self.opened(frame, next((word for word in words if word.endswith(target)), target), "a")
+        scripts = _scripts(paths) if line not in self._commands and len(self._commands) < CHECKED_MAX else None
+        of_shell = [text for path, text in (scripts or {}).items() if path.endswith((".sh", ".bash"))]
+        for mode, target in command.redirections("\n".join([line, *of_shell])):
+            self.opened(frame, target, mode)
         for word, path in zip(words, paths, strict=True):
             if not os.path.isdir(path):
                 self._expect(path, time_ns() - TICK_NS)
@@ -367,30 +354,30 @@ class FileAccesses(Lookups):
                 self.globbed(frame, word)
             elif not os.path.lexists(path):
                 self._note_missing(frame, word)
-        if line not in self._commands and len(self._commands) < CHECKED_MAX:
+        if scripts is not None:
             self._commands.add(line)
-            text = "\n".join([line, *_scripts(paths)])
-            shell_variables.check_command(text, env)
+            text = "\n".join([line, *scripts.values()])
+            shell_variables.check_command(text, command.env)
             self.on_command(text)
 
 
-def _common_directories() -> tuple[str, str]:
-    return os.path.expanduser("~"), os.path.normpath(os.environ.get("TMPDIR") or "/tmp")
+def _temporary_directory() -> str:
+    return os.path.normpath(os.environ.get("TMPDIR") or "/tmp")
 
 
 def _is_temporary(path: str) -> bool:
     """Return whether a path is in a file or directory that `tempfile` has made: a private one with a random name."""
-    _, top = _common_directories()
+    top = _temporary_directory()
     name = path[len(top) + 1 :].partition(os.sep)[0] if is_below(path, top) else ""
     with contextlib.suppress(OSError):
         return bool(re.search(r"[a-z0-9_]{8}", name)) and not os.stat(os.path.join(top, name)).st_mode & 0o077
     return False
 
 
-def _scripts(paths: Sequence[str]) -> list[str]:
-    texts = []
+def _scripts(paths: Sequence[str]) -> dict[str, str]:
+    texts = {}
     for path in paths:
         if path.endswith(SCRIPT_SUFFIXES) and os.path.isfile(path):
             with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
-                texts.append(file.read(SCRIPT_BYTES_MAX))
+                texts[path] = file.read(SCRIPT_BYTES_MAX)
     return texts

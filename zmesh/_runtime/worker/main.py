@@ -207,7 +207,7 @@ class Worker:
         self.work()
         exit_handlers.finish()
         if self.environment.accesses is not None:
-            self.environment.accesses.finish()
+            self.environment.accesses.check()
         # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
         # needs them any more, unless they are warnings or tell the driver whether there are files to fetch.
         if self.environment.watcher.finish() or self.core.sent_warnings or not self.core.shutdown.job_ended:
