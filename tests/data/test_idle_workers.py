@@ -50,6 +50,17 @@ def test_a_limit_on_concurrency_holds(table):
     assert len(table.limit(20).map(slowly, concurrency=1).unique("pid")) == 1
 
 
+@pytest.mark.parametrize(("blocks", "limit"), [(1, 2), (2, 2), (1, 3)])
+def test_a_higher_limit_is_reached_and_holds(blocks, limit):
+    def timed(row):
+        began = time.time()
+        time.sleep(0.1 if row["id"] < 30 else 0.3)
+        return {"began": began, "ended": time.time()}
+
+    rows = data.range(60, override_num_blocks=blocks).map(timed, concurrency=limit).take_all()
+    assert max(sum(other["began"] <= row["began"] < other["ended"] for other in rows) for row in rows) == limit
+
+
 def test_a_helper_does_not_get_what_the_task_has_cached(table):
     cache = {}
 

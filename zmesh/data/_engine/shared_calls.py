@@ -5,7 +5,7 @@ output does not depend on who has helped. It offers chunks of its next calls as 
 each back unless a worker has it. It therefore never waits for a worker to become free.
 
 Calls move only while they leave the function's variables unchanged. From the first chunk that changes them, the task
-makes all calls itself, including those that helpers have already made.
+makes all calls itself, including later ones that were already made.
 """
 
 import functools
@@ -115,7 +115,7 @@ class _Offer:
     stop: int
     ref: Any = None  # while a helper has it, or may take it
     outcomes: list[Outcome] | None = None
-    is_own: bool = False  # the task has made its calls
+    is_final: bool = False  # its calls have changed the variables in this process, so they cannot be repeated
 
 
 class Sharer:
@@ -134,7 +134,7 @@ class Sharer:
         self._steps, self._index, self._task, self._helpers = steps, index, task, helpers
         self._call_s = self._output_bytes = 0.0  # the latest estimates for one call
         self._offers_max = 0
-        self._is_off = False
+        self._is_off = task.calls_max == 1
         # The current sample. The first call is left out, because it may load a model that helpers would load again.
         self._calls, self._sample_bytes, self._began_s, self._paused_s = -1, 0, 0.0, 0.0
         self._due_s = 0.0
@@ -205,8 +205,9 @@ class Sharer:
         try:
             while True:
                 while offered < count and len(offers) < self._offers_allowed() and self._may_offer(run):
-                    offers.append(self._offer(run, offered, count))
+                    offers.append(self._offer(offered, count))
                     offered = offers[-1].stop
+                self._submit(run, offers)
                 if not offers:
                     return
                 if (outcomes := offers[0].outcomes) is not None:
@@ -214,7 +215,7 @@ class Sharer:
                     yield from outcomes
                     continue
                 by_ref = {offer.ref: offer for offer in offers if offer.ref is not None}
-                if offers[0].ref is None:
+                if offers[0].ref is None and self._is_off:
                     report = self._run_here(run, done := offers[0])
                 elif ready := api.wait([*by_ref], timeout=0, fetch_local=False)[0]:
                     report = self._receive(run, done := by_ref[ready[0]])
@@ -229,9 +230,9 @@ class Sharer:
                 self._record(done, report)
                 if report.has_changed_state:
                     self._is_off = True
-                    _withdraw(offer for offer in offers if offer.start >= done.start and not offer.is_own)
+                    _withdraw(offer for offer in offers if offer.start >= done.start and not offer.is_final)
                 if done.outcomes is not None:
-                    self._offer_remainder(run, offers, done)
+                    self._offer_remainder(offers, done)
         finally:
             _withdraw(offers)
 
@@ -240,7 +241,7 @@ class Sharer:
         chunk_bytes = self._output_bytes * max(1.0, SAMPLE_S / max(self._call_s, 1e-6))
         return min(self._offers_max, max(2, self._task.max_bytes / max(1.0, chunk_bytes)))
 
-    def _offer_remainder(self, run: GroupRun, offers: deque[_Offer], done: _Offer) -> None:
+    def _offer_remainder(self, offers: deque[_Offer], done: _Offer) -> None:
         """Offer the calls that a chunk has not made because it overran. None follow an error that ends the task."""
         assert done.outcomes is not None
         start, stop = done.start + len(done.outcomes), done.stop
@@ -248,7 +249,7 @@ class Sharer:
             position, done.stop = offers.index(done), start
             while start < stop:
                 position += 1
-                offers.insert(position, offer := self._offer(run, start, stop))
+                offers.insert(position, offer := self._offer(start, stop))
                 start = offer.stop
 
     def _chunk(self, run: GroupRun, offer: _Offer) -> Chunk:
@@ -256,17 +257,23 @@ class Sharer:
         table = run.table.slice(places[0], places[-1] - places[0])
         return Chunk(self._index, GroupRun(table, [place - places[0] for place in places]), self._task)
 
-    def _offer(self, run: GroupRun, start: int, stop: int) -> _Offer:
-        offer = _Offer(start, min(stop, start + max(1, int(SAMPLE_S / max(self._call_s, 1e-6)))))
-        if not self._is_off:
+    def _offer(self, start: int, stop: int) -> _Offer:
+        return _Offer(start, min(stop, start + max(1, int(SAMPLE_S / max(self._call_s, 1e-6)))))
+
+    def _submit(self, run: GroupRun, offers: deque[_Offer]) -> None:
+        """Make further offers available to helpers, as many as may run at once."""
+        waiting = [offer for offer in offers if offer.ref is None and offer.outcomes is None and not self._is_off]
+        if self._task.calls_max:
+            del waiting[self._task.calls_max - sum(offer.ref is not None for offer in offers) :]
+        for offer in waiting:
             chunk = self._chunk(run, offer)
             inputs = GroupRun(blocks.compact(chunk.inputs.table), chunk.inputs.places)
             offer.ref, _ = self._helpers().submit(chunk._replace(inputs=inputs), self._task)
-        return offer
 
     def _run_here(self, run: GroupRun, offer: _Offer) -> Report:
-        offer.is_own = True
-        return self._chunk(run, offer).run(self._steps, self._memory, is_helper=False)
+        report = self._chunk(run, offer).run(self._steps, self._memory, is_helper=False)
+        offer.is_final = report.has_changed_state
+        return report
 
     def _receive(self, run: GroupRun, offer: _Offer) -> Report:
         try:
@@ -295,7 +302,7 @@ class Sharer:
 
 
 def _withdraw(offers: Iterable[_Offer]) -> None:
-    """Discard what helpers have done or will do for these offers."""
+    """Cancel these offers, and discard their outcomes."""
     for offer in offers:
         if offer.ref is not None:
             api.cancel(offer.ref)

@@ -36,6 +36,7 @@ class TaskContext:
             split.
         is_earlier_release: The driver has release 0.2.0, which does not send this field. Its other tasks may run on
             workers of that release, so the output must have the types that those workers produce.
+        calls_max: The limit on concurrent calls of a function by the task and its helpers, or 0 for none.
     """
 
     number: int = 0
@@ -51,6 +52,7 @@ class TaskContext:
     max_bytes: int = 1
     share: int = 0
     is_earlier_release: bool = True
+    calls_max: int = 0
 
 
 class FileStart(NamedTuple):

@@ -72,7 +72,10 @@ class Pipeline:
             for chain, row_limit in zip(chains, row_limits, strict=True)
         ]
         self._scheduler = Scheduler(
-            [Stage(worker.slots, chain.min_rows) for worker, chain in zip(self._workers, chains, strict=True)],
+            [
+                Stage(worker.slots, chain.min_rows, worker.calls_max)
+                for worker, chain in zip(self._workers, chains, strict=True)
+            ],
             settings.budget_bytes,
             keeps_order=keeps_order or settings.keeps_order,
             window=None if rows_max is None else 1,
@@ -196,6 +199,7 @@ class Pipeline:
                 not refs,
                 first=assignment.first,
                 is_earlier_release=False,
+                calls_max=scheduler.stages[assignment.stage].calls_per_task,
                 is_single_task=items[0].is_single_task,
                 has_batches=items[0].has_batches,
                 block_bytes=self._settings.block_bytes,

@@ -56,6 +56,7 @@ class Stage:
     Attributes:
         slots: The maximum number of concurrent tasks. It rises as an actor pool grows.
         min_rows: Smaller inputs are combined until they have this many rows.
+        calls_max: The limit on concurrent calls of a function by the tasks and their helpers together, or 0 for none.
         waiting: The queued inputs.
         continuations: Assignments that resume a piece whose previous task stopped at a full block.
         running: The number of running tasks.
@@ -68,6 +69,7 @@ class Stage:
 
     slots: int
     min_rows: int = 0
+    calls_max: int = 0
     waiting: deque[Any] = field(default_factory=deque)
     continuations: list[Assignment] = field(default_factory=list)
     running: int = 0
@@ -76,6 +78,12 @@ class Stage:
     count: int = 0
     rows: int | None = 0
     input_ended: bool = False
+
+    @property
+    def calls_per_task(self) -> int:
+        """The share of `calls_max` for a task that has just started. It never shrinks, so the shares stay within it."""
+        tasks = self.running + len(self.waiting) + len(self.continuations)
+        return self.calls_max and (max(1, self.calls_max // tasks) if self.input_ended else 1)
 
 
 class Scheduler:
@@ -111,7 +119,8 @@ class Scheduler:
     def needs_input(self) -> bool:
         """Return whether the first stage needs another piece before it can start a task."""
         first = self.stages[0]
-        return not first.input_ended and not self._is_ready(first)
+        may_have_spare_calls = first.count + len(first.waiting) < first.calls_max
+        return not first.input_ended and (may_have_spare_calls or not self._is_ready(first))
 
     def add(self, piece: Any) -> None:
         """Add the next piece."""

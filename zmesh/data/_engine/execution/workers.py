@@ -88,12 +88,13 @@ class TaskPool:
         libraries = libraries_of(chain)
         options = settings.options_for(dict(chain.resources.options), has_libraries=bool(libraries))
         decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
-        may_share = chain.resources.limit is None and rows_max is None and settings.may_use_idle_workers
+        may_share = chain.resources.limit != 1 and rows_max is None and settings.may_use_idle_workers
         # Sharing may repeat a failed call, and a helper has no timeout.
         retries = options.get("max_retries", TASK_RETRIES) or None if may_share and "timeout" not in options else None
         function = decorator(ChainFunction(chain.steps, rows_max, settings.modules + libraries, helper_retries=retries))
         self._function = partial(settings.placed, function, options)
         self._resources, self._settings = chain.resources, settings
+        self.calls_max = (retries and chain.resources.limit) or 0
 
     @property
     def slots(self) -> int:
@@ -148,7 +149,7 @@ class ActorPool:
         self._first_ready_at: float | None = None
         self._hosts: dict[Any, str] = {}  # {actor: the node on which it was last seen}
         self._health = HostHealth(chain.name, lambda: self._hosts.copy().values(), self._running_hosts)
-        self.slots = 0
+        self.slots = self.calls_max = 0
 
     def grow(self, is_saturated: bool) -> list[Any]:
         """Create missing actors, add those that have started, and return the readiness refs of the others.
