@@ -149,6 +149,7 @@ SAMPLES = {
     # What plain `.ci/run` runs on hosts in network namespaces.
     "hosts-sample": (
         "tests/hosts/test_files.py::",
+        "tests/hosts/test_process_changes.py::",
         "tests/hosts/share/test_consistency.py::test_directories_have_their_own_paths",
         "tests/hosts/share/test_generated.py::test_operations_have_their_local_outcomes",
         "tests/hosts/share/test_faults.py::test_a_task_is_retried_after_a_kill[mount]",

@@ -13,7 +13,7 @@ from types import ModuleType
 # {old path: current path}. The modules of a package move with it, unless they have an entry of their own.
 MOVED = {
     "zmesh._runtime.worker.callers": "zmesh._runtime.files.callers",
-    "zmesh._runtime.worker.observed_calls": "zmesh._runtime.files.observed_calls",
+    "zmesh._runtime.worker.observed_calls": "zmesh._base.observed_calls",
     "zmesh.api": "zmesh._api.functions",
     "zmesh.cluster": "zmesh._api.cluster",
     "zmesh.core": "zmesh._core",

@@ -134,11 +134,13 @@ class DriverSession(Session):
 
     def _copy_reported(self, effect: fx.CopyReported) -> None:
         self._written.reported(effect)
+        if self.environments.sent:
+            self.environments.sent.accesses.forget()
         if effect.event in host_differences.EVENTS:
             self._differences.add(effect)
         elif effect.event == CopyEvent.OPENED and effect.detail and self.environments.sent:
             accesses, seqs = self.environments.sent.accesses, self.core.references.seqs
-            accesses.calls = seqs.__repr__  # the only way to read a counter without advancing it
+            accesses.seen.epoch = seqs.__repr__  # the only way to read a counter without advancing it
             accesses.on_miss = self._written.check_miss
             accesses.watch(os.fsdecode(effect.detail))
 

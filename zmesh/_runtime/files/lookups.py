@@ -1,34 +1,56 @@
 """Sees which paths the user's code opens, looks for, lists and passes to commands, by wrapping the standard library."""
 
 import abc
-import builtins
+import functools
+import genericpath
 import glob
-import io
 import os
 import pathlib
 import re
 import subprocess
-from types import FrameType
+import sys
+from collections.abc import Callable
+from types import FrameType, ModuleType
 from typing import Any
 
+from zmesh._base.observed_calls import Seen, notify, observe, observe_open
 from zmesh._runtime.files import callers
 from zmesh._runtime.files.commands import Command
-from zmesh._runtime.files.observed_calls import observe
+from zmesh._runtime.program import wrapped_functions
 
-_RESOLVE = pathlib.Path.resolve.__code__
-_PATH_STAT = pathlib.Path.stat.__code__
-_GETSIZE = os.path.getsize.__code__
+_RESOLVE, _PATHLIB = pathlib.Path.resolve.__code__, pathlib.Path.resolve.__globals__
+_GETSIZE, _TESTS = os.path.getsize.__code__, ("exists", "isfile", "isdir")
 
 
 class Lookups(abc.ABC):
-    """The wrappers that drivers and workers have in common. Each method is given the frame that made the call."""
+    """The wrappers that drivers and workers have in common. Each method is given the frame that made the call.
+
+    Attributes:
+        seen: The (path, mode) pairs that were opened, and the paths that were missing. A repeated access is skipped.
+    """
+
+    def __init__(self) -> None:
+        self.seen = Seen()
+        self._is_installed = False
 
     def install(self) -> None:
         """Wrap the functions, for the life of this process."""
-        builtins.open.__module__ = "_io"  # pickle must still find the original, which some objects hold
-        observe(builtins, "open", self.opened, on_missing=self.not_found)
-        vars(io)["open"] = builtins.open
-        observe(os, "stat", self._measured, on_missing=self._stat_failed)
+        if not self._is_installed:
+            self._is_installed = True
+            self._wrap()
+
+    def forget(self) -> None:
+        """Handle the next access to each path again."""
+        self.seen.epochs.clear()
+
+    def _wrap(self) -> None:
+        wrapped_functions.after_chdir.append(self.forget)
+        observe_open(self._opening, self._failed, self.seen)
+        # `os.path.exists` and its relatives get an `os` of their own. Wrapping `os.stat` would slow all its callers,
+        # and wrapping these functions would miss `from os.path import exists`, and change the memo keys that hold them.
+        vars(genericpath)["os"] = own = ModuleType("os")
+        vars(own).update(stat=self._observed_stat(), __getattr__=functools.partial(getattr, os))
+        observe(pathlib.Path, "stat", self._measuring, on_missing=self._failed)
         for name in ("listdir", "scandir"):
             observe(os, name, self._listed)
         observe(glob, "iglob", self.globbed)
@@ -38,12 +60,12 @@ class Lookups(abc.ABC):
         observe(subprocess.Popen, "__init__", lambda frame, _, *args, **kwargs: self._started(frame, *args, **kwargs))
 
     @abc.abstractmethod
-    def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
-        """Called before `open`."""
+    def opened(self, frame: FrameType, file: Any, mode: str = "r") -> None:
+        """Called before a path is opened, or its size is asked for."""
 
     @abc.abstractmethod
-    def not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
-        """Called after `open` or `stat` has raised FileNotFoundError."""
+    def not_found(self, frame: FrameType, file: Any) -> None:
+        """Called after a path was not found for reading, or by a test such as `os.path.exists`."""
 
     @abc.abstractmethod
     def matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:
@@ -63,14 +85,37 @@ class Lookups(abc.ABC):
             pattern = pattern if options.get("recursive") else pattern.replace("**", "*")
             self.matched(frame, directory or os.curdir, pattern, has_hidden=options.get("include_hidden", False))
 
-    def _measured(self, frame: FrameType, path: Any, **_: Any) -> None:
-        """Count a question for the size as a read. Other calls mostly ask whether a file exists."""
-        if frame.f_code is _GETSIZE or (frame.f_code is _PATH_STAT and callers.library_frames(frame) == [frame]):
-            self.opened(frame, path)
+    def _opening(self, frame: FrameType, file: Any, mode: str = "r") -> None:
+        if type(file) is not int and self.seen.add((os.fspath(file), mode)):
+            self.opened(frame, file, mode)
 
-    def _stat_failed(self, frame: FrameType, *args: Any, **kwargs: Any) -> None:
-        if frame.f_back is None or frame.f_back.f_code is not _RESOLVE:  # that only checks for a cycle of links
-            self.not_found(frame, *args, **kwargs)
+    def _failed(self, frame: FrameType, file: Any, mode: str = "r", **_: Any) -> None:
+        # `resolve` only checks for a cycle of links.
+        if "r" in mode and frame.f_code is not _RESOLVE and self.seen.add(os.fspath(file)):
+            self.not_found(frame, file)
+
+    def _observed_stat(self) -> Callable[[Any], os.stat_result]:
+        seen, epochs, getframe = self.seen, self.seen.epochs, sys._getframe
+
+        def stat(path: Any) -> os.stat_result:
+            if (code := getframe(1).f_code) is _GETSIZE:
+                notify(self._opening, getframe(1).f_back, path)
+            elif type(path) is str and path in epochs and code.co_name in _TESTS and epochs.get(path) == seen.epoch():
+                if os.access(path, os.F_OK):
+                    return os.stat(path)
+                raise FileNotFoundError  # a test needs no details, and catching the real error is slow
+            try:
+                return os.stat(path)
+            except FileNotFoundError:
+                notify(self._failed, getframe(1).f_back, path)
+                raise
+
+        return stat
+
+    def _measuring(self, frame: FrameType, path: pathlib.Path, **_: Any) -> None:
+        """Count the user's own call of `Path.stat` as a read. Those of pathlib mostly ask whether a file exists."""
+        if frame.f_globals is not _PATHLIB and callers.library_frames(frame) == []:
+            self._opening(frame, path)
 
     def _listed(self, frame: FrameType, path: Any = None) -> None:
         if not isinstance(path, int) and not any(map(_is_globbing, callers.library_frames(frame) or ())):

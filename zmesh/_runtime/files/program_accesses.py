@@ -12,10 +12,10 @@ from time import time_ns
 from types import FrameType
 from typing import Any, NamedTuple
 
+from zmesh._base.observed_calls import observe
 from zmesh._runtime.files import callers, listings
 from zmesh._runtime.files.commands import Command
 from zmesh._runtime.files.lookups import Lookups, is_named
-from zmesh._runtime.files.observed_calls import observe
 from zmesh._runtime.files.originals import with_ancestors
 
 PATHS_MAX = 100_000  # how many paths are remembered of each kind
@@ -34,18 +34,17 @@ class ProgramAccesses(Lookups):
 
     Attributes:
         roots: The directories that are watched, each with a final separator.
-        calls: Returns a value that changes with each submission.
         on_miss: Called after a path was not found or a directory was listed, with a test for the paths sought.
     """
 
     def __init__(self) -> None:
-        self._is_installed = False
+        super().__init__()
         self.reset()
 
     def reset(self) -> None:
         """Stop watching, and forget all."""
         self.roots: tuple[str, ...] = ()
-        self.calls: Callable[[], str] = str
+        self.seen.epoch = str
         self.on_miss: Callable[[Callable[[str], bool]], None] = lambda is_wanted: None
         self._read: dict[str, Moment] = {}
         self._written: dict[str, Moment] = {}
@@ -56,17 +55,20 @@ class ProgramAccesses(Lookups):
     def watch(self, root: str) -> None:
         """Start watching a directory."""
         self.roots = tuple({*self.roots, os.path.join(root, "")})
-        if not self._is_installed:
-            self._is_installed = True
-            self.install()
+        self.forget()
+        self.install()
+
+    def calls(self) -> str:
+        """Return a value that changes with each submission. The driver sets `seen.epoch` for this."""
+        return self.seen.epoch()
 
     def now(self) -> Moment:
         """Return the present."""
         return Moment(time_ns(), self.calls())
 
-    def install(self) -> None:
+    def _wrap(self) -> None:
         """Also wrap the functions that delete and rename."""
-        super().install()
+        super()._wrap()
         for name in ("remove", "unlink"):
             observe(os, name, self._deleting)
         for name in ("rename", "replace"):
@@ -110,18 +112,17 @@ class ProgramAccesses(Lookups):
                 moments.append(moment)
         return max(filter(None, moments), default=None)
 
-    def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+    def opened(self, frame: FrameType, file: Any, mode: str = "r") -> None:
         """Record a read or a write."""
-        if self.roots and not isinstance(file, int):
+        if self.roots:
             if "r" in mode:
                 self._note(self._read, frame, file)
             if mode.strip("rbt"):
                 self._note(self._written, frame, file)
 
-    def not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
+    def not_found(self, frame: FrameType, file: Any) -> None:
         """Record an attempt to read."""
-        is_read = self.roots and "r" in mode and options.get("dir_fd") is None
-        if is_read and (path := self._note(self._read, frame, options.get("file", path))):
+        if self.roots and (path := self._note(self._read, frame, file)):
             self.on_miss(path.__eq__)
 
     def matched(self, frame: FrameType, given: Any, pattern: Any, *, has_hidden: bool = True) -> None:

@@ -17,6 +17,8 @@ from zmesh._runtime.program import notebook, working_directory
 
 _FUNCTIONS = ((os, "chdir"), (os, "fchdir"), (os, "putenv"), (os, "unsetenv"), (importlib, "reload"))
 
+after_chdir: list[Callable[[], None]] = []
+
 _replaced: list[tuple[dict[str, Any], str, Any]] = []  # (namespace, name, original)
 
 
@@ -60,6 +62,8 @@ def _wrapper_of(original: Callable[..., Any], module: str) -> Callable[..., Any]
         result = original(*args, **kwargs)
         if is_chdir:
             working_directory.accept()
+            for callback in after_chdir:
+                callback()
         notebook.invalidate()
         return result
 

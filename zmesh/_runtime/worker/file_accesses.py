@@ -21,13 +21,13 @@ from typing import Any
 from zmesh import _system
 from zmesh._base import stamps
 from zmesh._base.log import warn
+from zmesh._base.observed_calls import observe
 from zmesh._options.archives import SCRIPT_SUFFIXES
 from zmesh._runtime.files import callers, copies, listings, missing
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.commands import Command
 from zmesh._runtime.files.copies import TICK_NS
 from zmesh._runtime.files.lookups import Lookups, is_named
-from zmesh._runtime.files.observed_calls import observe
 from zmesh._runtime.files.originals import with_ancestors
 from zmesh._runtime.program.files import is_below
 from zmesh._runtime.share import worker as shares
@@ -58,6 +58,7 @@ class FileAccesses(Lookups):
     """
 
     def __init__(self, watcher: CopyWatcher) -> None:
+        super().__init__()
         self.has_news = True
         self.on_command: Callable[[str], None] = lambda text: None
         self._watcher = watcher
@@ -73,17 +74,15 @@ class FileAccesses(Lookups):
         self._sent: dict[str, tuple[int, dict[str, int]]] = {}  # {copy: (the time of its record, {path: its time})}
         self._used: set[tuple[CopyEvent, str]] = set()  # the paths in copies that tasks have read or appended to
         self._unreported: deque[tuple[CopyEvent, str, str]] = deque()  # some of those, as (event, copy, name)
-        self._is_installed = False
         self._removals = 0  # how many deleted paths have been checked
         self._write_checks = 0  # how often the end of a task has looked for the first write in a copy
 
-    def install(self) -> None:
+    def _wrap(self) -> None:
         """Also wrap the functions that create, rename and delete."""
-        if self._is_installed:
-            return
-        self._is_installed = True
-        super().install()
-        observe(os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self._written(frame, path))
+        super()._wrap()
+        observe(
+            os, "mkdir", lambda frame, path, *_, dir_fd=None, **__: None if dir_fd else self.opened(frame, path, "w")
+        )
         for name in ("rename", "replace"):
             observe(os, name, self._renamed)
         for name in ("remove", "unlink"):
@@ -104,6 +103,7 @@ class FileAccesses(Lookups):
         shell_variables.check_interpreter()
         self._report_missing()
         self._report_uses()
+        self.forget()
         pending, self._pending = self._pending, {}
         for path, since_ns in pending.copy().items():
             with contextlib.suppress(OSError):
@@ -122,28 +122,28 @@ class FileAccesses(Lookups):
 
     # Files in a copy whose earlier contents matter.
 
-    def opened(self, frame: FrameType, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+    def opened(self, frame: FrameType, file: Any, mode: str = "r") -> None:
         """Note a write, or a read in a copy."""
-        if isinstance(file, int):
-            return
         copy = self._copy_of(path := os.path.abspath(os.fsdecode(file)))
         if copy and "a" in mode and (CopyEvent.WROTE, path) not in self._used:
             self._use(CopyEvent.APPENDED, copy, path)
         if mode.strip("rbt"):
-            self._written(frame, path)
-        if (
-            copy
-            and "r" in mode
-            and (CopyEvent.READ, path) not in self._used
-            and callers.library_frames(frame) is not None
-        ):
+            self._written(frame, path, copy)
+        if copy and "r" in mode and (CopyEvent.READ, path) not in self._used:
+            self._read(frame, path, copy)
+
+    def _read(self, frame: FrameType, path: str, copy: str) -> None:
+        if callers.library_frames(frame) is not None:
             self._check_foreign([path])
+            try:
+                is_written = os.lstat(path).st_mtime_ns != self._sent_paths(copy).get(path)
+            except OSError:
+                is_written = False
             if not path.endswith(".py"):
-                is_written = os.path.lexists(path) and self._sent_paths(path).get(path) != os.lstat(path).st_mtime_ns
                 self._use(CopyEvent.REREAD if is_written else CopyEvent.READ, copy, path)
 
     def _renamed(self, frame: FrameType, src: Any, dst: Any) -> None:
-        self._written(frame, dst)
+        self.opened(frame, dst, "w")
         self.opened(frame, src)
         self._removed(frame, src)
 
@@ -197,12 +197,11 @@ class FileAccesses(Lookups):
 
     # Writes.
 
-    def _written(self, frame: FrameType, given: Any) -> None:
-        path = os.path.abspath(os.fsdecode(given))
-        if copy := self._copy_of(path):
+    def _written(self, frame: FrameType, path: str, copy: str) -> None:
+        if copy:
             self._use(CopyEvent.WROTE, copy, path)
-        self._create_parent(path)
-        if not copy and self._is_outside(path) and is_named(frame, path):
+            self._create_parent(path)
+        elif self._is_outside(path) and is_named(frame, path):
             self._expect(path, time_ns() - TICK_NS)
 
     def _create_parent(self, path: str) -> None:
@@ -261,14 +260,14 @@ class FileAccesses(Lookups):
             self._listings.add(key)
             if (listing := listings.take(directory, pattern, has_hidden=has_hidden)) is not None:
                 self._check_foreign(os.path.join(directory, name) for name in listing.names)
-                inside = (path for path in self._sent_paths(directory) if is_below(path, directory))
+                inside = (path for path in self._sent_paths(self._copy_of(directory)) if is_below(path, directory))
                 deleted = [os.path.relpath(path, directory) for path in inside if not os.path.lexists(path)]
                 listing.names.extend(deleted)
                 self.report_soon(CopyEvent.LISTED, original, json.dumps(listing))
 
-    def _sent_paths(self, path: str) -> dict[str, int]:
-        """Return all that was sent to the copy that contains a path. If any of it is missing, a task has deleted it."""
-        if not (copy := self._copy_of(path)):
+    def _sent_paths(self, copy: str) -> dict[str, int]:
+        """Return all that was sent to a copy. If any of it is missing, a task has deleted it."""
+        if not copy:
             return {}
         recorded_ns = os.lstat(copy + copies.RECORD).st_mtime_ns
         if self._sent.get(copy, (0,))[0] != recorded_ns:
@@ -281,14 +280,12 @@ class FileAccesses(Lookups):
 
     # A path that was not found is a listing without matches.
 
-    def not_found(self, frame: FrameType, path: Any = None, mode: str = "r", *_: Any, **options: Any) -> None:
+    def not_found(self, frame: FrameType, file: Any) -> None:
         """Note that a task has missed a path."""
-        if "r" not in mode or options.get("dir_fd") is not None:
-            return
-        given = os.fsdecode(options.get("file", path))
+        given = os.fsdecode(file)
         # Libraries also check whether a path is free before they overwrite it.
         frames = callers.library_frames(frame) if (copy := self._copy_of(path := os.path.abspath(given))) else None
-        if frames is not None and {*map(callers.module_of, frames)} <= {"genericpath", "pathlib"}:
+        if frames is not None and {*map(callers.module_of, frames)} <= {"pathlib"}:
             self._use(CopyEvent.READ, copy, path)
         if copy:
             missing.looked_for(path)
@@ -304,7 +301,7 @@ class FileAccesses(Lookups):
         is_in_copy = any(is_below(path, copy) for copy in self._watcher.roots)  # a library's own `.env` counts there
         if is_named(frame, path) or (is_in_copy and callers.library_frames(frame) is not None):
             self._looked_up.add(path)
-            if path not in self._sent_paths(path) and (original := self._original_of(given)):
+            if path not in self._sent_paths(self._copy_of(path)) and (original := self._original_of(given)):
                 self._missing.append((path, original, time_ns()))
                 self.has_news = True
 

@@ -12,9 +12,9 @@ from types import FrameType
 from typing import Any
 
 from zmesh._base.files import aws
+from zmesh._base.observed_calls import notify
 from zmesh._options.variables import describes_host
 from zmesh._runtime.files.callers import is_named_by_user
-from zmesh._runtime.files.observed_calls import notify
 from zmesh._runtime.program.state import OF_INTERPRETER, checksum
 
 _Environ: Any = type(os.environ)

@@ -7,48 +7,43 @@ import sys
 import sysconfig
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any
+from types import FrameType
 
 from zmesh import _system
+from zmesh._base.observed_calls import notify, observe_open, observing_open
 
 FILES_MAX = 10_000
 
 
 class InputFiles:
-    """The modules of this process, and the files that the user's constructor reads and the replica never writes."""
+    """The modules of this process, and the files that the constructor reads or is given, unless they are outputs."""
 
     def __init__(self) -> None:
         self._started_ns = time.time_ns()
         self._versions: dict[str, tuple[int, ...] | None] = {}  # by path; None for outputs and missing files
-        self._is_recording = self._has_hook = False
+        self._unopened: set[str] = set()  # the files among the arguments that the constructor has not opened
+        self._is_recording = False
         self._excluded = (*_system.KERNEL_DIRECTORIES, sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
 
     @contextlib.contextmanager
     def recording(self, arguments: Iterable[object]) -> Iterator[None]:
         """Record the files that Python opens, and those among the arguments, which native code may open."""
-        self._is_recording = True
-        for argument in arguments:
-            self._add(argument, os.O_RDONLY)
-
-        def on_event(event: str, details: tuple[Any, ...]) -> None:
-            if event == "open":
-                file, _mode, flags = details
-                self._add(file, flags)
-
-        if not self._has_hook:  # add only one: an audit hook is permanent, and slows audited calls such as id()
-            self._has_hook = True
-            sys.addaudithook(on_event)
+        self._is_recording, known = True, set(self._versions)
         try:
-            yield
+            for argument in arguments:
+                notify(self._opened, None, argument)
+            self._unopened = {path for path, version in self._versions.items() if version and path not in known}
+            with observing_open(self._opened):
+                yield
         finally:
             self._is_recording = False
+        if self._unopened:  # only a later write tells a log from the weights that native code has loaded
+            observe_open(self._opened)
 
-    def _add(self, file: object, flags: int) -> None:
-        is_output = flags & (os.O_WRONLY | os.O_RDWR)
-        if not (is_output or self._is_recording) or not isinstance(file, str | os.PathLike):
-            return
-        with contextlib.suppress(Exception):  # an error in the audit hook would fail the user's `open`
-            path = os.path.abspath(file)
+    def _opened(self, frame: FrameType | None, file: object, mode: str = "r") -> None:
+        is_output = bool(mode.strip("rbt"))
+        if (is_output or self._is_recording) and isinstance(file, str | os.PathLike):
+            self._unopened.discard(path := os.path.abspath(file))
             if path in self._versions:
                 if is_output:
                     self._versions[path] = None

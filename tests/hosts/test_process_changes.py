@@ -1,0 +1,69 @@
+"""docs/internals/process-changes.md lists all that tells a driver, a worker and a replica from plain Python."""
+
+import json
+import pathlib
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.hosts import process_state
+from tests.hosts.cluster import Cluster
+from tests.hosts.namespaces import why_not
+from tests.hosts.test_files import Project, start
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+
+PAGE = pathlib.Path(__file__).parents[2] / "docs/internals/process-changes.md"
+PROGRAM = """
+import json, sqlite3
+import process_state
+from zmesh import serve
+
+def observe():
+    return process_state.modules_to_import(), process_state.describe()
+
+@serve.deployment(ray_actor_options={"resources": {"h1": 0.01}})
+class Replica:
+    def __call__(self):
+        return observe()
+
+states = {
+    "remote worker": zmesh.get(on(1, observe).remote()),
+    "local worker": zmesh.get(zmesh.remote(observe).options(num_cpus=0).remote()),
+    "replica": serve.run(Replica.bind(), route_prefix=None).remote().result(),
+    "driver": observe(),
+}
+serve.shutdown()
+for role, (modules, state) in states.items():
+    plain = json.loads(subprocess.check_output([sys.executable, "process_state.py", *modules]))
+    states[role] = {name: (plain[name], now) for name, now in state.items() if plain.get(name, now) != now}
+save("changes.json", json.dumps(states))
+"""
+
+
+def listed(heading):
+    section = PAGE.read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    return set(re.findall(r"`([\w.]+)`", section))
+
+
+def test_the_page_lists_every_change_of_a_process():
+    with Cluster(2) as cluster:
+        project = Project(start(cluster), {"process_state.py": pathlib.Path(process_state.__file__).read_text()})
+        project.run(PROGRAM)
+        changes = json.loads(project.files()["changes.json"])
+    assert all("builtins.open" in changes[role] for role in ("driver", "remote worker"))
+    of_workers, for_files = listed("In workers"), listed("File functions")
+    known = {"driver": listed("In your program") | for_files, "local worker": of_workers}
+    known |= dict.fromkeys(("remote worker", "replica"), of_workers | for_files)
+    unlisted = {
+        (role, name): pair for role in changes for name, pair in changes[role].items() if name not in known[role]
+    }
+    assert not unlisted, "\n".join(map(str, sorted(unlisted.items())))
+
+
+def test_an_audit_hook_would_be_noticed():
+    code = "from process_state import *; print(has_audit_hook()); sys.addaudithook(slice); print(has_audit_hook())"
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=pathlib.Path(__file__).parent, text=True)
+    assert output.split() == ["False", "True"]
