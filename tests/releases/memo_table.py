@@ -1,4 +1,4 @@
-"""Generates zmesh/_memo/released.json.gz from the git history; see zmesh/_memo/released.py.
+"""Generates zmesh/_memo/released.json.gz from the git history; see docs/internals/archives.md.
 
 python -m tests.releases.memo_table
 """

@@ -1,6 +1,7 @@
 """Results that a release has cached are found, whichever class or function of zmesh their key depends on."""
 
 import gzip
+import hashlib
 import json
 import os
 import re
@@ -70,6 +71,14 @@ def test_the_results_of_a_release_for_datasets_are_found(commit, source, tmp_pat
     assert len(before) > 40
     assert_found(before, after)
     assert len(set(after.values())) == len(after), "different datasets have shared a result"
+
+
+@pytest.mark.parametrize(
+    ("path", "checksum"),
+    [("_memo/released.json.gz", "9bcce2a5b171e70a"), ("data/_identity/released_code.json.gz", "2e0eeb8c3b1527d1")],
+)
+def test_the_archives_take_no_further_release(path, checksum):
+    assert hashlib.sha256(gzip.decompress((ROOT / "zmesh" / path).read_bytes())).hexdigest()[:16] == checksum
 
 
 @pytest.mark.slow

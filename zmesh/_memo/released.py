@@ -1,9 +1,6 @@
 """Presents zmesh's own classes and functions to the hasher as they were released, wherever they are defined today.
 
-A cache key is a hash, so it cannot be migrated: finding a stored result requires the very input that was hashed. That
-input names the module of each class, and in format 1 it includes the bytecode of each function. `released.json.gz`
-records both, and never changes. It holds source text in place of bytecode, which depends on the version of Python. The
-text is compiled but never run. `python -m tests.releases.memo_table` generates the file from the git history.
+`released.json.gz` records their modules, and their code in format 1. See docs/internals/archives.md.
 """
 
 import ast

@@ -1,7 +1,6 @@
 """Loads the code with which earlier releases built their plans, isolated from the installed modules.
 
-`released_code.json.gz` holds it, and never changes: `python -m tests.releases.memo_plans` generates the file from the
-git history. Each top-level statement is compiled when its name is first used, so the rest of a release is not needed.
+`released_code.json.gz` holds it; see docs/internals/archives.md. Each top-level statement is compiled at its first use.
 """
 
 import builtins
