@@ -64,6 +64,8 @@ RANKS = (
     "zmesh._runtime.local",
     "zmesh._types",
     "zmesh._api",
+    "zmesh._runs.network",
+    "zmesh._runs.scratch",
     "zmesh._runs.storage",
     "zmesh._memo",
     "zmesh.dag",
@@ -87,7 +89,6 @@ RANKS = (
     "zmesh._runs",
     "zmesh.tune",
     "zmesh.train",
-    "zmesh.util.collective",
     "zmesh.air",
     "zmesh.data",
     "zmesh.rl",
@@ -102,8 +103,6 @@ UPWARDS = {  # {(importer, what it imports from above): why}
         ("zmesh._runtime.node.start", f"cli.map.jobs.{name}"): "preloaded for all workers"
         for name in ("lines", "shell", "worker")
     },
-    ("zmesh.util", "zmesh.util.collective"): "types only",
-    ("zmesh._parallel.placement", "zmesh.util.scheduling_strategies"): "an option of the workers",
     ("zmesh.actor", "zmesh._types"): "types only",
     ("zmesh.as_ray.site.ray", "zmesh"): "checks that no directory hides the package",
 }
@@ -145,7 +144,7 @@ MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh.util": (
         *PUBLIC,
         *("zmesh._memo.folder", "zmesh._wire.constraints", "zmesh._runtime.values.serialization"),
-        *("zmesh._runs", "zmesh.train"),  # only zmesh.util.collective ranks above them
+        *("zmesh._runs.network", "zmesh._runs.scratch"),
     ),
     "zmesh._jobs": (*PUBLIC, "zmesh._jobs"),
     "zmesh.job_submission": (*PUBLIC, "zmesh._jobs"),
@@ -326,14 +325,20 @@ def test_only_the_table_of_capabilities_tests_versions():
     exempt = (
         "zmesh._wire.versions",
         "zmesh._options.uv_projects",  # the versions of other packages
-        "zmesh.data._identity",  # the release whose cache key is wanted, not that of a peer
+        "zmesh.data._identity.released_expressions",  # the release whose cache key is wanted, not that of a peer
+        "zmesh.data._identity.released_plans",  # likewise
         "zmesh.data.dataset",  # likewise
-        "zmesh.data._engine.execution.settings",
-        "zmesh.train._execution.controller",
-        "zmesh._parallel.inheritance",
     )
     modules = [module for module in FILES if not is_allowed(module, (*exempt, "tests"))]
     assert [f"{module}:{line}" for module in modules for line in version_tests(tree_of(module))] == []
+
+
+def test_the_data_engine_has_no_loose_modules_except_those_that_pickles_name():
+    """Earlier releases look for these at their released paths. A new module belongs in a folder."""
+    released = """aliases allocators arithmetic arrow_numpy batch_formats blocks chain columns exchange grouping joins
+        kernels lazy_modules lists operations optional_keys options pieces polars_expressions queries report
+        schemas sorting steps task_context temporal"""
+    assert sorted(path.stem for path in ROOT.glob("zmesh/data/_engine/[!_]*.py")) == released.split()
 
 
 def test_values_rebinds_no_module_globals():

@@ -23,7 +23,7 @@ from zmesh.data._engine import (  # noqa: E402  # noqa: E402
     joins,
     kernels,
 )
-from zmesh.data._engine.block_builder import build_column  # noqa: E402
+from zmesh.data._engine.conversion.block_builder import build_column  # noqa: E402
 from zmesh.data._engine.execution.dependencies import needs_pandas  # noqa: E402
 from zmesh.data._engine.optimizer import fuse  # noqa: E402
 from zmesh.data._engine.optimizer.pushdown import optimize  # noqa: E402

@@ -19,7 +19,7 @@ import numpy as np  # noqa: E402
 import zmesh  # noqa: E402
 from tests.data.random_tables import DOMAINS, random_positions, random_slices, take  # noqa: E402
 from zmesh import data  # noqa: E402
-from zmesh.data._engine import shared_calls  # noqa: E402
+from zmesh.data._engine.execution import shared_calls  # noqa: E402
 from zmesh.data._engine.execution.settings import RunSettings  # noqa: E402
 
 SEEDS = range(*map(int, os.environ.get("ZMESH_SEEDS", "0:40").split(":")))

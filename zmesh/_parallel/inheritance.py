@@ -1,6 +1,5 @@
 """What the workers of an Executor inherit, as forked ones would: the variables of modules, and warning filters."""
 
-import importlib
 import operator
 import os
 import pickle
@@ -13,7 +12,7 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base.log import warn
-from zmesh._base.pickling import Call
+from zmesh._base.pickling import Call, name_or
 from zmesh._parallel import worker
 from zmesh._parallel.chunks import call_each
 from zmesh._parallel.slices import run_slice_by_value
@@ -21,15 +20,15 @@ from zmesh._runtime.program import warning_filters
 from zmesh._runtime.session.session import get_current
 from zmesh._runtime.values import by_value, module_constants
 from zmesh._runtime.values.change_detection import user_modules
+from zmesh._wire import versions
 from zmesh.exceptions import StoreFullError
 
 CHECKED_MAX = 100  # the number of different callables that are checked for variables that workers lack
-_WITHOUT_INHERITANCE = ("0.2.", "0.3.", "0.4.")
 _RUNNERS = (call_each, run_slice_by_value)  # their first argument is the user's function
 INLINE_BYTES_MAX = 64 * 1024  # a larger variable is stored, and a worker fetches it only if its own value differs
 
 # An earlier release lacks `Inherited`. It calls `{}.get` instead, which returns the authkey that it expects.
-_INHERITED = Call(getattr, Call(importlib.import_module, worker.__name__), "Inherited", Call(getattr, {}, "get"))
+_INHERITED = name_or(worker.__name__, "Inherited", Call(getattr, {}, "get"))
 
 
 class Inheritance:
@@ -74,7 +73,7 @@ class Inheritance:
 
     def _is_missed(self, name: module_constants.Name) -> bool:
         members = internal.node_status()["members"]
-        if any(str(member.get("version")).startswith(_WITHOUT_INHERITANCE) for member in members):
+        if not all(versions.supports(member.get("version", ""), versions.POOL_INHERITANCE) for member in members):
             text = f"a pool's workers do not see the program's value of {'.'.join(name)} on hosts that run zmesh 0.4"
             warn("pool.old_host", f"{text} or earlier. Upgrade those hosts, or set it in the initializer")
         return name in self._pool.unsent

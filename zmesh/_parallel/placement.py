@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmesh._api import internal
 from zmesh._core.output.lines import POOL_WORKER
@@ -11,11 +11,23 @@ from zmesh._core.records import Spec
 from zmesh._options.actors import as_task
 from zmesh._parallel.parallel_map import needs_of
 from zmesh._parallel.worker import Worker
+from zmesh._wire.constraints import NODE
 from zmesh.remote_function import remote
-from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 _PLACING_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector")
 _STRATEGY_OPTIONS = ("scheduling_strategy", "placement_group", "fallback_strategy")
+
+
+class _PreferredNode(NamedTuple):
+    """A scheduling strategy: run on this node if it is in the mesh."""
+
+    node: str
+
+    def hard_constraints(self) -> tuple[str, ...]:
+        return ()
+
+    def soft_constraints(self) -> tuple[str, ...]:
+        return (f"{NODE}{self.node}",)
 
 
 class Placement:
@@ -51,9 +63,7 @@ class Placement:
     def start(self, arguments: Callable[[], tuple[Any, ...]], node: str) -> Any:
         """Create a worker, on another node if this one has died."""
         if node not in self._classes:
-            self._classes[node] = self._classes[""].options(
-                scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=True)
-            )
+            self._classes[node] = self._classes[""].options(scheduling_strategy=_PreferredNode(node))
         cls = self._classes[node]
         cls._description = replace(cls._description, name=POOL_WORKER)
         worker = cls.remote(*arguments())

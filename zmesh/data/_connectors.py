@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from zmesh._base.extras import require
 from zmesh._base.urls import redacted_errors
-from zmesh.data._engine.counts import parse_count, parse_optional_count
+from zmesh.data._counts import parse_count, parse_optional_count
 from zmesh.data._engine.formats import csv_inference, excel_inference, files, media, table_formats
 from zmesh.data._engine.plan import Read, parse_columns
 from zmesh.data._identity import recipes

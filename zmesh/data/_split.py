@@ -11,10 +11,10 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base.log import warn
+from zmesh.data._counts import parse_count
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.columns import Schema
-from zmesh.data._engine.counts import parse_count
 from zmesh.data._engine.execution import locality
 from zmesh.data._engine.execution.dependencies import PANDAS_MODULES
 from zmesh.data._engine.execution.executor import execute

@@ -22,14 +22,15 @@ from zmesh._base.extras import require
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.log import warn
 from zmesh._base.urls import redact, redacted_errors
+from zmesh.data._counts import check_number, parse_optional_count
 from zmesh.data._dataset_protocol import DatasetLike
-from zmesh.data._engine import categories, exchange
+from zmesh.data._engine import exchange
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
-from zmesh.data._engine.block_builder import convert_objects
 from zmesh.data._engine.blocks import with_vectors
 from zmesh.data._engine.columns import reorder
-from zmesh.data._engine.counts import check_number, parse_optional_count
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.block_builder import convert_objects
 from zmesh.data._engine.execution.settings import RunSettings
 from zmesh.data._engine.formats import table_formats
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
@@ -188,9 +189,25 @@ def write_files(
         folder.create()
     if is_object_store(target_fs):  # like those of a read, the tasks get this client's endpoint
         sink = replace(sink, path=root, filesystem=target_fs)
+    is_staged = mode == "overwrite" or name_provider is not None  # a provider's names may collide with existing files
+    run = partial(_run_sink, dataset, min_rows=min_rows, resources=resources)
+    _write_all_or_none(run, sink, folder, root, mode, is_new=is_new, is_staged=is_staged)
+
+
+def _write_all_or_none(
+    run: Callable[[FileSink], set[str]],
+    sink: FileSink,
+    folder: OutputDirectory,
+    root: str,
+    mode: str,
+    *,
+    is_new: bool,
+    is_staged: bool,
+) -> None:
+    """Write files with `run`, and then commit them or roll back. `root` is the directory's path for messages."""
+    target_fs = folder.filesystem
     recover_writes(target_fs, folder.files())
     old_files = folder.files() if mode == "overwrite" else []
-    is_staged = mode == "overwrite" or name_provider is not None  # a provider's names may collide with existing files
     staging_dir = f"{folder.path}/{STAGING_PREFIX}{sink.run}"
     try:
         sink.check_writable()
@@ -199,7 +216,7 @@ def write_files(
             sink = replace(sink, staging_dir=f"{STAGING_PREFIX}{sink.run}")
         if isinstance(target_fs, fs.LocalFileSystem) and internal.may_use_other_hosts():
             sink = replace(sink, marker=stamps.marker(f"{folder.path}/.{sink.run}"))  # removed below, or in rollback
-        written = _run_sink(dataset, sink, min_rows, resources)
+        written = run(sink)
         # One listing serves both the check and the commit. An overwrite that started later deletes the staged files of
         # this one before it shows its own, so this one either fails here or does not delete those.
         listed = folder.files("" if mode == "overwrite" else sink.run)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from zmesh._base.validation import as_integer
-from zmesh.data._engine.counts import check_number
+from zmesh.data._counts import check_number
 from zmesh.data.expressions import Expr
 
 

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from zmesh._base.log import warn
 from zmesh._base.ray_variants import has_ray_attributes
-from zmesh.data._engine.counts import check_number, parse_optional_count
+from zmesh.data._counts import check_number, parse_optional_count
 
 _SETTINGS = ("execution_options", "target_max_block_size", "enable_progress_bars", "max_errored_blocks")
 

@@ -16,12 +16,12 @@ from zmesh._base.validation import check_integer
 from zmesh.data import _write
 from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
+from zmesh.data._counts import check_number, parse_count, parse_optional_count
 from zmesh.data._dataset_protocol import DatasetLike
 from zmesh.data._engine import blocks, columns, exchange, plan
 from zmesh.data._engine.aliases import SkippedRecord
 from zmesh.data._engine.batch_formats import BLOCK_FORMAT, check_batch_format, to_arrays, to_batch, with_structs
 from zmesh.data._engine.columns import Schema
-from zmesh.data._engine.counts import check_number, parse_count, parse_optional_count
 from zmesh.data._engine.execution import locality
 from zmesh.data._engine.execution.executor import execute
 from zmesh.data._engine.execution.settings import RunSettings

@@ -47,9 +47,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, arrow_numpy, categories, kernels, lists, optional_keys, temporal
+from zmesh.data._engine import arithmetic, arrow_numpy, kernels, lists, optional_keys, temporal
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pc
 from zmesh.data._engine.schemas import concat_tables, unify_schemas
 from zmesh.data._engine.task_context import record_division

@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base.log import warn
+from zmesh.data._counts import check_number, parse_optional_count
 from zmesh.data._engine import arrow_numpy, optional_keys
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.batch_formats import (
@@ -21,9 +22,8 @@ from zmesh.data._engine.batch_formats import (
     to_rows,
     with_structs,
 )
-from zmesh.data._engine.block_builder import convert_value
 from zmesh.data._engine.columns import Schema
-from zmesh.data._engine.counts import check_number, parse_optional_count
+from zmesh.data._engine.conversion.block_builder import convert_value
 from zmesh.data._engine.pieces import Block
 from zmesh.data._engine.schemas import concat_tables, rebatch
 from zmesh.data._types import (

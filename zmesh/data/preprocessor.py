@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from zmesh import stored
 from zmesh.data._engine.batch_formats import column_to_numpy, to_batch
-from zmesh.data._engine.block_builder import from_batch
+from zmesh.data._engine.conversion.block_builder import from_batch
 
 if TYPE_CHECKING:
     from zmesh.data.dataset import Dataset

@@ -18,10 +18,10 @@ import pyarrow as pa
 
 from zmesh._api import functions as api
 from zmesh._base.log import warn
+from zmesh.data._counts import parse_count, parse_num_blocks
 from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import from_batch, from_rows, is_masked, to_numpy
-from zmesh.data._engine.counts import parse_count, parse_num_blocks
+from zmesh.data._engine.conversion.block_builder import from_batch, from_rows, is_masked, to_numpy
 from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.json_inference import JsonInference

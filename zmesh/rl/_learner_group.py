@@ -13,6 +13,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._base.log import warn
+from zmesh._runs.network import LOOPBACK
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError, TrainingFailedError
@@ -21,7 +22,6 @@ from zmesh.rl._learner_worker import Learner, TorchLearner
 from zmesh.rl._learners.sharding import PeerLostError
 from zmesh.rl._placement import same_release_options
 from zmesh.runtime_context import get_runtime_context
-from zmesh.train._execution.network import LOOPBACK
 from zmesh.train._execution.placement import ProcessInfo, gpu_variables, rank_infos, rank_order
 from zmesh.train._execution.worker import BUSY, COLLECTIVE, RAISED
 from zmesh.util.placement_group import (

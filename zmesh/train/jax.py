@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from zmesh.train._execution.network import bracketed
+from zmesh._runs.network import bracketed
 from zmesh.train.context import get_addresses, get_context
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 

@@ -6,7 +6,6 @@ This module imports torch only in the ranks, so the driver does not pay for the 
 import contextlib
 import os
 import random
-import socket
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -14,13 +13,12 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
-from zmesh import _system
 from zmesh._base.log import warn
 from zmesh._runs import scratch
 from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.network import COLLECTIVE_TIMEOUT_S, LOOPBACK, gloo_on, start_store_server
 from zmesh._runs.settings import RunConfig
 from zmesh.exceptions import ConfigError
-from zmesh.train._execution.network import LOOPBACK, family_of
 from zmesh.train._types import TrainingFunction
 from zmesh.train.context import RankInfo, current
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
@@ -44,7 +42,7 @@ class TorchConfig:
     """
 
     backend: str | None = None
-    timeout_s: float = 1800
+    timeout_s: float = COLLECTIVE_TIMEOUT_S
 
     def __post_init__(self) -> None:
         if self.backend is not None and self.backend.split(":")[-1] not in BACKENDS:
@@ -114,7 +112,7 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
     if info.world_size > 1 and backend.endswith("gloo") and not (use_gpu or torch.cuda.is_available()):
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")  # otherwise each rank of Accelerate would train alone
     if "MASTER_ADDR" not in os.environ:
-        with _gloo_on(LOOPBACK):
+        with gloo_on(LOOPBACK):
             join(store=distributed.HashStore(), rank=0, world_size=1)
     elif session is None:  # torchrun provides the store
         join()
@@ -128,7 +126,7 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
     else:
         master = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
         # The variable keeps the server alive until `join` has attached the process group's own store to it.
-        _server = _start_store_server(*master) if info.rank == 0 else None
+        _server = start_store_server(*master) if info.rank == 0 else None
         join()
 
 
@@ -151,7 +149,7 @@ def _store_for_user_code(port: int) -> Iterator[None]:
 
     _server = None  # keeps the server alive for the duration of the block
     try:
-        _server = _start_store_server(LOOPBACK, port)
+        _server = start_store_server(LOOPBACK, port)
     except OSError as error:
         warn("train.store_port", f"cannot serve a TCPStore at MASTER_PORT: {error}")
     distributed.TCPStore.__init__ = init
@@ -159,27 +157,6 @@ def _store_for_user_code(port: int) -> Iterator[None]:
         yield
     finally:
         distributed.TCPStore.__init__ = original_init
-
-
-@contextlib.contextmanager
-def _gloo_on(address: str) -> Iterator[None]:
-    """Make gloo listen on the interface of an address, without changing the program's environment permanently."""
-    with contextlib.ExitStack() as restore:
-        if "GLOO_SOCKET_IFNAME" not in os.environ and (interface := _system.interface_of(address)):
-            os.environ["GLOO_SOCKET_IFNAME"] = interface
-            restore.callback(os.environ.pop, "GLOO_SOCKET_IFNAME", None)
-        yield
-
-
-def _start_store_server(host: str, port: int) -> "torch.distributed.TCPStore":
-    """Serve the rendezvous store on one address only. By itself, torch would listen on every interface."""
-    from torch import distributed
-
-    listener = socket.create_server((host, port), family=family_of(host), backlog=socket.SOMAXCONN)
-    port = listener.getsockname()[1]
-    return distributed.TCPStore(
-        host, port, is_master=True, wait_for_workers=False, multi_tenant=True, master_listen_fd=listener.detach()
-    )
 
 
 def _rank_info() -> RankInfo:

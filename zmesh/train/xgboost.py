@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh import _system
-from zmesh.train._execution.network import LOOPBACK
+from zmesh._runs.network import LOOPBACK
 from zmesh.train.context import get_addresses, get_context, report_with_file
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 from zmesh.tune.integration.xgboost import TuneReportCheckpointCallback

@@ -381,15 +381,7 @@ class Study:
             trial.trainable_name, trial.parameters = self._trainable, rules.parameters
             trial.keep_best(rules.checkpoints)  # the earlier driver may have exited before it applied retention
             rules.scheduler.on_trial_add(self, trial)
-        reports = sorted(
-            _StoredReport(timestamp_of(row), trial.number, index)
-            for trial in trials
-            for index, row in enumerate(trial.rows)
-            if self._report_error(metrics_of(row)) is None
-        )
-        for report in reports if self._needs_results else ():
-            trial = trials[report.trial_number]
-            rules.scheduler.on_trial_restored(self, trial, trial.result(report.row_index))
+        reports = self._replay_to_scheduler()
         actions = [{ERROR: errored, TERMINATED: finished}.get(trial.status, unfinished) for trial in trials]
         stopped = self._replay_to_stopper([] if has_ended else reports, actions)
         for trial, action in zip(trials, actions, strict=True):
@@ -425,6 +417,20 @@ class Study:
             self._pending.remove(trial)
             trial.status = PAUSED
             self._paused.append(trial)
+
+    def _replay_to_scheduler(self) -> list[_StoredReport]:
+        """Pass the scheduler the valid stored reports of all trials, and return them, in the order of their times."""
+        trials, rules = self.trials, self.rules
+        reports = sorted(
+            _StoredReport(timestamp_of(row), trial.number, index)
+            for trial in trials
+            for index, row in enumerate(trial.rows)
+            if self._report_error(metrics_of(row)) is None
+        )
+        for report in reports if self._needs_results else ():
+            trial = trials[report.trial_number]
+            rules.scheduler.on_trial_restored(self, trial, trial.result(report.row_index))
+        return reports
 
     def _replay_to_stopper(self, reports: list[_StoredReport], actions: list[str]) -> set[Trial]:
         """Pass the stopper those stored reports that trials will not repeat. Return the trials that it stops."""

@@ -245,20 +245,7 @@ class Tuner:
                 if goals
                 else f'{name} needs a metric and a mode: TuneConfig(metric="loss", mode="min")'
             )
-        search_properties: dict[str, Any] = {
-            "num_samples": config.num_samples,
-            "goals": goals,
-            "infers_metric": self._infers,
-        }
-        search_properties["time_budget_s"] = None if config.time_budget_s is None else config.budget_s
-        uses_space = searcher.set_search_properties(metric, mode, self._space, **search_properties)
-        if not uses_space:
-            unknown = ["/".join(map(str, path)) for path, part in parts(self._space) if not isinstance(part, Function)]
-            if unknown:
-                raise ConfigError(
-                    f"{type(searcher).__name__} has its own search space, so param_space may contain only constants; "
-                    f"got domains for {', '.join(unknown)}"
-                )
+        self._configure_searcher(searcher, metric, mode, goals)
         samples, total = config.num_samples, None if config.num_samples == -1 else config.num_samples
         inner = _without_limiter(searcher)
         if isinstance(inner, BasicVariantGenerator):  # it applies `num_samples` itself, once per grid point
@@ -284,6 +271,24 @@ class Tuner:
             name_of=config.trial_name_creator,
             folder_of=config.trial_dirname_creator,
         )
+
+    def _configure_searcher(self, searcher: Searcher, metric: Any, mode: Any, goals: Any) -> None:
+        """Give a searcher the objectives and the search space. One that has its own space accepts only constants."""
+        config = self._config
+        search_properties: dict[str, Any] = {
+            "num_samples": config.num_samples,
+            "goals": goals,
+            "infers_metric": self._infers,
+        }
+        search_properties["time_budget_s"] = None if config.time_budget_s is None else config.budget_s
+        uses_space = searcher.set_search_properties(metric, mode, self._space, **search_properties)
+        if not uses_space:
+            unknown = ["/".join(map(str, path)) for path, part in parts(self._space) if not isinstance(part, Function)]
+            if unknown:
+                raise ConfigError(
+                    f"{type(searcher).__name__} has its own search space, so param_space may contain only constants; "
+                    f"got domains for {', '.join(unknown)}"
+                )
 
     def _stopper(self, metric: str | None, mode: str | None) -> Stopper | None:
         stop = self._run.stop
@@ -358,16 +363,7 @@ class Tuner:
             raise
         db.close()
         self._check_stop_direction(study)
-        errors = [trial.error for trial in study.trials if trial.error is not None]
-        if errors and run.failure_config.fail_fast == "raise":
-            raise errors[0]
-        if errors and run.verbose:
-            count = len(study.trials)
-            warn(
-                "tune.failed_trials",
-                f"{len(errors)} of {count} trials failed, the first with {errors[0]!r}; see results.errors",
-                key=folder,
-            )
+        self._report_failures(study, folder)
         return ResultGrid(
             study.trials, study.goals, db.location, db.folder, rules.metric, rules.mode, run.checkpoint_config
         )
@@ -389,6 +385,20 @@ class Tuner:
         domains = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
         values = {key: outline(value) for key, value in flat(self._space).items()}
         return domains, values, describe_objects(self._space)
+
+    def _report_failures(self, study: Study, folder: str) -> None:
+        """Raise the first error of the trials, or warn of it, as the run's settings say."""
+        run = self._run
+        errors = [trial.error for trial in study.trials if trial.error is not None]
+        if errors and run.failure_config.fail_fast == "raise":
+            raise errors[0]
+        if errors and run.verbose:
+            count = len(study.trials)
+            warn(
+                "tune.failed_trials",
+                f"{len(errors)} of {count} trials failed, the first with {errors[0]!r}; see results.errors",
+                key=folder,
+            )
 
     def _check_stop_direction(self, study: Study) -> None:
         """Warn if a limit on a metric that is minimized has stopped most trials at their first report."""

@@ -21,8 +21,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, categories, decimals
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine import arrow_numpy, blocks
+from zmesh.data._engine.computation import decimals
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pc
 
 QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wide for Arrow's own rule

@@ -9,7 +9,7 @@ import pyarrow as pa
 from zmesh._api import internal
 from zmesh._base.extras import require
 from zmesh._base.sparse_dicts import Padded
-from zmesh.data._engine import arrow_numpy, categories, optional_keys
+from zmesh.data._engine import arrow_numpy, optional_keys
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.blocks import (
     EXACT_MAX,
@@ -22,6 +22,7 @@ from zmesh.data._engine.blocks import (
     is_tensor_or_object,
     single_chunk,
 )
+from zmesh.data._engine.conversion import categories
 
 BATCH_FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
 BLOCK_FORMAT = "block"  # internal: the table in the engine's own representation

@@ -20,9 +20,10 @@ import pyarrow as pa
 from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._api.failing_hosts import report_caught
-from zmesh.data._engine import allocators, blocks, kernels, missing_columns
+from zmesh.data._engine import allocators, blocks, kernels
 from zmesh.data._engine.aliases import Frame, SkippedRecord, Table
 from zmesh.data._engine.batch_formats import with_structs
+from zmesh.data._engine.execution import missing_columns
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.steps import (

@@ -8,10 +8,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, categories, earlier_tasks, kernels, optional_keys
+from zmesh.data._engine import arrow_numpy, blocks, kernels, optional_keys
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_batch
-from zmesh.data._engine.block_builder import align, build_column, from_series
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.block_builder import align, build_column, from_series
+from zmesh.data._engine.execution import earlier_tasks
 from zmesh.data._engine.grouping import aggregate_block
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Block

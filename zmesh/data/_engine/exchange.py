@@ -23,11 +23,12 @@ import pyarrow as pa
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._base.log import warn
-from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, joins, kernels, missing_columns
+from zmesh.data._engine import allocators, arrow_numpy, blocks, joins, kernels
 from zmesh.data._engine.aliases import Seed, Table
 from zmesh.data._engine.columns import distinct_rows
+from zmesh.data._engine.computation.group_runs import GroupRun, group_runs
+from zmesh.data._engine.execution import earlier_tasks, missing_columns
 from zmesh.data._engine.execution.settings import RunSettings
-from zmesh.data._engine.group_runs import GroupRun, group_runs
 from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_groups, partial_keys, sort_by_key
 from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
 from zmesh.data._engine.report import OperatorStats

@@ -11,10 +11,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import aggregation, arrow_numpy, blocks, categories, kernels, key_runs, polars_types
+from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_rows
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.computation import aggregation, key_runs
+from zmesh.data._engine.conversion import categories, polars_types
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan, reject_objects, slices
 from zmesh.data._engine.lazy_modules import pc, pl
 from zmesh.data._engine.queries import Query, UnsupportedError

@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import allocators, arrow_numpy, blocks, kernels, polars_types
+from zmesh.data._engine import allocators, arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Column, Frame, Table
+from zmesh.data._engine.conversion import polars_types
 from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import SLACK, LazyTable

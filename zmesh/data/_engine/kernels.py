@@ -15,9 +15,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, categories, polars_types
+from zmesh.data._engine import arrow_numpy, blocks
 from zmesh.data._engine.aliases import Column, Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
+from zmesh.data._engine.conversion import categories, polars_types
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.schemas import concat_tables
 

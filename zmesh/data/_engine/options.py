@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zmesh._options import actors, tasks
-from zmesh.data._engine.counts import parse_count
+from zmesh.data._counts import parse_count
 from zmesh.data._engine.steps import is_callable_class
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 

@@ -6,10 +6,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import categories, optional_keys
+from zmesh.data._engine import optional_keys
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy
-from zmesh.data._engine.block_builder import object_column, ragged_column
 from zmesh.data._engine.blocks import (
     PER_TABLE,
     Dicts,
@@ -24,6 +23,8 @@ from zmesh.data._engine.blocks import (
     tensor_value_type,
     without_metadata,
 )
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.block_builder import object_column, ragged_column
 from zmesh.data._engine.lazy_modules import pc
 from zmesh.exceptions import SchemaError
 

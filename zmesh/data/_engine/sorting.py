@@ -7,9 +7,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, categories, kernels
+from zmesh.data._engine import arrow_numpy, kernels
 from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.queries import Query, UnsupportedError
 from zmesh.data._engine.schemas import concat_tables

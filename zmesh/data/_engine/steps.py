@@ -16,12 +16,12 @@ from zmesh._base.sparse_dicts import Padded, Unpadded
 from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.allocators import size_of
-from zmesh.data._engine.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
+from zmesh.data._engine.computation.group_runs import ROWS_MAX, GroupRun, concatenate, layout_of
+from zmesh.data._engine.conversion.passthrough import BatchInput, RowInput
+from zmesh.data._engine.execution.shared_calls import Outcome, outcomes_of, sharer_of
 from zmesh.data._engine.lazy_modules import asyncio
-from zmesh.data._engine.passthrough import BatchInput, RowInput
 from zmesh.data._engine.queries import Query, computed
 from zmesh.data._engine.schemas import rebatch
-from zmesh.data._engine.shared_calls import Outcome, outcomes_of, sharer_of
 from zmesh.data._engine.task_context import (
     TaskContext,
     last_file,

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from zmesh import cloudpickle
 from zmesh._api import internal
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data.aggregate import Aggregate
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor

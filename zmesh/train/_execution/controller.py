@@ -14,7 +14,9 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.network import LOOPBACK
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._wire import versions
 from zmesh.actor import kill
 from zmesh.exceptions import (
     ActorDiedError,
@@ -25,9 +27,15 @@ from zmesh.exceptions import (
 )
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
-from zmesh.train._execution.network import LOOPBACK
 from zmesh.train._execution.order import OrderCheck
-from zmesh.train._execution.placement import ProcessInfo, count_fitting_ranks, gpu_variables, rank_infos, rank_order
+from zmesh.train._execution.placement import (
+    ProcessInfo,
+    count_fitting_ranks,
+    gpu_variables,
+    has,
+    rank_infos,
+    rank_order,
+)
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import RunRecorder
 from zmesh.train._execution.worker import BUSY, CLAIM, COLLECTIVE, ORDER, RAISED, RETURNED, RankWorker
@@ -128,10 +136,10 @@ class TrainController:
             self._progress.finish()
 
     def _enter_trial(self, processes: list[ProcessInfo]) -> None:
-        """Tell the ranks that they belong to a Tune trial, if they do. Those of zmesh 0.4 or earlier cannot be told."""
+        """Tell the ranks that they belong to a Tune trial, if they do. Those of earlier releases cannot be told."""
         if (trial := reporting.current) is not None and trial.chdir_setting != "0":
             directory = trial.own_directory() if trial.chdir_setting == "1" else ""
-            ranks = [rank for rank, info in zip(self._ranks, processes, strict=True) if info.get("protocol", 0) >= 3]
+            ranks = [self._ranks[rank] for rank, info in enumerate(processes) if has(info, versions.RANK_TRIALS)]
             api.get([rank.enter_trial.remote(directory) for rank in ranks])
 
     def _interrupt(self) -> None:
@@ -165,7 +173,7 @@ class TrainController:
             order = rank_order(processes)
             processes = [processes[index] for index in order]
             self._ranks = [actors[index] for index in order]
-            self._can_close = "protocol" in processes[0]
+            self._can_close = has(processes[0], versions.RANK_CLOSING)
             if len({info["node"] for info in processes}) == 1:
                 processes = [info | {"address": LOOPBACK} for info in processes]
             elif self._connects_ranks:
@@ -186,9 +194,10 @@ class TrainController:
 
     def _check_network(self, processes: list[ProcessInfo]) -> None:
         """Raise if a host cannot connect to another. The frameworks would wait for up to 30 minutes instead."""
-        hosts = {info["address"]: rank for info, rank in zip(processes, self._ranks, strict=True) if "protocol" in info}
+        testers = {rank: info for rank, info in enumerate(processes) if has(info, versions.RANK_PORT_TESTS)}
+        hosts = {info["address"]: self._ranks[rank] for rank, info in testers.items()}
         endpoints = api.get([rank.open_test_port.remote(address) for address, rank in hosts.items()])
-        ranks = {info["node"]: rank for rank, info in enumerate(processes) if "protocol" in info}.values()
+        ranks = {info["node"]: rank for rank, info in testers.items()}.values()
         failures = api.get([self._ranks[rank].try_ports.remote(endpoints) for rank in ranks])
         for rank, failure in zip(ranks, failures, strict=True):
             if failure:
@@ -209,7 +218,7 @@ class TrainController:
         checkpoint = self._latest_checkpoint(is_local=bool(lend_dir))
         shards = self._datasets.shards(len(processes), nodes=[process["node"] for process in processes])
         self._order_check = OrderCheck()
-        is_current = all(process.get("protocol", 0) >= 3 for process in processes)
+        is_current = all(has(process, versions.RANK_CALLBACK_CALLS) for process in processes)
         if (processes[0]["node"], processes[0]["pid"]) != own_process:
             self._enter_trial(processes)
         options = {"are_peers_current": True} if is_current else {}
@@ -327,6 +336,11 @@ class TrainController:
                 self._calls[self._ranks[rank].advance.remote()] = rank
             elif event == RAISED:
                 self._fetch_exception(rank, now)
+        self._report_problems()
+
+    def _report_problems(self) -> None:
+        """Tell the user and the callbacks if the ranks have stalled or failed."""
+        group = self._group
         stall = group.tick(time.monotonic())
         if stall is not None:
             self._progress.hide()

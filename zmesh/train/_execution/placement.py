@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Literal, NotRequired, TypedDict
 
 from zmesh._api import cluster
+from zmesh._wire import versions
 from zmesh.train.context import RankInfo
 
 
@@ -13,8 +14,7 @@ class ProcessInfo(TypedDict):
     Attributes:
         node: The ID of the process's node.
         address, port: Where other ranks can reach the process. The port was free when it was chosen.
-        protocol: Absent in zmesh 0.2, whose ranks also lack the methods `open_test_port`, `try_ports` and `close`.
-            From 3, in zmesh 0.5, they have `enter_trial`, and `begin` has `are_peers_current`.
+        protocol: Stands for its version of zmesh; see `has`.
         gpus: The IDs of the GPUs assigned to the process.
         gpu_variables: The environment variables that select the visible GPUs.
         can_share_gpus: Whether the process can be given access to the GPUs of the other ranks on its host.
@@ -28,6 +28,11 @@ class ProcessInfo(TypedDict):
     gpus: list[Any]
     gpu_variables: list[str]
     can_share_gpus: bool
+
+
+def has(process: ProcessInfo, capability: versions.Capability) -> bool:
+    """Return whether the release of a rank has a capability."""
+    return versions.supports(versions.of_rank(process.get("protocol")), capability)
 
 
 def count_fitting_ranks(bundle: Mapping[str, float], kind: Literal["total", "available"]) -> int:

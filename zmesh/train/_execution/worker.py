@@ -14,11 +14,12 @@ from typing import Any
 from zmesh import _system
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._runs import network
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.interrupt import interrupt, is_clean_exit
+from zmesh._wire import versions
 from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
-from zmesh.train._execution import network
 from zmesh.train._execution.order import Fingerprint
 from zmesh.train._execution.placement import ProcessInfo
 from zmesh.train._execution.trial_files import TrialFiles
@@ -116,7 +117,7 @@ class RankWorker:
             "node": own_node["NodeID"],
             "address": address,
             "port": network.free_port(address),
-            "protocol": 3,
+            "protocol": versions.RANK_PROTOCOL,
             "pid": os.getpid(),
             "gpus": gpus,
             "gpu_variables": ["CUDA_VISIBLE_DEVICES", *({"HIP_VISIBLE_DEVICES"} & os.environ.keys())],

@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Callable
 
-from zmesh.train._execution.network import bracketed
+from zmesh._runs.network import bracketed
 from zmesh.train.context import get_addresses, get_context
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 

@@ -120,15 +120,7 @@ class StudyDB:
         if StudyDB.exists_in(folder):
             with contextlib.suppress(sqlite3.Error):  # only the format is checked here; `_open` reports other errors
                 connect_to_read(folder).close()
-        remote_copy = None if storage is None or is_new else storage.read(FILE)
-        if storage is not None and remote_copy:
-            check_copy(remote_copy, redact(join(storage.url, FILE)))
-            if not is_intact(remote_copy):
-                if not StudyDB.exists_in(folder):
-                    raise ConfigError(
-                        f"{redact(join(storage.url, FILE))} is damaged. Resume the run on the host that wrote it"
-                    )
-                remote_copy = None
+        remote_copy = None if storage is None or is_new else _read_remote_copy(storage, folder)
         try:
             os.makedirs(folder, exist_ok=True)
             self._lock = open(os.path.join(folder, LOCK), "a+")  # noqa: SIM115 - stays open until `close`
@@ -234,7 +226,12 @@ class StudyDB:
                 raise ConfigError(f"cannot open {path} to resume the run: {error}") from error
             self._warn(error)
             connection, local_version, self._is_in_memory = connect(":memory:"), (0, 0), True
-        if not any(local_version):
+        self._create_tables(connection, is_empty=not any(local_version))
+        return connection
+
+    def _create_tables(self, connection: sqlite3.Connection, *, is_empty: bool) -> None:
+        """Create the tables of a new database, or mark one of an earlier format with the current format."""
+        if is_empty:
             version_pragmas = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
             connection.executescript(
                 f"begin; {TABLES} {exact_metrics.TABLE} {optuna_views.TABLES} {version_pragmas} commit"
@@ -247,7 +244,6 @@ class StudyDB:
             except sqlite3.Error as error:
                 connection.rollback()
                 self._warn(error)
-        return connection
 
     def increment_version(self) -> None:
         """Count a new start of the experiment, so that this copy supersedes any that have diverged."""
@@ -730,3 +726,17 @@ def _backup_checkpoints(trial: Trial) -> dict[int, Checkpoint]:
         for checkpoint, index in trial.checkpoints()
         if not checkpoint.is_lent
     }
+
+
+def _read_remote_copy(storage: Storage, folder: str) -> bytes | None:
+    """Return the database in remote storage, if there is one. A damaged one is ignored if `folder` has its own."""
+    content = storage.read(FILE)
+    if content:
+        check_copy(content, redact(join(storage.url, FILE)))
+        if not is_intact(content):
+            if not StudyDB.exists_in(folder):
+                raise ConfigError(
+                    f"{redact(join(storage.url, FILE))} is damaged. Resume the run on the host that wrote it"
+                )
+            return None
+    return content

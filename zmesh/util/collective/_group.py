@@ -13,12 +13,10 @@ from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._options.limits import DEFAULT_NAMESPACE
-from zmesh._runs import scratch
+from zmesh._runs import network, scratch
 from zmesh.exceptions import ActorError, LocalProtocolError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
-from zmesh.train._execution import network
-from zmesh.train.torch import TorchConfig, _gloo_on, _start_store_server
 from zmesh.util._liveness import ACTOR_OPTIONS
 from zmesh.util.collective._rendezvous import TOKEN_BYTES, Rendezvous
 from zmesh.util.collective.types import Backend
@@ -28,7 +26,7 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 FAILURE_GRACE_S = 3.0
 JOIN_RETRY_S = 0.05  # the pause between attempts to join while the previous rendezvous actor exits
 NCCL_POLL_S = 0.0002
-OPERATION_TIMEOUT = timedelta(seconds=TorchConfig.timeout_s)
+OPERATION_TIMEOUT = timedelta(seconds=network.COLLECTIVE_TIMEOUT_S)
 SLOW_WARNING_S = 300.0  # warn about an operation that takes longer
 
 
@@ -106,7 +104,7 @@ class Group:
         else:
             peers = [node["NodeManagerAddress"] for node in others if node["Alive"]]
             address = network.local_address(this_node["NodeManagerAddress"], peers)
-            store = None if self.rank else _start_store_server(address, 0)
+            store = None if self.rank else network.start_store_server(address, 0)
             host, port = self._exchange("store", None if self.rank else (address, store.port))[0]
             if self.rank:
                 if problem := network.first_unreachable([(host, port)]):
@@ -116,7 +114,7 @@ class Group:
         if self.backend is Backend.NCCL:
             self._transport = distributed.ProcessGroupNCCL(store, self.rank, self.size)
         else:
-            with _gloo_on(address):
+            with network.gloo_on(address):
                 self._transport = self._call_in_thread(
                     lambda: distributed.ProcessGroupGloo(store, self.rank, self.size, OPERATION_TIMEOUT),
                     self._timeout_s,

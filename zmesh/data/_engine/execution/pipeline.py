@@ -9,6 +9,7 @@ from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.data._engine.aliases import SkippedRecord
 from zmesh.data._engine.chain import TaskResult
+from zmesh.data._engine.execution.missing_columns import ColumnTracker
 from zmesh.data._engine.execution.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
@@ -18,7 +19,6 @@ from zmesh.data._engine.execution.workers import (
     ActorPool,
     TaskPool,
 )
-from zmesh.data._engine.missing_columns import ColumnTracker
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     Block,

@@ -15,6 +15,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.log import warn
 from zmesh._version import __version__
+from zmesh._wire.versions import is_this_release
 from zmesh.data._engine.allocators import LIBRARIES_VARIABLE, polars_variables
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.pieces import (
@@ -166,13 +167,13 @@ class RunSettings:
         members = _members(get_runtime_context().get_job_id(), int(time.monotonic())) if self._may_mix_releases else []
         options = options or {}
         is_placed = options.get("label_selector") or not isinstance(options.get("scheduling_strategy"), str | None)
-        if is_placed or all(member["version"] == __version__ for member in members):
+        if is_placed or all(is_this_release(member["version"]) for member in members):
             return function
         needs = {"CPU": options.get("num_cpus", 1), "GPU": options.get("num_gpus", 0), **options.get("resources", {})}
         nodes = [
             member["node"]
             for member in members
-            if member["version"] == __version__ and all(member["total"].get(name, 0) >= needs[name] for name in needs)
+            if is_this_release(member["version"]) and all(member["total"].get(name, 0) >= needs[name] for name in needs)
         ]
         if not nodes:
             raise ConfigError(

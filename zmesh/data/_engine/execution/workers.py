@@ -20,11 +20,11 @@ from zmesh.data._engine.execution.settings import (
     TASKS_IN_FLIGHT,
     RunSettings,
 )
+from zmesh.data._engine.execution.shared_calls import Chunk, StepMemory, memories_of, sharing_calls
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     load_pieces,
 )
-from zmesh.data._engine.shared_calls import Chunk, StepMemory, memories_of, sharing_calls
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.remote_function import remote

@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from zmesh.data._engine import blocks
 from zmesh.data._engine.aliases import Column, Table
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats import bundles, csv_inference, excel, files
 from zmesh.data._engine.formats.csv_dialect import Dialect
 from zmesh.data._engine.formats.csv_types import Converter, Profile

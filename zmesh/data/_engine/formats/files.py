@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from zmesh.data._engine import arrow_numpy
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats import streams
 from zmesh.data._engine.formats.paths import COMPRESSED, File, for_other_hosts, is_connection_lost, refresh_files
 from zmesh.data._engine.pieces import Piece, SizeHints

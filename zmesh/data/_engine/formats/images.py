@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.task_context import record_warning
 

@@ -17,7 +17,7 @@ from typing import Any, Literal
 import pyarrow as pa
 
 from zmesh.data._engine import blocks
-from zmesh.data._engine.block_builder import from_rows, object_column
+from zmesh.data._engine.conversion.block_builder import from_rows, object_column
 from zmesh.data._engine.formats import files, json_types, streams
 from zmesh.data._engine.formats.files import Span
 from zmesh.data._engine.formats.json_types import Shape, TooDeepError

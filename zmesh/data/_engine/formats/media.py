@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import from_rows
+from zmesh.data._engine.conversion.block_builder import from_rows
 from zmesh.data._engine.formats.files import whole_file_pieces
 from zmesh.data._engine.formats.media_containers import is_truncated, split_recordings
 from zmesh.data._engine.formats.paths import File

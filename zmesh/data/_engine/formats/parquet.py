@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from zmesh._base.log import warn
-from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_expressions, polars_types
+from zmesh.data._engine import arrow_numpy, blocks, kernels, polars_expressions
 from zmesh.data._engine.blocks import is_numeric
+from zmesh.data._engine.conversion import categories, polars_types
 from zmesh.data._engine.formats import bundles
 from zmesh.data._engine.formats.files import (
     PIECE_BYTES_MIN,

@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import importlib
 import io
 import operator
 import os
@@ -21,7 +20,7 @@ from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.files.operations import OBJECT_STORES
 from zmesh._base.log import warn
-from zmesh._base.pickling import Call
+from zmesh._base.pickling import Call, name_or
 from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine.aliases import FileSystem, Paths
 from zmesh.data._engine.formats import sent_files
@@ -46,7 +45,7 @@ _TABLE_FORMATS = {
 _NETWORK_ERRORS = (errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
 
 # Unpickles as `_on_arrival`. Earlier releases lack that, so they call `{}.get`, which returns the plain file.
-_ON_ARRIVAL = Call(getattr, Call(importlib.import_module, __name__), "_on_arrival", {}.get)
+_ON_ARRIVAL = name_or(__name__, "_on_arrival", {}.get)
 
 
 @dataclass(frozen=True)
@@ -428,6 +427,11 @@ def list_files(
     if wanted is not None:
         kept = set(wanted([file.path for file in files]))
         files = [file for file in files if file.path in kept]
+    return _with_extra_columns(files, partitioning, include_paths=include_paths, skips=skips)
+
+
+def _with_extra_columns(files: list[File], partitioning: Any, *, include_paths: bool, skips: bool) -> list[File]:
+    """Return listed files with the columns that their paths add, and with how they are to be read."""
     examples = {file.path.rpartition("/")[0]: file.path for file in reversed(files)}  # a file of each directory
     extras = {folder: _partitions(path, partitioning) for folder, path in examples.items()}
     is_small = sent_files.may_be_sent([file.size for file in files])

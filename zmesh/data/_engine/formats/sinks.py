@@ -17,10 +17,11 @@ import pyarrow as pa
 from zmesh._base import stamps
 from zmesh._base.files.operations import is_object_store
 from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
-from zmesh.data._engine import arrow_numpy, blocks, kernels, real_nans
+from zmesh.data._engine import arrow_numpy, blocks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import column_to_numpy, to_rows
-from zmesh.data._engine.block_builder import from_rows
+from zmesh.data._engine.conversion import real_nans
+from zmesh.data._engine.conversion.block_builder import from_rows
 from zmesh.data._engine.formats.paths import HIVE_NULL, resolve_path
 from zmesh.data._engine.formats.sql_types import is_psycopg
 from zmesh.data._engine.grouping import split_by_key

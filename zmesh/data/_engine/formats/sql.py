@@ -8,8 +8,8 @@ from typing import Any
 import pyarrow as pa
 
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import from_rows
 from zmesh.data._engine.blocks import deduplicate_names
+from zmesh.data._engine.conversion.block_builder import from_rows
 from zmesh.data._engine.formats.sql_types import is_psycopg, type_without_values, with_declared_digits
 
 FIRST_FETCH_ROWS = 100  # their size determines how many rows are fetched next

@@ -6,7 +6,8 @@ The optimizer sees a placeholder instead of the shared plan, which records the c
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from zmesh.data._engine import plan, predicates
+from zmesh.data._engine import plan
+from zmesh.data._engine.computation import predicates
 from zmesh.data._engine.operations import Compute, Filter
 from zmesh.data._engine.optimizer.pushdown import optimize, output_columns
 from zmesh.data._engine.plan import Apply, JoinNode, Materialized, Node, Read

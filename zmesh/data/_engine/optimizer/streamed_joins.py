@@ -9,9 +9,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from zmesh.data._engine import exchange, kernels, plan, predicates
+from zmesh.data._engine import exchange, kernels, plan
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.chain import SMALL_TABLE_BYTES, coalesce_tables
+from zmesh.data._engine.computation import predicates
 from zmesh.data._engine.joins import Join
 from zmesh.data._engine.operations import Filter
 from zmesh.data._engine.options import Resources

@@ -7,8 +7,9 @@ from operator import is_
 from typing import Any
 
 from zmesh._base.plural import plural
-from zmesh.data._engine import columns, polars_expressions, real_nans
+from zmesh.data._engine import columns, polars_expressions
 from zmesh.data._engine.blocks import check_names
+from zmesh.data._engine.conversion import real_nans
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.joins import Join
 from zmesh.data._engine.operations import Compute, Drop, Filter, Inspect, Operation, Rename, Select

@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import Any
 
 from zmesh.data._engine.aliases import Frame
-from zmesh.data._engine.decimals import magnitude
+from zmesh.data._engine.computation.decimals import magnitude
 from zmesh.data._engine.lazy_modules import pl
 
 DIGITS_MAX = 38  # the maximum precision of a decimal in polars

@@ -10,9 +10,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import categories, grouping, kernels
+from zmesh.data._engine import grouping, kernels
 from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.conversion import categories
+from zmesh.data._engine.conversion.block_builder import build_column
 from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.sorting import KeyRows, Order
 

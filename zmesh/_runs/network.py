@@ -2,13 +2,21 @@
 
 import contextlib
 import ipaddress
+import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING
+
+from zmesh import _system
+
+if TYPE_CHECKING:
+    import torch
 
 LOOPBACK = "127.0.0.1"
 CONNECT_TIMEOUT_S = 10.0  # allows for three lost SYN packets
 PARALLEL_CONNECTS_MAX = 64
+COLLECTIVE_TIMEOUT_S = 1800  # the default of torch.distributed
 
 
 def family_of(address: str) -> socket.AddressFamily:
@@ -70,3 +78,24 @@ def _connection_error(endpoint: tuple[str, int]) -> str:
     except OSError as error:
         return f"port {endpoint[1]} of {endpoint[0]} ({error.strerror or error})"
     return ""
+
+
+@contextlib.contextmanager
+def gloo_on(address: str) -> Iterator[None]:
+    """Make gloo listen on the interface of an address, without changing the program's environment permanently."""
+    with contextlib.ExitStack() as restore:
+        if "GLOO_SOCKET_IFNAME" not in os.environ and (interface := _system.interface_of(address)):
+            os.environ["GLOO_SOCKET_IFNAME"] = interface
+            restore.callback(os.environ.pop, "GLOO_SOCKET_IFNAME", None)
+        yield
+
+
+def start_store_server(host: str, port: int) -> "torch.distributed.TCPStore":
+    """Serve the rendezvous store on one address only. By itself, torch would listen on every interface."""
+    from torch import distributed
+
+    listener = socket.create_server((host, port), family=family_of(host), backlog=socket.SOMAXCONN)
+    port = listener.getsockname()[1]
+    return distributed.TCPStore(
+        host, port, is_master=True, wait_for_workers=False, multi_tenant=True, master_listen_fd=listener.detach()
+    )

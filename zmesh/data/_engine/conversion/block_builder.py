@@ -160,7 +160,11 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     if isinstance(values, str | bytes) or not hasattr(values, "__len__"):
         kind = type(values).__name__
         raise ValueError(f"{caller} returned {kind} for the column {name!r}; expected a list or an array")
-    values = list(values)
+    return _from_list(list(values), name, caller)
+
+
+def _from_list(values: list[Any], name: str, caller: str) -> Column:
+    """Infer the type of a column from its Python values, and convert them without losing any."""
     types = set(map(type, values))
     if tensors := set(filter(_is_tensor, types)):
         values = [to_numpy(value) if type(value) in tensors else value for value in values]

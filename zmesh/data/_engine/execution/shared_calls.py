@@ -25,7 +25,7 @@ from zmesh._api import internal
 from zmesh._api.failing_hosts import report_caught
 from zmesh.data._engine import blocks
 from zmesh.data._engine.allocators import size_of
-from zmesh.data._engine.group_runs import GroupRun
+from zmesh.data._engine.computation.group_runs import GroupRun
 from zmesh.data._engine.task_context import TaskContext, collect_diagnostics, record_warning
 from zmesh.exceptions import SerializationError
 

@@ -1,0 +1,1 @@
+"""The algorithms behind expressions and grouping. Plans name only the modules that call them."""
