@@ -3,6 +3,7 @@
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -73,6 +74,21 @@ def test_overlapping_groups_match_numpy(members, capfd):
     until(lambda: not zmesh.util.list_named_actors())
     no_dns = "The hostname of the client socket cannot be retrieved"  # from torch, on separate hosts
     assert [line for line in capfd.readouterr().err.splitlines() if no_dns not in line] == []
+
+
+def test_a_member_keeps_its_store_when_rank_0_has_left(members):
+    """torch would otherwise wait for the file while it destroys the store."""
+
+    def join(rank):
+        with mock.patch("torch.distributed.FileStore", wraps=torch.distributed.FileStore) as store:
+            collective.init_collective_group(3, rank, "gloo", "left", 100_000)
+        return store.call_args.args[0]
+
+    paths = zmesh.get([member.call.remote(join, rank) for rank, member in enumerate(members)], timeout=120)
+    on_all(members[:1], collective.destroy_collective_group, "left")
+    assert [*map(os.path.exists, paths)] == [False, True, True]
+    on_all(members[1:], collective.destroy_collective_group, "left")
+    assert not any(map(os.path.exists, paths))
 
 
 def test_a_group_name_can_be_reused_immediately(members):

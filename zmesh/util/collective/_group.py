@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from concurrent import futures
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 from zmesh._api import cluster
@@ -99,8 +100,7 @@ class Group:
         store: Any = None
         if len(set(self._exchange("node", this_node["NodeID"]))) == 1:
             address = network.LOOPBACK
-            folder = None if self.rank else self._resources.enter_context(scratch.folder())
-            store = distributed.FileStore(os.path.join(self._exchange("store", folder)[0], "store"))
+            store = distributed.FileStore(self._store_path())
         else:
             peers = [node["NodeManagerAddress"] for node in others if node["Alive"]]
             address = network.local_address(this_node["NodeManagerAddress"], peers)
@@ -120,6 +120,24 @@ class Group:
                     self._timeout_s,
                 )
         self._exchange("connected", None)  # rank 0 must keep the store until now
+
+    def _store_path(self) -> str:
+        """Return this rank's own link to the file that rank 0 has created for the store.
+
+        The destructor of a FileStore opens its path, and retries until its timeout if rank 0 removes the directory
+        just then.
+        """
+        folder = self._resources.enter_context(scratch.folder())
+        path = Path(folder, "store")
+        if not self.rank:
+            path.touch()
+        shared = Path(self._exchange("store", None if self.rank else folder)[0], "store")
+        try:
+            if self.rank:
+                path.hardlink_to(shared)
+        except OSError:  # the ranks have different file systems for temporary files
+            return str(shared)
+        return str(path)
 
     def run(self, operation: str, *arguments: Any) -> None:
         """Call a method of the torch backend, and wait for its completion."""
