@@ -12,8 +12,21 @@ from types import ModuleType
 
 # {old path: current path}. The modules of a package move with it, unless they have an entry of their own.
 MOVED = {
-    "zmesh._runtime.worker.callers": "zmesh._runtime.files.callers",
+    "zmesh._runtime.connect.host_differences": "zmesh._runtime.files.watching.host_differences",
+    "zmesh._runtime.connect.returning_files": "zmesh._runtime.files.returning.fetching",
+    "zmesh._runtime.connect.written_files": "zmesh._runtime.files.watching.written_files",
+    "zmesh._runtime.files.edits": "zmesh._runtime.files.sending.edits",
+    "zmesh._runtime.files.listings": "zmesh._runtime.files.watching.listings",
+    "zmesh._runtime.files.merge": "zmesh._runtime.files.returning.merge",
+    "zmesh._runtime.files.originals": "zmesh._runtime.files.sending.originals",
+    "zmesh._runtime.files.sent": "zmesh._runtime.files.sending.sent",
+    "zmesh._runtime.program.local_packages": "zmesh._runtime.files.sending.local_packages",
+    "zmesh._runtime.program.outdated_files": "zmesh._runtime.files.sending.outdated_files",
+    "zmesh._runtime.worker.callers": "zmesh._runtime.files.watching.callers",
+    "zmesh._runtime.worker.copy_watcher": "zmesh._runtime.files.watching.copy_watcher",
+    "zmesh._runtime.worker.file_accesses": "zmesh._runtime.files.watching.task_accesses",
     "zmesh._runtime.worker.observed_calls": "zmesh._base.observed_calls",
+    "zmesh._runtime.worker.shell_variables": "zmesh._runtime.files.watching.shell_variables",
     "zmesh.api": "zmesh._api.functions",
     "zmesh.cluster": "zmesh._api.cluster",
     "zmesh.core": "zmesh._core",

@@ -39,7 +39,7 @@ if __name__ == "__main__":
     is_plain, functions, own = "--plain" in sys.argv, {}, []
     if not is_plain:
         import zmesh
-        from zmesh._runtime.connect import written_files
+        from zmesh._runtime.connect import written_files  # the path that earlier releases have too
 
         written_files.NAMED_MAX = 100
     for host, resends, *step in json.loads(sys.argv[1]):

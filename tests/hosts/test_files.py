@@ -161,8 +161,8 @@ def test_the_file_of_a_crashed_worker_comes_back_to_an_empty_directory(cluster):
 
 def test_a_program_whose_tasks_write_nothing_prints_nothing_and_starts_no_task_at_exit(cluster):
     code = """
-from zmesh._runtime.connect import returning_files
-returning_files.fetch = lambda *args, **kwargs: print("asked", file=sys.stderr)
+from zmesh._runtime.files.returning import fetching
+fetching.fetch = lambda *args, **kwargs: print("asked", file=sys.stderr)
 zmesh.get([on(host, lambda: __import__("helper").X).remote() for host in (1, 2)])
 """
     assert Project(cluster, {"helper.py": "X = 1"}).run(code) == ""

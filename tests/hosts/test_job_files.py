@@ -178,7 +178,9 @@ def test_files_are_fetched_after_a_reboot_and_never_replace_an_edit(cluster):
 
 def test_the_program_of_a_job_fetches_beyond_the_total_limit(cluster):
     project = Project(cluster, "large")
-    (project.here / "main.py").write_text(f"import zmesh._runtime.files.downloads as d; d.TOTAL_BYTES_MAX = 0{MAIN}")
+    (project.here / "main.py").write_text(
+        f"import zmesh._runtime.files.returning.downloads as d; d.TOTAL_BYTES_MAX = 0{MAIN}"
+    )
     variables = {"ZMESH_NODE": cluster.hosts.address(HOST), "ZMESH_JOB": "job"}
     cluster.hosts.run(LAPTOP, [sys.executable, "main.py"], cwd=project.path, env=variables).check_returncode()
     assert project.texts() == ["1", "mine+job"]

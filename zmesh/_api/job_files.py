@@ -19,13 +19,16 @@ from zmesh._base.plural import plural
 from zmesh._core.effects import Send
 from zmesh._options import archives
 from zmesh._options.ignore_files import Exclusions
-from zmesh._runtime.connect import returning_files
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks
-from zmesh._runtime.connect.write_order import Copy
-from zmesh._runtime.connect.written_files import Host, some
-from zmesh._runtime.files import copies, job_copies, layout, merge, outputs, sent
+from zmesh._runtime.files import copies, job_copies, layout
 from zmesh._runtime.files.cache import cache_root
 from zmesh._runtime.files.job_copies import lacks as lacks
+from zmesh._runtime.files.returning import fetching, merge, outputs
+from zmesh._runtime.files.returning.write_order import Copy
+from zmesh._runtime.files.sending import selection as selections
+from zmesh._runtime.files.sending import sent
+from zmesh._runtime.files.sending.selection import files_beside as files_beside
+from zmesh._runtime.files.watching.written_files import Host, some
 from zmesh._runtime.program.files import is_below
 from zmesh._wire import versions
 from zmesh._wire.messages import CopyEvent, CopyReport
@@ -82,7 +85,7 @@ def scripts_of(command: str) -> list[str]:
 
 def needs_of(command: str) -> tuple[list[str], bool]:
     """Return the arguments of `lacks` for a command line. Its first command may create the scripts of the others."""
-    return scripts_of(re.split(r"&&|\|\||[;\n]", command.strip())[0]), archives.has_entries(os.curdir)
+    return scripts_of(re.split(r"&&|\|\||[;\n]", command.strip())[0]), selections.has_entries(os.curdir)
 
 
 def should_upload(root: str, command: str) -> bool:
@@ -104,7 +107,7 @@ def should_upload(root: str, command: str) -> bool:
 
 def _check_own_directories(root: str, command: str) -> None:
     """Warn if a job may run in a host's own directory whose files are older than those here."""
-    selection = archives.select_beside(root, [os.path.join(root, name) for name in scripts_of(command)], as_ray=False)
+    selection = selections.select_beside(root, [os.path.join(root, name) for name in scripts_of(command)], as_ray=False)
     files = {file.name: (file.changed_ns, copies.digest_of(os.path.realpath(file.path))) for file in selection.files}
     stamped = layout.encode(layout.Layout(0, {root: stamps.stamp(root)}))
     answers = _ask_hosts(job_copies.outdated, root, needs_of(command), stamped, files)
@@ -132,28 +135,28 @@ def shared_paths(root: str, shared: str) -> list[str]:
 
 def with_layout(package: bytes, root: str, directories: Sequence[str] = ()) -> bytes:
     """Add the times, links and empty directories to a package of `root`, as `create` expects."""
-    selection, buffer = archives.Selection(directories=[*directories]), io.BytesIO(package)
+    selection, buffer = selections.Selection(directories=[*directories]), io.BytesIO(package)
     with zipfile.ZipFile(buffer, "a") as archive:
         for name in archive.namelist():
             with contextlib.suppress(OSError):
-                selection.files.append(archives._file(name, os.path.join(root, name)))
+                selection.files.append(archives.file_at(name, os.path.join(root, name)))
         times_ns = {file.name: file.changed_ns for file in selection.files}
         details = layout.Layout(directories=directories, modified_ns=times_ns, links=sent.links_of(root, selection))
         archive.writestr(job_copies.LAYOUT, layout.encode(details))
     return buffer.getvalue()
 
 
-def select(root: str, scripts: Sequence[str]) -> archives.Selection:
+def select(root: str, scripts: Sequence[str]) -> selections.Selection:
     """Select the files that a program in this directory would send. Warn of omissions, since the job may start late."""
-    selection = archives.select_beside(root, [os.path.join(root, name) for name in scripts], as_ray=False)
+    selection = selections.select_beside(root, [os.path.join(root, name) for name in scripts], as_ray=False)
     sent._add_outputs(root, earlier := outputs.load(root), selection)
     advice = "If the job needs them, pass --working-dir, or use storage that the hosts can reach"
     if any(file.name not in earlier for file in selection.oversized):
-        names = some(name or "*" for name, reason in selection.omitted.items() if reason == archives.TOO_LARGE)
+        names = some(name or "*" for name, reason in selection.omitted.items() if reason == selections.TOO_LARGE)
         warn("jobs.omitted_files", f"{names} are too large to be sent. {advice}. Otherwise list them in .zmeshignore")
-    if (reason := selection.omitted.get("")) == archives.UNREADABLE:
+    if (reason := selection.omitted.get("")) == selections.UNREADABLE:
         warn("jobs.omitted_files", f"no files of {root} are sent, because a part of it cannot be read")
-    elif reason == archives.NOT_A_PROJECT and (modules := _unsent_imports(root, selection.files)):
+    elif reason == selections.NOT_A_PROJECT and (modules := _unsent_imports(root, selection.files)):
         warn(
             "jobs.omitted_files",
             f"the job will lack {some(modules)}: only its scripts are sent from a home or world-writable directory. "
@@ -162,13 +165,13 @@ def select(root: str, scripts: Sequence[str]) -> archives.Selection:
     return selection
 
 
-def describe_upload(root: str, selection: archives.Selection) -> str:
+def describe_upload(root: str, selection: selections.Selection) -> str:
     """Return a line about what is uploaded. It names the files that the user has not excluded for zmesh's sake."""
     earlier, own_rules = outputs.load(root), Exclusions(root, gitignore=False)
     ignored = [
         name
         for name, reason in selection.omitted.items()
-        if reason == archives.IGNORED and (name in selection.emptied or os.path.isfile(os.path.join(root, name)))
+        if reason == selections.IGNORED and (name in selection.emptied or os.path.isfile(os.path.join(root, name)))
         if not (name in earlier or own_rules.excludes(name))
     ]
     line = f"uploading {plural(len(selection.files), 'file')} of {root}, without hidden ones"
@@ -256,9 +259,7 @@ def fetch(
             )
             for one, source in sources
         }
-        merged += returning_files.fetch(
-            tasks, hosts, "", has_total_limit=False, releases=has_root, reports_replaced=False
-        )
+        merged += fetching.fetch(tasks, hosts, "", has_total_limit=False, releases=has_root, reports_replaced=False)
     wanted = [one for copy in merged for one in copy.versions if one.change.holds_data and not one.is_excluded]
     placed, notes = [version for version in wanted if version.path and not version.conflict], []
     if replaced := [one.change.name for one in placed if one.local in older and one.is_news and not one.change.sent]:

@@ -1,11 +1,32 @@
-"""Tells the modules of a program from those of Python, zmesh and installed packages."""
+"""Tells the code of a program from that of Python, zmesh and installed packages."""
 
+import functools
 import os
 import sys
-import sysconfig
+from types import FrameType
 
-_PYTHON = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "platstdlib"))
-_PACKAGES = ("/site-packages/", "/dist-packages/")  # also of other environments
+_ZMESH = os.path.join(os.path.dirname(os.path.dirname(__file__)), "")
+
+
+def is_installed(path: str) -> bool:
+    """Return whether a file belongs to an installed package, also of another environment."""
+    return "/site-packages/" in path or "/dist-packages/" in path
+
+
+def is_user_file(path: str) -> bool:
+    """Return whether a file belongs to the program."""
+    return not (path.startswith(_ZMESH) or _is_of_library(path))
+
+
+def is_user_frame(frame: FrameType) -> bool:
+    """Return whether a frame runs the program's code. Frozen and generated code has no file, so its module decides."""
+    package = package_of(frame)
+    return not (package in sys.stdlib_module_names or package == "zmesh" or is_installed(frame.f_code.co_filename))
+
+
+def package_of(frame: FrameType) -> str:
+    """Return the top-level module or package whose code a frame runs."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def is_user_module(module: str) -> bool:
@@ -15,6 +36,15 @@ def is_user_module(module: str) -> bool:
     if module == "__main__" or module not in sys.modules:
         return True
     path = getattr(sys.modules[module], "__file__", None)
-    if not path:
-        return False
-    return not path.startswith(_PYTHON) and not any(part in path for part in _PACKAGES)
+    return bool(path and not _is_of_library(path))
+
+
+def _is_of_library(path: str) -> bool:
+    return is_installed(path) or path.startswith(_python_directories())
+
+
+@functools.cache
+def _python_directories() -> tuple[str, ...]:
+    import sysconfig
+
+    return tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "platstdlib"))

@@ -10,15 +10,16 @@ import re
 import zlib
 from pathlib import Path
 
-from zmesh._options.archives import BESIDE_BYTES_MAX, files_beside
-
 VARIABLE = "_ZMESH_JOB_SCRIPTS"
 SUFFIXES = (".py", ".sh", ".bash", ".R", ".jl", ".pl", ".m", ".sql", ".yaml", ".yml", ".toml", "Makefile", "Snakefile")
+FILE_BYTES_MAX = 16 << 20  # a larger file gets no checksum
 TEXT_BYTES_MAX = 32_000  # Linux limits a variable to 128 KiB
 
 
 def checksums(directory: str, command: str) -> str:
     """Return {name: checksum} as JSON, for the scripts that a command names and as many others as fit."""
+    from zmesh._api.job_files import files_beside
+
     names = re.split(r"""[\s'";&|<>()=]+""", command)
     with contextlib.suppress(OSError):
         names += [file.name for file in files_beside(directory, ())] or os.listdir(directory)
@@ -54,6 +55,6 @@ def warning(directory: str, submitted: str, submitted_s: float) -> str:
 
 def _checksum(path: Path) -> int | None:
     with contextlib.suppress(OSError):
-        if path.is_file() and path.stat().st_size <= BESIDE_BYTES_MAX:
+        if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX:
             return zlib.crc32(path.read_bytes())
     return None

@@ -6,7 +6,6 @@ import inspect
 import logging
 import os
 import sys
-import sysconfig
 import time
 from collections.abc import Collection
 from dataclasses import fields
@@ -17,6 +16,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.extras import require
 from zmesh._base.log import warn
+from zmesh._base.user_modules import is_user_file
 from zmesh._options.archives import files_of
 from zmesh.exceptions import ActorDiedError, ActorError, ConfigError, MeshError
 from zmesh.serve._controller import bootstrap, rolling_update
@@ -341,10 +341,8 @@ def _digest(blobs: list[bytes], plans: list[DeploymentPlan]) -> str:
             digest.update(repr(files_of(environment["working_dir"], module=False)).encode())
         if str(lock := environment.get("uv") or environment.get("pip")).endswith("uv.lock"):
             digest.update(repr(files_of(os.fspath(lock or ""), module=True)).encode())
-    library_dirs = tuple(sysconfig.get_paths()[kind] for kind in ("stdlib", "platstdlib", "purelib", "platlib"))
-    zmesh_dir = os.path.dirname(os.path.dirname(__file__))
     for path in sorted(filter(None, (getattr(loaded, "__file__", None) for loaded in sys.modules.copy().values()))):
-        if not path.startswith((*library_dirs, zmesh_dir)) and "site-packages" not in path:
+        if is_user_file(path):
             with contextlib.suppress(OSError), open(path, "rb") as file:
                 digest.update(hashlib.sha256(file.read()).digest())
     return digest.hexdigest()

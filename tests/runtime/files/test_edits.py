@@ -9,9 +9,8 @@ import time
 import pytest
 
 from zmesh import _system
-from zmesh._options import archives
-from zmesh._runtime.files import edits
-from zmesh._runtime.files.originals import Originals
+from zmesh._runtime.files.sending import edits, selection
+from zmesh._runtime.files.sending.originals import Originals
 
 
 @pytest.fixture
@@ -19,7 +18,7 @@ def watched(tmp_path, monkeypatch):
     for name in ("edited", "equal", "later", "run.log"):
         (tmp_path / name).write_text("a")
         os.utime(tmp_path / name, (1, 1))
-    files, originals = archives.files_beside(str(tmp_path), []), Originals()
+    files, originals = selection.files_beside(str(tmp_path), []), Originals()
     originals.add(files)
     watched = edits.Edits(originals)
     watched.add("digest", files)
@@ -64,7 +63,7 @@ def held_open(path, by, mode="a"):
 @pytest.mark.parametrize("name", ["a.log", "a.out", "a.txt"])
 def test_only_the_programs_open_logs_change_without_making_a_package_outdated(tmp_path, name, by, mode):
     (tmp_path / name).write_text("a")
-    files, originals = archives.files_beside(str(tmp_path), []), Originals()
+    files, originals = selection.files_beside(str(tmp_path), []), Originals()
     originals.add(files)
     watched = edits.Edits(originals)
     is_own_log = name != "a.txt" and mode == "a" and (by == "program" or (by == "pipeline" and _system.IS_LINUX))
@@ -89,7 +88,7 @@ def test_the_versions_of_a_file_that_keeps_changing_take_bounded_memory(tmp_path
     for number in range(300):
         path.write_text(f"{number:03}")
         os.utime(path, (1000 + number, 1000 + number))
-        originals.add(archives.files_beside(str(path.parent), []))
+        originals.add(selection.files_beside(str(path.parent), []))
         sizes.append(len(pickle.dumps(originals)))
         digests.append(originals.last_digest(str(path)))
     assert sizes[-1] == sizes[100]

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from zmesh._runtime.files import listings
+from zmesh._runtime.files.watching import listings
 
 NAMES = ["a", "b.csv", ".c", "d.csv", ".e.csv"]
 PARTS = ["*", "**", "*.csv", "a", ".*", "[ab]*", "?"]

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from tests.runtime.files.test_returning import Lab, write
-from zmesh._options import archives
 from zmesh._runtime.files import missing
+from zmesh._runtime.files.sending import selection as selections
 
 FILES = {
     "main.py": "",
@@ -27,12 +27,12 @@ FILES = {
 
 @pytest.fixture
 def lab(tmp_path, monkeypatch):
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    monkeypatch.setattr(selections, "BESIDE_BYTES_MAX", 100)
     lab = Lab(tmp_path, FILES)
     copy = lab.send("h")
     (copy / "gone.txt").unlink()
     monkeypatch.chdir(copy)
-    omitted = archives.select_beside(str(lab.root), []).omitted
+    omitted = selections.select_beside(str(lab.root), []).omitted
     monkeypatch.setattr(missing, "place", missing.Place(str(lab.root), str(copy), omitted))
     return lab
 
@@ -85,7 +85,7 @@ def test_the_note_explains_absolute_paths_and_commands(lab):
 
 def test_the_note_names_the_limit_for_a_directory_that_all_can_write(lab, monkeypatch):
     lab.root.chmod(0o777)
-    omitted = archives.select_beside(str(lab.root), []).omitted
+    omitted = selections.select_beside(str(lab.root), []).omitted
     monkeypatch.setattr(missing, "place", missing.place._replace(omitted=omitted))
     assert "only imported modules are sent" in note_for(open, "other.txt")
 
@@ -104,29 +104,32 @@ def test_there_is_no_note_on_the_programs_own_host():
 
 def test_large_files_leave_out_only_their_directory_or_suffix(lab):
     write(lab.root / "data/module.py", "")
-    files = archives.files_beside(str(lab.root), [str(lab.root / "data/module.py")])
+    files = selections.files_beside(str(lab.root), [str(lab.root / "data/module.py")])
     assert [file.name for file in files] == ["data/module.py", "gone.txt", "main.py", "settings.txt"]
 
 
 def test_many_files_leave_out_only_their_directory_until_the_walk_is_too_long(tmp_path, monkeypatch):
-    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 3)
+    monkeypatch.setattr(selections, "BESIDE_FILES_MAX", 3)
     lab = Lab(tmp_path, {"a.txt": "", **{f"results/{number}/x": "" for number in range(50)}})
-    assert [file.name for file in archives.files_beside(str(lab.root), [])] == ["a.txt"]
+    assert [file.name for file in selections.files_beside(str(lab.root), [])] == ["a.txt"]
     for number in range(20):
         write(lab.root / f"{number}/x", "")
-    selection = archives.select_beside(str(lab.root), [])
-    assert (selection.files, archives.why_omitted("a.txt", selection.omitted)) == ([], ("a.txt", archives.TOO_LARGE))
+    selection = selections.select_beside(str(lab.root), [])
+    assert (selection.files, selections.why_omitted("a.txt", selection.omitted)) == (
+        [],
+        ("a.txt", selections.TOO_LARGE),
+    )
 
 
 def test_directories_whose_files_are_left_out_are_named_and_those_for_outputs_are_sent_empty(tmp_path, monkeypatch):
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    monkeypatch.setattr(selections, "BESIDE_BYTES_MAX", 100)
     names = ["kept/.gitkeep", "data/2/a", "src/a.py", "src/logs/a.log", "venv/bin/a", "a.egg-info/a", "big/in/small"]
     large = dict.fromkeys(["big/large", "a.bin"], "x" * 200)
     lab = Lab(tmp_path, {".gitignore": "out/\ndata/\n*.log\n*.egg-info", **dict.fromkeys(names, ""), **large})
     for name in ("out/inner", ".hidden"):
         (lab.root / name).mkdir(parents=True)
     (lab.root / "out/cycle").symlink_to("..")
-    selection = archives.select_beside(str(lab.root), [])
+    selection = selections.select_beside(str(lab.root), [])
     assert selection.directories == ["kept", "out", "out/cycle", "out/inner", "src/logs"]
     assert selection.incomplete() == ["*.bin", "big", "data", "src/logs"]
 
@@ -135,22 +138,22 @@ def test_ignored_build_products_are_neither_created_nor_named(tmp_path):
     names = ["build/lib/a", "dist/a", "htmlcov/a", "docs/_build/a", "docs/a", "a.egg-info/a"]
     lab = Lab(tmp_path, {".gitignore": "/build\ndist/\nhtmlcov\n_build\n*.egg-info", **dict.fromkeys(names, "")})
     (lab.root / "docs/build").mkdir()
-    selection = archives.select_beside(str(lab.root), [])
+    selection = selections.select_beside(str(lab.root), [])
     assert (selection.directories, selection.incomplete()) == (["docs/build"], [])
 
 
 def test_ignored_directories_do_not_displace_others_at_the_limit(tmp_path, monkeypatch):
-    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 5)
+    monkeypatch.setattr(selections, "BESIDE_FILES_MAX", 5)
     lab = Lab(tmp_path, {".gitignore": "logs/"})
     for name in ("out/a/b", *(f"logs/{number}" for number in range(9))):
         (lab.root / name).mkdir(parents=True)
-    selection = archives.select_beside(str(lab.root), [])
+    selection = selections.select_beside(str(lab.root), [])
     assert (selection.directories, selection.incomplete()) == (["logs", "logs/0", "out", "out/a", "out/a/b"], ["logs"])
 
 
 def test_the_note_allows_for_more_ignored_files_than_workers_are_told(lab, monkeypatch):
-    monkeypatch.setattr(archives, "_OMITTED_MAX", 0)
-    omitted = archives.select_beside(str(lab.root), []).omitted
+    monkeypatch.setattr(selections, "_OMITTED_MAX", 0)
+    omitted = selections.select_beside(str(lab.root), []).omitted
     monkeypatch.setattr(missing, "place", missing.place._replace(omitted=omitted))
     assert "or it is ignored" in note_for(open, "secret.key")
 

@@ -16,16 +16,16 @@ import pytest
 from tests.runtime.files.test_edits import held_open
 from zmesh._base import record_locks
 from zmesh._options import archives
-from zmesh._runtime.connect import returning_files
-from zmesh._runtime.connect.written_files import Host
 from zmesh._runtime.files import cache as caches
-from zmesh._runtime.files import copies, downloads, host_tasks, merge, outputs
-from zmesh._runtime.files.cache import Cache
+from zmesh._runtime.files import copies, host_tasks
+from zmesh._runtime.files.cache import Cache, unzip
 from zmesh._runtime.files.copies import Change, Kind
 from zmesh._runtime.files.layout import Layout
-from zmesh._runtime.files.originals import Originals
-from zmesh._runtime.files.sent import _add_outputs, _folders_of, links_of
-from zmesh._runtime.worker.environments import unzip
+from zmesh._runtime.files.returning import downloads, fetching, merge, outputs
+from zmesh._runtime.files.sending import selection as selections
+from zmesh._runtime.files.sending.originals import Originals
+from zmesh._runtime.files.sending.sent import _add_outputs, _folders_of, links_of
+from zmesh._runtime.files.watching.written_files import Host
 from zmesh.exceptions import MeshError
 
 JOB = "ab" * 16
@@ -61,7 +61,7 @@ class Lab:
     def send(self, host, *, link=""):
         """Create or update a host's copy, and return its path."""
         self.revision += 1
-        selection = self.selection = archives.select_beside(str(self.root), [], previous=self.selection)
+        selection = self.selection = selections.select_beside(str(self.root), [], previous=self.selection)
         self.originals.add(selection.files, _folders_of(str(self.root), selection))
         digest, data = archives.pack(selection.files)
         times, links = {file.name: file.changed_ns for file in selection.files}, links_of(str(self.root), selection)
@@ -93,7 +93,7 @@ class Lab:
         return function(*args)
 
     def fetch(self):
-        returning_files.fetch(self, self.hosts, "")
+        fetching.fetch(self, self.hosts, "")
         return tree(self.root) | returned(self.top / "cache")
 
 
@@ -142,7 +142,7 @@ def act(rng, top, text):
 def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr(downloads, "TOTAL_BYTES_MAX", 1000)
-    monkeypatch.setattr(returning_files, "BATCH_BYTES_MAX", rng.choice([3, 100]))
+    monkeypatch.setattr(fetching, "BATCH_BYTES_MAX", rng.choice([3, 100]))
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     lab = Lab(tmp_path, {name: f"sent {name}" for name in rng.sample(NAMES[:1] + NAMES[2:5], 3)})
     (tmp_path / "outside").mkdir()
@@ -159,7 +159,7 @@ def test_random_writes_lose_nothing_overwrite_nothing_and_stay_inside(tmp_path, 
         else:
             written = {text for text in tree(hosts[host]).values() if text.startswith("task")}
             lab.send(host)
-            before, sent[host] = sent[host], {f.name: read(f.path) for f in archives.files_beside(str(lab.root), [])}
+            before, sent[host] = sent[host], {f.name: read(f.path) for f in selections.files_beside(str(lab.root), [])}
             now = tree(hosts[host])
             assert written <= set(now.values())
             assert all(now[name] == text for name, text in sent[host].items() if before.get(name) != text)
@@ -507,7 +507,7 @@ def test_copies_that_cannot_be_evicted_do_not_displace_other_entries(tmp_path):
 
 @pytest.mark.parametrize("cause", ["too large", "unreadable"])
 def test_an_update_removes_only_files_that_the_program_has_changed_or_deleted(tmp_path, monkeypatch, cause):
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    monkeypatch.setattr(selections, "BESIDE_BYTES_MAX", 100)
     lab = Lab(tmp_path, dict.fromkeys(["input.csv", "changed.csv", "deleted.csv"], "sent"))
     (lab.root / "out").mkdir()
     lab.send("h")
@@ -515,7 +515,7 @@ def test_an_update_removes_only_files_that_the_program_has_changed_or_deleted(tm
     write(lab.root / "changed.csv", "later")
     (lab.root / "deleted.csv").unlink()
     if cause == "unreadable":
-        monkeypatch.setattr(archives, "_walk", lambda *args: os.rmdir("/"))
+        monkeypatch.setattr(archives, "walk", lambda *args: os.rmdir("/"))
     for _ in range(2):
         assert tree(copy := lab.send("h")) == {"input.csv": "sent"}
         assert (copy / "out").is_dir()
@@ -634,7 +634,7 @@ def test_reading_a_database_with_a_log_is_no_conflict(tmp_path, writes, closes, 
             if closes or rows < resends:
                 task.close()
             own.execute("INSERT INTO t VALUES (1)")
-        returning_files.fetch(lab, lab.hosts, "")
+        fetching.fetch(lab, lab.hosts, "")
         assert own.execute("SELECT n FROM t").fetchall() == [(1,)] * (1 + resends)
     assert any(tmp_path.glob(f"cache/*/{copies.RETURNED}/*/h/*")) == writes
 
@@ -789,13 +789,13 @@ def test_a_sidecar_comes_back_if_its_host_had_the_current_main_file(tmp_path, ho
 
 
 def test_small_outputs_are_sent_again_although_their_neighbors_are_too_large(tmp_path, monkeypatch):
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    monkeypatch.setattr(selections, "BESIDE_BYTES_MAX", 100)
     lab = Lab(tmp_path, {})
     copy = lab.send("h")
     for name, size in {"energies.txt": 6, "edited": 1, "trajectory": 200, "large.db": 200, "large.db-wal": 1}.items():
         write(copy / "out" / name, "x" * size)
     lab.fetch()
     write(lab.root / "out/edited", "mine")
-    selection = archives.select_beside(str(lab.root), [])
+    selection = selections.select_beside(str(lab.root), [])
     _add_outputs(str(lab.root), outputs.load(str(lab.root)), selection)
     assert [file.name for file in selection.files] == ["out/energies.txt"]

@@ -8,8 +8,9 @@ import pytest
 
 from zmesh._options import archives
 from zmesh._options.environments import packages_in
-from zmesh._runtime.files import cache, layout, revisions
-from zmesh._runtime.files.sent import SentDirectories
+from zmesh._runtime.files import cache, layout
+from zmesh._runtime.files.sending import revisions
+from zmesh._runtime.files.sending.sent import SentDirectories
 from zmesh._runtime.worker.environments import Environment
 
 
@@ -53,7 +54,7 @@ def test_revisions_equal_the_directory_and_old_ones_are_released(seed, reads_lay
         files = archives.files_of(str(root), module=False)
         revision = sent.pack(str(root), files)
         names = layout.encode(layout.Layout(modified_ns={file.name: 0 for file in files}))
-        assert contents(tmp_path / worker._revision(*revision, names)) == contents(root)
+        assert contents(tmp_path / worker.files._revision(*revision, names)) == contents(root)
         if step == 5:
             in_use[revision.digest] = revision
     assert all(oid in stored for revision in in_use.values() for _, oid in packages_in({"program": revision}))
@@ -63,7 +64,7 @@ def test_revisions_equal_the_directory_and_old_ones_are_released(seed, reads_lay
 
 
 def test_unchanged_files_are_sent_whole_once_a_host_of_an_earlier_release_has_joined(tmp_path, monkeypatch):
-    monkeypatch.setattr("zmesh._runtime.files.sent.SETTLED_NS", 0)
+    monkeypatch.setattr("zmesh._runtime.files.sending.sent.SETTLED_NS", 0)
     old_hosts, directories = [], SentDirectories()
     sent = revisions.Revisions(Ref, lambda: not old_hosts, set)
 

@@ -1,4 +1,4 @@
-"""_runtime/files/sent.py: a directory is selected again only if it may have changed."""
+"""_runtime/files/sending/sent.py: a directory is selected again only if it may have changed."""
 
 import os
 import random
@@ -12,7 +12,8 @@ from tests.runtime.files.test_returning import write
 from tests.until import until
 from zmesh._options import archives
 from zmesh._options.environments import Package
-from zmesh._runtime.files import layout, sent
+from zmesh._runtime.files import layout
+from zmesh._runtime.files.sending import selection, sent
 
 NAMES = ["a", "b.csv", "d/a", "d/e/f/b.csv", "out/a", "x/y/z"]
 
@@ -43,7 +44,7 @@ def test_every_change_is_sent_and_nothing_is_selected_without_one(tmp_path, monk
         (tmp_path / "clock").touch()
         await_next_tick(tmp_path / "clock")
         rng.choice(changes)(root / rng.choice(NAMES))
-        options, expected = directories.options(str(root), pack), archives.select_beside(str(root), ())
+        options, expected = directories.options(str(root), pack), selection.select_beside(str(root), ())
         assert options["program"][0] == pack(root, expected.files).digest
         assert set(layout.decode(options["layout"]).directories) >= set(expected.directories)
         for _ in range(2):
@@ -55,7 +56,7 @@ def test_every_change_is_sent_and_nothing_is_selected_without_one(tmp_path, monk
 def test_a_file_that_was_left_out_is_sent_once_it_can_be(tmp_path, monkeypatch, change):
     root, directories = tmp_path / "project", sent.SentDirectories()
     monkeypatch.setattr(sent, "SETTLED_NS", 0)
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 100)
+    monkeypatch.setattr(selection, "BESIDE_BYTES_MAX", 100)
     for name in ("a", "b"):
         write(root / "data/deep" / name, "x" * 60)
     (root / "link").symlink_to(tmp_path / "target")
@@ -69,7 +70,7 @@ def test_a_file_that_was_left_out_is_sent_once_it_can_be(tmp_path, monkeypatch, 
         "gains its target": lambda: write(tmp_path / "target", "x"),
     }[change]()
     assert directories.is_outdated(before)
-    expected = pack(root, archives.files_beside(str(root), ())).digest
+    expected = pack(root, selection.files_beside(str(root), ())).digest
     assert directories.options(str(root), pack)["program"][0] == expected != before["program"][0]
 
 
@@ -87,7 +88,7 @@ def test_a_file_is_sent_once_it_is_readable(tmp_path, monkeypatch):
 
 def test_a_directory_with_too_many_files_to_list_is_sent_once_it_has_few(tmp_path, monkeypatch):
     monkeypatch.setattr(sent, "SETTLED_NS", 0)
-    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 1)
+    monkeypatch.setattr(selection, "BESIDE_FILES_MAX", 1)
     paths, directories = [tmp_path / f"{number}/deep/a" for number in range(9)], sent.SentDirectories()
     for path in paths:
         write(path, "x")
@@ -122,7 +123,7 @@ def test_an_edit_during_the_selection_is_sent_next_although_the_disks_clock_is_b
 
 def test_a_module_of_an_omitted_group_is_sent_once_it_is_imported(tmp_path, monkeypatch):
     monkeypatch.setattr(sent, "SETTLED_NS", 0)
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 1)
+    monkeypatch.setattr(selection, "BESIDE_BYTES_MAX", 1)
     write(tmp_path / "late.py", "x = 1")
     directories = sent.SentDirectories()
     assert not layout.decode(directories.options(str(tmp_path), pack)["layout"]).modified_ns

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from zmesh._options import archives
+from zmesh._runtime.files.sending import selection
 from zmesh._runtime.program.files import ProgramFiles, is_trusted, job_config, program_root
 
 SOMEBODY = 12345  # no user of this machine
@@ -41,18 +42,18 @@ def elsewhere(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_files_beside_a_script_are_packaged_unless_hidden(project: pathlib.Path) -> None:
-    assert names(archives.files_beside(str(project), [])) == ["data.csv", "helper.py", "package/__init__.py"]
+    assert names(selection.files_beside(str(project), [])) == ["data.csv", "helper.py", "package/__init__.py"]
 
 
 def test_loaded_modules_are_packaged_even_from_a_large_directory(
     project: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = [str(project / "helper.py"), os.__file__]
-    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 3)
-    assert names(archives.files_beside(str(project), loaded)) == ["helper.py", "package/__init__.py"]
+    monkeypatch.setattr(selection, "BESIDE_BYTES_MAX", 3)
+    assert names(selection.files_beside(str(project), loaded)) == ["helper.py", "package/__init__.py"]
     monkeypatch.undo()
-    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 1)
-    assert names(archives.files_beside(str(project), loaded)) == ["helper.py", "package/__init__.py"]
+    monkeypatch.setattr(selection, "BESIDE_FILES_MAX", 1)
+    assert names(selection.files_beside(str(project), loaded)) == ["helper.py", "package/__init__.py"]
 
 
 def test_only_loaded_modules_are_packaged_from_a_home_or_world_writable_directory(
@@ -60,10 +61,10 @@ def test_only_loaded_modules_are_packaged_from_a_home_or_world_writable_director
 ) -> None:
     loaded = [str(project / "helper.py")]
     project.chmod(0o777)
-    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
+    assert names(selection.files_beside(str(project), loaded)) == ["helper.py"]
     project.chmod(0o755)
     monkeypatch.setenv("HOME", str(project))
-    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
+    assert names(selection.files_beside(str(project), loaded)) == ["helper.py"]
 
 
 def test_local_worker_uses_the_driver_directory_even_if_it_is_world_writable(project: pathlib.Path) -> None:
@@ -136,10 +137,10 @@ def test_project_root_contains_the_driver_script(project: pathlib.Path, monkeypa
 
 def test_files_that_cannot_be_packaged_are_skipped(project: pathlib.Path) -> None:
     (project / os.fsdecode(b"bad\xff")).write_text("no text")
-    files = archives.files_beside(str(project), [])
+    files = selection.files_beside(str(project), [])
     assert names(files) == ["data.csv", "helper.py", "package/__init__.py"]
     (project / "data.csv").unlink()  # after the list was made
-    assert archives.pack(files)[0] == archives.pack(archives.files_beside(str(project), []))[0]
+    assert archives.pack(files)[0] == archives.pack(selection.files_beside(str(project), []))[0]
 
 
 def test_tasks_inherit_the_drivers_umask(tmp_path: pathlib.Path) -> None:

@@ -11,10 +11,9 @@ from zmesh._base.log import set_route, warn
 from zmesh._core import effects as fx
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.timers import Timers
-from zmesh._runtime.connect import host_differences
 from zmesh._runtime.connect.node_link import NodeLink
 from zmesh._runtime.connect.shutdown import end_work, end_work_and_fetch
-from zmesh._runtime.connect.written_files import WrittenFiles
+from zmesh._runtime.files.driver import DriverFiles
 from zmesh._runtime.host import descriptors, interrupts, machine, processes, trace
 from zmesh._runtime.host.processes import describe_status
 from zmesh._runtime.program import working_directory, wrapped_functions
@@ -23,7 +22,7 @@ from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.reactor.warning_routes import log_here
 from zmesh._runtime.session.session import Session, unset_current
 from zmesh._runtime.values import change_detection
-from zmesh._wire.messages import CopyEvent, Goodbye
+from zmesh._wire.messages import Goodbye
 from zmesh.exceptions import MeshError, NotRunningError
 
 if TYPE_CHECKING:
@@ -87,18 +86,18 @@ class DriverSession(Session):
         self._node = node
         self._keyring: str | None = record.get("keyring")  # path of the key file, or None if the node is not in a mesh
         self._pidfd = link.pidfd
-        self._differences = host_differences.HostDifferences()
         core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
         core.monitoring.process.metrics = _metrics
-        self._written = WrittenFiles()
+        calls = core.references.seqs.__repr__  # the only way to read a counter without advancing it
+        self._files = DriverFiles(lambda: self.environments.sent, lambda: self.reactor.lock, calls)
         handlers: dict[type[Any], Callable[[Any], None]] = {
             fx.Recycle: self.recycle,
             fx.UnmapSegments: self.unmap,
             fx.Show: lambda effect: self.output.show(effect),
             fx.Warn: lambda effect: warn(effect.name, effect.text, key=effect.key),
-            fx.CompareVersions: self._differences.add,
+            fx.CompareVersions: self._files.differences.add,
             fx.UnhandledError: lambda effect: self.unseen.note(effect),
-            fx.CopyReported: self._copy_reported,
+            fx.CopyReported: self._files.reported,
             fx.DialNode: self._dial_node,
         }
         if kind == "driver":
@@ -129,20 +128,7 @@ class DriverSession(Session):
     def _check_files(self, digest: str) -> None:
         if self.environments.sent and (names := self.environments.sent.edits.before_call(digest)):
             self.check_open()  # a forked child may have inherited the lock in its locked state
-            with self.reactor.lock:
-                self._written.edited(names)
-
-    def _copy_reported(self, effect: fx.CopyReported) -> None:
-        self._written.reported(effect)
-        if self.environments.sent:
-            self.environments.sent.accesses.forget()
-        if effect.event in host_differences.EVENTS:
-            self._differences.add(effect)
-        elif effect.event == CopyEvent.OPENED and effect.detail and self.environments.sent:
-            accesses, seqs = self.environments.sent.accesses, self.core.references.seqs
-            accesses.seen.epoch = seqs.__repr__  # the only way to read a counter without advancing it
-            accesses.on_miss = self._written.check_miss
-            accesses.watch(os.fsdecode(effect.detail))
+            self._files.edited(names)
 
     def _dial_node(self, effect: fx.DialNode) -> None:
         """Open the driver's first direct connection to a remote node.
@@ -191,16 +177,15 @@ class DriverSession(Session):
     def shutdown(self) -> None:
         """Stop the job's actors and workers, fetch their output and files, disconnect, and stop a private node."""
         try:
-            if self.environments.sent or self._written.hosts:
-                end_work_and_fetch(self, self._written)
+            if self.environments.sent or self._files.hosts:
+                end_work_and_fetch(self, self._files)
             else:
                 end_work(self)
-            self._differences.finish()
+            self._files.differences.finish()
             if self._kind == "driver" and self._node is not None and self.information.get("relay"):
                 _warn_of_unreported_counts()
         finally:
-            if self.environments.sent:
-                self.environments.sent.accesses.reset()
+            self._files.close()
             self._disconnect()
 
     def _disconnect(self) -> None:

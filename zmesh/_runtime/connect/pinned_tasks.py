@@ -7,7 +7,8 @@ from typing import Any
 
 from zmesh._base.tracebacks import ended_by_ctrl_c
 from zmesh._core.shapes import host_of
-from zmesh._runtime.files.originals import Originals
+from zmesh._runtime.files.returning.tasks import DISCONNECTED
+from zmesh._runtime.files.sending.originals import Originals
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._wire import versions
@@ -16,7 +17,6 @@ from zmesh._wire.ids import NodeID, node_peer
 from zmesh._wire.messages import PENDING
 from zmesh.exceptions import GetTimeoutError, MeshError, TaskError
 
-DISCONNECTED = "that host is no longer connected"
 STATUS_TIMEOUT_S = 5.0
 _RESUME_S = 10.0  # a host has at least this long to reply after this machine was offline
 _WAIT_MIN_S = 0.5  # a result that is ready at its deadline may still have to be copied to this host

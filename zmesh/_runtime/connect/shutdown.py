@@ -1,7 +1,6 @@
 """Shuts a job down: its actors finish their calls, and its workers run `atexit` handlers and flush files."""
 
 import contextlib
-import os
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
@@ -14,7 +13,7 @@ from zmesh._core.effects import Send
 from zmesh._core.records import END_S, Creation, Entry, Task
 from zmesh._core.shapes import host_of
 from zmesh._runtime.connect.pinned_tasks import PinnedTasks, is_old
-from zmesh._runtime.connect.written_files import WrittenFiles
+from zmesh._runtime.files.driver import DriverFiles
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session.session import Session
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, node_peer
@@ -49,40 +48,24 @@ def end_work(session: Session, other_nodes: Collection[NodeID] = ()) -> None:
         session.output.flush_at_exit()
 
 
-def end_work_and_fetch(session: Session, written: WrittenFiles) -> None:
+def end_work_and_fetch(session: Session, files: DriverFiles) -> None:
     """Call `end_work`, and then fetch the files that tasks wrote on other hosts."""
-    sent = session.environments.sent
-    edited, last_calls = (sent.edits.at_exit(), sent.accesses.calls()) if sent else ([], "")
+    files.begin_exit()
     with session.reactor.lock:
-        written.is_ending = True
-        written.edited(edited)
         used_nodes = session.core.output.flush(session.core.node, [])  # lists those that may have workers of the job
     is_ended = False
     try:
-        if written.hosts and session.core.online_s == inf and not ended_by_ctrl_c():  # it may have files to fetch
+        if files.hosts and session.core.online_s == inf and not ended_by_ctrl_c():  # it may have files to fetch
             session.wait_for(Waiter(1, condition=lambda: session.core.online_s < inf or session.lost), None)
-        end_work(session, written.hosts)
+        end_work(session, files.hosts)
         is_ended = True
     finally:
-        with session.reactor.lock:
-            hosts = written.take_hosts()
-            silent = {peer[:NODE_ID_BYTES] for peer in used_nodes.value} if used_nodes.status == INLINE else set()
-            silent -= hosts.keys()
-        if any(host.is_unsettled for host in hosts.values()):
-            from zmesh._runtime.connect import returning_files  # most programs do not need it
-
-            if is_ended:
-                returning_files.fetch(
-                    PinnedTasks(session), hosts, last_calls, has_total_limit="ZMESH_JOB" not in os.environ
-                )
-            else:
-                returning_files.abandon(hosts)
+        reporting = files.fetch((lambda: PinnedTasks(session)) if is_ended else None)
+    silent = {peer[:NODE_ID_BYTES] for peer in used_nodes.value} - reporting if used_nodes.status == INLINE else set()
     with contextlib.suppress(MeshError):  # the node has died
         members = session.status(REPLY_TIMEOUT_S, brief=True)["members"] if silent else []
         if old := [member for member in members if is_old(member) and bytes.fromhex(member["node"]) in silent]:
-            from zmesh._runtime.connect import returning_files
-
-            returning_files.report_old_hosts(session, old)
+            files.report_old_hosts(PinnedTasks(session), session.job, old)
 
 
 def _end_actors(session: Session) -> None:

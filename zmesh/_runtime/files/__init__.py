@@ -1,1 +1,5 @@
-"""A host's cached packages, and the files that tasks write in copies of them. See docs/internals/files.md."""
+"""The copies of a program's directory in which tasks run, there and back. See docs/internals/files.md.
+
+A file is selected and packed in `sending/`. `worker.py` puts it into a host's copy (`copies.py`), and `watching/` sees
+what tasks and the program do with it. `driver.py` collects those reports, and `returning/` brings changes back.
+"""

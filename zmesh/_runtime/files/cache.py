@@ -17,6 +17,7 @@ A copy in which tasks have written files is never evicted, and does not count to
 import contextlib
 import errno
 import fcntl
+import io
 import json
 import os
 import socket
@@ -303,3 +304,18 @@ def cache_root() -> str:
     if not configured and base.startswith("~"):  # the user has no home directory
         return f"/var/tmp/zmesh-cache-{os.getuid()}"
     return os.path.abspath(configured or os.path.join(base, "zmesh"))
+
+
+def unzip(data: bytes, path: str) -> None:
+    """Unpack a package into a new directory.
+
+    The unpacked files are read-only, because they are cached under the digest of their contents and shared with other
+    jobs.
+    """
+    import zipfile  # imported lazily to keep startup fast
+
+    os.mkdir(path, 0o700)
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        for info in archive.infolist():
+            extracted = archive.extract(info, path)
+            os.chmod(extracted, info.external_attr >> 16 & 0o777)

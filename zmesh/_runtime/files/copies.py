@@ -23,7 +23,7 @@ from zmesh._base.dataclass import dataclass, field
 from zmesh._base.digest import blake2b
 from zmesh._runtime.files import related, wal
 from zmesh._runtime.files.layout import Layout
-from zmesh._runtime.program import outdated_files
+from zmesh._runtime.files.sending import outdated_files
 
 WORK = "work-"  # starts the name of a copy in which tasks run
 AUTOMATIC = "-project"  # ends the name of a copy that has a record

@@ -18,7 +18,8 @@ from zmesh._options import archives
 from zmesh._options.job_directories import COPY_MARK
 from zmesh._runtime.files import copies, layout
 from zmesh._runtime.files.cache import Cache, cache_root
-from zmesh._runtime.files.downloads import why_excluded
+from zmesh._runtime.files.returning.downloads import why_excluded
+from zmesh._runtime.files.sending import selection
 
 LAYOUT = ".zmesh-layout"  # the last entry of a job's package
 _EXIT_S = 5.0  # the processes of a job that has just finished may hold its copy for this long
@@ -31,7 +32,7 @@ def lacks(directory: str, scripts: Sequence[str], has_files: bool) -> bool:
         scripts: Those in the submitter's directory that the command names.
         has_files: Whether the submitter's directory has any. `zmesh map` may have created an empty one here.
     """
-    if not os.access(directory, os.X_OK) or (has_files and not archives.has_entries(directory, counts_hidden=True)):
+    if not os.access(directory, os.X_OK) or (has_files and not selection.has_entries(directory, counts_hidden=True)):
         return True
     return not all(os.path.exists(os.path.join(directory, name)) for name in scripts)
 

@@ -14,8 +14,8 @@ class Layout(NamedTuple):
     revision: int = 0  # increases whenever the driver sends other contents
     stamps: Mapping[str, Stamp] = {}  # of the directory and the driver's working directory, by path
     directories: Sequence[str] = ()  # those without files
-    omitted: Mapping[str, str] | None = None  # see `archives.Selection`
-    incomplete: Sequence[str] = ()  # see `archives.Selection`
+    omitted: Mapping[str, str] | None = None  # see `selection.Selection`
+    incomplete: Sequence[str] = ()  # see `selection.Selection`
     modified_ns: Mapping[str, int] = {}  # of the files
     links: Mapping[str, str] = {}  # the targets of relative links within the directory, which a package has followed
 

@@ -11,6 +11,7 @@ from zmesh._base.files import aws
 from zmesh._options import archives
 from zmesh._options.limits import SHARE_ADVICE
 from zmesh._runtime.files import copies
+from zmesh._runtime.files.sending import selection
 from zmesh._runtime.program.files import is_below
 from zmesh._runtime.share.worker import shared
 from zmesh.exceptions import TaskError
@@ -30,22 +31,22 @@ _MANAGER = (
     "It cannot connect to the multiprocessing manager behind a proxy: a Manager() serves only its own host. Use "
     "zmesh.util.queue.Queue, or keep the shared state in an actor"
 )
-_LIMIT = f"{archives.BESIDE_BYTES_MAX >> 20} MiB in {archives.BESIDE_FILES_MAX:,} files"
+_LIMIT = f"{selection.BESIDE_BYTES_MAX >> 20} MiB in {selection.BESIDE_FILES_MAX:,} files"
 _REASONS = {
-    archives.HIDDEN: f"it is hidden. {_WORKING_DIR} sends hidden files too",
-    archives.IGNORED: (
+    selection.HIDDEN: f"it is hidden. {_WORKING_DIR} sends hidden files too",
+    selection.IGNORED: (
         "it is ignored: .gitignore or a similar file lists it, or it is named like a virtual environment. To send it, "
         "write a .zmeshignore that does not list it, which replaces .gitignore"
     ),
-    archives.TOO_LARGE: (
+    selection.TOO_LARGE: (
         f"the directory exceeds the limit of {_LIMIT}. {_WORKING_DIR} sends up to "
         f"{archives.PACKAGE_BYTES_MAX >> 20} MiB"
     ),
-    archives.NOT_A_PROJECT: (
+    selection.NOT_A_PROJECT: (
         "only imported modules are sent from a home directory or one that all users can write to. Move the program to "
         f"a directory of its own, or use {_WORKING_DIR}"
     ),
-    archives.UNREADABLE: "the program could not read it, or an ignore file. Check their permissions and contents",
+    selection.UNREADABLE: "the program could not read it, or an ignore file. Check their permissions and contents",
 }
 # How NumPy, h5py, Arrow, Polars and others name the file if they do not set `filename`.
 _NAMED = (r"(.+) not found\.$", r".*?['\"]([^'\"]+)['\"]", r".*\(os error 2\): (.+)", r"(?:.*: )?(\S+)$")
@@ -56,7 +57,7 @@ class Place(NamedTuple):
 
     root: str = ""  # the program's directory
     copy: str = ""  # its copy, or that of the `working_dir`; "" if this host has the directory
-    omitted: Mapping[str, str] | None = None  # see `archives.Selection`; None if the driver does not tell
+    omitted: Mapping[str, str] | None = None  # see `selection.Selection`; None if the driver does not tell
 
 
 place: Place | None = None  # of this process
@@ -72,8 +73,8 @@ def looked_for(path: str) -> None:
 def _was_left_out(path: str) -> bool:
     if place is None or not (place.omitted and place.copy and is_below(path, place.copy)):
         return False
-    _, reason = archives.why_omitted(os.path.relpath(path, place.copy), place.omitted)
-    return reason in (archives.TOO_LARGE, archives.IGNORED, archives.NOT_A_PROJECT)
+    _, reason = selection.why_omitted(os.path.relpath(path, place.copy), place.omitted)
+    return reason in (selection.TOO_LARGE, selection.IGNORED, selection.NOT_A_PROJECT)
 
 
 def _add_indirect_note(error: BaseException, place: Place) -> None:
@@ -189,7 +190,7 @@ def _why_not_in_copy(name: str, place: Place) -> str:
         return f"{name} was sent, but a task on that host has deleted or moved it"
     if place.omitted is None:
         return f"{name} was not sent, as only {_LIMIT} are, without hidden and ignored ones. Use {_WORKING_DIR}"
-    what, reason = archives.why_omitted(name, place.omitted)
+    what, reason = selection.why_omitted(name, place.omitted)
     if reason in _REASONS:
         return f"{what} was not sent, because {_REASONS[reason]}{to_write}"
     ignored = ", or it is ignored" if reason else ""

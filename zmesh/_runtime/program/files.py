@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.user_modules import is_installed
 from zmesh._options.limits import is_text
 from zmesh._runtime.host.machine import python_minor
 from zmesh._runtime.host.processes import current_directory, import_path
@@ -232,8 +233,3 @@ def is_trusted(path: str, owner: int) -> bool:
     except OSError:
         pass
     return False
-
-
-def is_installed(path: str) -> bool:
-    """Return whether a file belongs to an installed package."""
-    return f"{os.sep}site-packages{os.sep}" in path or f"{os.sep}dist-packages{os.sep}" in path

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from zmesh._runtime.program.files import is_installed
+from zmesh._base.user_modules import is_installed
 
 # These modules generate a random ID when they are imported, so all workers forked afterwards share that ID. This is
 # harmless, because the ID only labels logs or telemetry, or in torch is the name of an attribute. The key of

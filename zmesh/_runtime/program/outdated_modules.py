@@ -13,10 +13,8 @@ import zlib
 import msgpack
 
 from zmesh._base.log import warn
-from zmesh._runtime.program.files import is_installed
-
-_ZMESH = os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__file__))), "")
-_STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
+from zmesh._base.user_modules import is_user_file
+from zmesh._runtime.program.files import is_below
 
 
 def summary(root: str) -> bytes | None:
@@ -26,11 +24,10 @@ def summary(root: str) -> bytes | None:
 
 @functools.lru_cache(1)
 def _summary(root: str, _module_count: int) -> bytes | None:
-    skipped = (_ZMESH, _STANDARD_LIBRARY, *([os.path.join(root, "")] if root else []))
     files = []
     for name, module in sys.modules.copy().items():
         path = None if name.startswith(("__", "zmesh")) else getattr(module, "__file__", None)
-        if type(path) is str and path.endswith(".py") and not (path.startswith(skipped) or is_installed(path)):
+        if type(path) is str and path.endswith(".py") and is_user_file(path) and not (root and is_below(path, root)):
             with contextlib.suppress(OSError):
                 files.append((os.fsencode(path), _checksum(os.fsencode(path))))
     return zlib.compress(msgpack.packb(files)) if files else None

@@ -17,10 +17,11 @@ from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from zmesh import _system
+from zmesh._base.user_modules import is_installed, is_user_file
 from zmesh._runtime.host import gpus
 from zmesh._runtime.host.processes import fork
 from zmesh._runtime.program import generators, ray_mode
-from zmesh._runtime.program.files import ProgramFiles, is_installed
+from zmesh._runtime.program.files import ProgramFiles
 from zmesh._runtime.share import settings as share_settings
 
 # A package with this many imported submodules counts as heavy; numpy has 80. Importing a smaller package takes
@@ -70,7 +71,7 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
             if package in packages or package in DEFERRED or _is_heavy(package):
                 packages[package] = None
                 modules.append(name)
-        elif path and package not in sys.stdlib_module_names and package != "__main__":
+        elif path and is_user_file(path) and package != "__main__":
             todo += vars(sys.modules[name]).values()
     return list(packages | dict.fromkeys(modules[:MODULES_MAX]))
 

@@ -2,7 +2,7 @@
 
 A directory is packed again only if its files have changed. Identical content is stored once, as a single object. The
 driver keeps that object until exit, because workers that start later need it too. The program's own directory changes
-more often; see _runtime/files/revisions.py.
+more often; see _runtime/files/sending/revisions.py.
 """
 
 import contextlib
@@ -27,8 +27,8 @@ from zmesh.exceptions import StoreFullError
 if TYPE_CHECKING:
     from zmesh._options.archives import File
     from zmesh._options.environments import Package
-    from zmesh._runtime.files.revisions import Revisions
-    from zmesh._runtime.files.sent import SentDirectories
+    from zmesh._runtime.files.sending.revisions import Revisions
+    from zmesh._runtime.files.sending.sent import SentDirectories
     from zmesh._runtime.session.interface import SessionInterface
     from zmesh._runtime.share.settings import Share
 
@@ -160,7 +160,7 @@ class Environments:
 
     def _uv_project(self, lock_path: str, *, has_working_dir: bool) -> dict[str, Any]:
         from zmesh._options import archives, uv_projects
-        from zmesh._runtime.program.local_packages import paths_to_send
+        from zmesh._runtime.files.sending.local_packages import paths_to_send
 
         requirements, local_names = uv_projects.read(lock_path)
         root = "" if has_working_dir else program_root()
@@ -217,8 +217,8 @@ class Environments:
         is_needed = self._remote_workers or (self.began and self._session.core.others_lack_files)
         if not (is_needed and self._sends_program):
             return self._program
-        from zmesh._runtime.files.revisions import Revisions
-        from zmesh._runtime.files.sent import SentDirectories
+        from zmesh._runtime.files.sending.revisions import Revisions
+        from zmesh._runtime.files.sending.sent import SentDirectories
         from zmesh._runtime.program import outdated_modules, package_versions
 
         with _packing:
@@ -244,7 +244,7 @@ class Environments:
     def package_for_detached(self, description: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that give a detached actor a whole copy, in place of the program's shared directories."""
         from zmesh._options import environments as envs
-        from zmesh._runtime.files.sent import SentDirectories
+        from zmesh._runtime.files.sending.sent import SentDirectories
 
         digest, _, directory = description.get("job_directory", ("", "", ""))
         if directory in self._shared_excludes and digest == description["working_dir"][0]:

@@ -18,13 +18,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from zmesh._base.pickling import Call
+from zmesh._base.user_modules import is_user_file
 from zmesh._runtime.program import notebook, working_directory
-from zmesh._runtime.program.files import is_installed
 from zmesh._runtime.values.registrations import virtual_subclasses
 from zmesh._runtime.values.snapshots import Snapshot, is_constant
 from zmesh._runtime.values.state import PROCESS, ClassVersions
-
-_PYTHON_PREFIXES = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
 # These modules wrap each dataclass's `__repr__` in a recursion guard. The guard captures a mutable set, but the set is
 # empty between calls, so it need not be checked for changes.
@@ -274,7 +272,7 @@ def _file_of(name: str, module: Any) -> str:
     if type(module) is not types.ModuleType or name.startswith(("zmesh", "__")):
         return ""
     path = str(vars(module).get("__file__"))
-    return path if path.endswith(".py") and not (path.startswith(_PYTHON_PREFIXES) or is_installed(path)) else ""
+    return path if path.endswith(".py") and is_user_file(path) else ""
 
 
 def reload_first(modules: dict[str, int], value: Any) -> Call:

@@ -6,48 +6,36 @@ Each host caches files and packages; see _runtime/files/cache.py.
 """
 
 import contextlib
-import glob
 import importlib.util
-import io
 import os
 import site
-import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic, tzset
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from zmesh import _system
-from zmesh._base.log import warn
-from zmesh._options import archives, job_directories
 from zmesh._options import environments as envs
-from zmesh._runtime.files import copies, missing
-from zmesh._runtime.files import layout as layouts
-from zmesh._runtime.files.cache import PART, Cache, cache_root, copy_tree
+from zmesh._options import job_directories
+from zmesh._runtime.files.cache import copy_tree
 from zmesh._runtime.files.copies import WORK
-from zmesh._runtime.host.processes import current_directory
-from zmesh._runtime.program import outdated_files, package_versions, ray_mode
-from zmesh._runtime.program.files import ProgramFiles, is_below
+from zmesh._runtime.files.worker import WorkerFiles
+from zmesh._runtime.program import package_versions, ray_mode
+from zmesh._runtime.program.files import ProgramFiles
 from zmesh._runtime.share import settings as share_settings
 from zmesh._runtime.share.worker import shared
 from zmesh._runtime.worker import virtual_environments as venvs
-from zmesh._runtime.worker.copy_watcher import CopyWatcher
-from zmesh._wire.messages import CopyEvent, CopyReport
+from zmesh._wire.messages import CopyReport
 from zmesh.exceptions import RuntimeEnvError
 
-if TYPE_CHECKING:
-    from zmesh._runtime.worker.file_accesses import FileAccesses
-
 RETRY_AFTER_S = 10.0  # after a failed setup, tasks fail with the same error for this long before setup is retried
-# These are also sent for detached actors.
-_FOR_ANY_DRIVER = (CopyEvent.VARIABLE_READ, CopyEvent.CONTENTS, CopyEvent.WRITTEN_ELSEWHERE, CopyEvent.LISTED)
 
 
 def prepare_for_other_hosts() -> None:
     """In a fork server, do once what each worker of another host's program would otherwise repeat at its start."""
     from zmesh._options.variables import describes_host
+    from zmesh._runtime.files.watching import task_accesses  # noqa: F401
     from zmesh._runtime.host import packages
-    from zmesh._runtime.worker import file_accesses  # noqa: F401
 
     describes_host("")  # compiles a pattern
     packages.installed()
@@ -64,21 +52,13 @@ class Environment:
     def __init__(
         self, fetch: Callable[[bytes], bytes], report: Callable[[CopyReport], None] = lambda message: None
     ) -> None:
-        self._fetch = fetch
-        self._cache = Cache(cache_root())
-        self._projects = Cache(os.path.join(cache_root(), copies.PROJECTS))
-        self._send_report = report
         self.program = ProgramFiles()
+        self.files = WorkerFiles(self.program, fetch, report)
+        self._cache = self.files.cache
         self._entered_id = ""  # the ID of the environment that is set up
-        self.watcher = CopyWatcher(self._report)
-        self.accesses: FileAccesses | None = None  # only on another host than the program's
         self.driver = b""  # the driver of the job, or the one that has created its detached actors
-        self._entered_program: tuple[Any, ...] = ()  # identifies the last package of the driver's directory
-        self._serves_driver = False  # whether the job has a driver that fetches the files of its tasks
-        self._is_detached = False  # whether the job is that of detached actors, which have outlived their driver
         self._last_error = ""  # the error message of the last failed setup
         self._retry_at_s = 0.0
-        self._job_id = b""
         self._job_config: dict[str, Any] = {}  # the driver's initial directory, import path and settings
         self._config: dict[str, Any] = {}  # the driver settings that are currently applied
         self._path_prefix: list[str] = []  # directories that the runtime_env has prepended to sys.path
@@ -90,46 +70,15 @@ class Environment:
     def join(self, config: dict[str, Any], job_id: bytes = b"") -> None:
         """Apply a job's working directory, import path and settings, as captured by `job_config` in the driver."""
         self._job_config = self._config = config
-        self._job_id = job_id
-        self._serves_driver = config.get("driver") == job_id
-        self._is_detached = "driver" in config and not self._serves_driver
         self.driver = config.get("driver", b"")
-        shared.join(share_settings.of_job(config, job_id), is_detached=self._is_detached)
+        shared.join(share_settings.of_job(config, job_id), is_detached=config.get("driver", job_id) != job_id)
         self._apply_config()
         shared.take_errors()  # those of checking the import path
-        missing.place = missing.Place() if self.program.elsewhere else None
-        if self.program.elsewhere and self.driver and self.accesses is None:
-            self._watch_accesses(config)
-
-    def _watch_accesses(self, config: dict[str, Any]) -> None:
-        from zmesh._runtime.files import callers
-        from zmesh._runtime.worker import file_accesses, shell_variables  # not needed on one host
-
-        callers.own_modules.update(config.get("own_modules", ()))
-        accesses = self.accesses = file_accesses.FileAccesses(self.watcher)
-        if shared.share is None or shared.view.moved:
-            accesses.install()
-        shell_variables.watch(
-            config.get("variables", {}), lambda name: accesses.report_soon(CopyEvent.VARIABLE_READ, name)
-        )
+        self.files.join(config, job_id)
         self._ignore_set_variables()
 
     def _ignore_set_variables(self) -> None:
-        if self.accesses is not None:
-            from zmesh._runtime.worker import shell_variables
-
-            shell_variables.ignore([*self._config["environment"], *self.variables])
-
-    def _report(self, report: CopyReport) -> None:
-        if self._serves_driver:
-            self._send_report(report)
-        elif self._is_detached and report.event == CopyEvent.WRITTEN:
-            from zmesh._runtime.connect.host_differences import warn_written_by_detached
-
-            warn_written_by_detached(report.host, os.fsdecode(os.path.join(report.path, report.detail)))
-            self._send_report(CopyReport(CopyEvent.WRITTEN_BY_DETACHED, report.host, report.path, report.detail))
-        elif self._is_detached and report.event in _FOR_ANY_DRIVER:
-            self._send_report(report)
+        self.files.ignore_variables([*self._config.get("environment", ()), *self.variables])
 
     def follow(self, config: dict[str, Any] | None) -> None:
         """Apply the directory, import path and settings that the driver had when it registered a function.
@@ -184,9 +133,11 @@ class Environment:
         Files are fetched and installed first, so that a failed download or installation leaves this process unchanged.
         """
         variables = dict(description.get("env_vars", {}))
-        packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
+        packages = [self.files.unpacked(digest, oid) for digest, oid in envs.packages_of(description)]
         if "working_dir" in description:
-            packages[0] = _job_directory(description) or self._working_copy(packages[0], _shared_links(description))
+            packages[0] = _job_directory(description) or self.files.working_copy(
+                packages[0], _shared_links(description)
+            )
         effective: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
         if "py_executable" in description:
             effective["py_executable"] = description["py_executable"]
@@ -211,10 +162,7 @@ class Environment:
         if "working_dir" in description:
             os.chdir(packages[0])
             effective["working_dir"] = packages[0]
-            if self.program.elsewhere:
-                missing.place = missing.Place(os.fsdecode(self._config["cwd"]), packages[0])
-            if (self._serves_driver or self._is_detached) and os.path.basename(packages[0]).startswith(WORK):
-                self.watcher.watch(packages[0])
+            self.files.enter_working_dir(packages[0], self._config.get("cwd", ""))
         if "py_modules" in description:
             effective["py_modules"] = packages["working_dir" in description :][: len(description["py_modules"])]
         _set_variables(variables)
@@ -228,193 +176,17 @@ class Environment:
             except Exception as error:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
-    def enter_program(
-        self, package: Sequence[Any], fingerprint: Sequence[Any] | None, encoded_layout: bytes | None = None
-    ) -> None:
-        """Fetch the driver's directory if it is missing on this host or its files differ. Blocks until done.
-
-        Args:
-            package: (digest, ObjectID, original path) of the zipped directory. If files are edited, the driver sends a
-                new archive.
-            fingerprint: The fields of a Fingerprint, which is used to detect outdated files. None if the package is
-                empty, or the driver runs zmesh 0.2.
-            encoded_layout: None if the task was submitted by a process that runs zmesh 0.2 or 0.3.
-        """
-        digest, oid, root = package
-        cwd = os.fsdecode(self._config.get("cwd", root))
-        if self._entered_program == (digest, root, encoded_layout, cwd):
-            return
-        if self.accesses is not None:
-            self.accesses.install()  # the program's directory is not among the shared ones
-        layout = layouts.decode(encoded_layout if self.program.elsewhere else None)
-        if shared.contains(shared.locate(root)):
-            pass
-        elif self.program.lacks(root):
-            try:
-                self._use_copy(digest, self._revision(digest, oid, encoded_layout), root, encoded_layout, link=False)
-            except RuntimeEnvError as error:  # the task may not need these files
-                warn(
-                    "files.no_copy",
-                    f"continuing without the files next to the script: {error}",
-                    key=socket.gethostname(),
-                )
-        elif self.program.elsewhere and (self.program.uses_copy or not layout.is_unchanged(root)):
-            summary = None if fingerprint is None else outdated_files.Fingerprint(*fingerprint)
-            self._replace_outdated(package, summary, encoded_layout)
-        if missing.place is not None and not missing.place.copy:
-            missing.place = missing.Place(root)
-        if self.program.needs_substitute(cwd):
-            self._use_substitute(cwd)
-        if self._serves_driver and self.program.elsewhere and encoded_layout is not None:
-            self._watch_own_directories(root, layout)
-        self._entered_program = digest, root, encoded_layout, cwd
-
-    def _use_substitute(self, cwd: str) -> None:
-        """Run tasks in an empty copy of the driver's working directory, so that what they write there comes back."""
-        key = archives.digest_of(os.fsencode(f"cwd {cwd}"))
-        name = f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}"
-        links = shared.links_in(cwd)
-        try:
-            copy = self._projects.get(name, lambda path: copies.create_empty(path, cwd, links))
-        except RuntimeEnvError as error:  # the task may not use files
-            warn(
-                "files.no_copy",
-                f"continuing in {current_directory()} instead of {cwd}: {error}",
-                key=socket.gethostname(),
-            )
-            return
-        self.program.substitutes[cwd] = copy
-        self.watcher.shared_links |= {f"{copy}/{name}" for name in links}
-        self.program.restore_directory()
-        if self._serves_driver or self._is_detached:
-            self.watcher.watch(copy, cwd)
-
-    def _watch_own_directories(self, root: str, layout: layouts.Layout) -> None:
-        """Watch the directories of this host in which tasks may write files that the program does not see."""
-        if not (shared.contains(shared.locate(root)) or layout.is_shared(root)):
-            self.watcher.watch_own(root)
-        else:
-            self.watcher.use_shared(root)
-        # Outside the program's directory, tasks run at the same path if this host has it.
-        wanted = os.fsdecode(self._config["cwd"])
-        is_outside = not (is_below(wanted, root) or wanted in self.program.substitutes)
-        if is_outside and (cwd := current_directory()) and not (shared.contains(cwd) or layout.is_shared(cwd)):
-            self.watcher.watch_own(cwd)
-
-    def _replace_outdated(
-        self, package: Sequence[Any], fingerprint: outdated_files.Fingerprint | None, encoded_layout: bytes | None
-    ) -> None:
-        digest, oid, root = package
-        doubtful = outdated_files.files_to_compare(root, fingerprint) if fingerprint else []
-        if not (doubtful or self.program.uses_copy):
-            return
-        try:
-            unpacked = self._revision(digest, oid, encoded_layout)
-        except RuntimeEnvError:
-            if self.program.uses_copy or fingerprint is None or os.stat(root).st_ino != fingerprint.inode:
-                raise
-            return  # this host shares the driver's directory, so tasks can run without a cached copy
-        differing = outdated_files.differing_files(root, unpacked, doubtful)
-        # Use a copy if this host's files differ from the driver's. Also do so if a copy is in use, which must be
-        # updated.
-        if differing or self.program.uses_copy:
-            self._use_copy(digest, unpacked, root, encoded_layout, link=True)
-
-    def _use_copy(self, digest: str, unpacked: str, root: str, encoded_layout: bytes | None, *, link: bool) -> None:
-        """Run tasks in this job's copy of the driver's directory, after creating or updating it.
-
-        Args:
-            link: Whether this host has a directory of its own at `root`.
-        """
-        layout, host = layouts.decode(encoded_layout), socket.gethostname()
-        layout = layout._replace(links={name: shared.locate(target) for name, target in layout.links.items()})
-        # What the package lacks, but this host has, is linked into the copy as a whole.
-        own = [name for name in layout.incomplete if link and _has_own(root, name)]
-        directories = [name for name in layout.directories if not any(is_below(name, top) for top in own)]
-
-        def update(path: str) -> None:
-            if moved := copies.update(path, unpacked, root, layout._replace(directories=directories), link=link):
-                from zmesh._runtime.connect.written_files import some
-
-                warn(
-                    "files.conflict",
-                    f"tasks on {host} wrote {some(old for old, _ in moved)}, but the program has changed that or a "
-                    f"related file. They now see the program's version, and theirs is kept aside. Let either the "
-                    "program or its tasks write a file",
-                    key=moved[0][0],
-                )
-
-        # Only the revisions of one driver can be compared. Without them, each package gets a copy of its own.
-        is_updated = self._serves_driver and encoded_layout is not None
-        key = archives.digest_of(os.fsencode(root if is_updated else f"{root} {digest}"))
-        copy = self._projects.get(f"{WORK}{key}-{self._job_id.hex()}{copies.AUTOMATIC}", update)
-        if is_updated:
-            try:
-                with copies.locked(copy):
-                    update(copy)
-            except OSError as error:  # the task fails, because it must not run with outdated files
-                error.add_note(f"The host {host} cannot update its copy of the program's files, {copy}")
-                raise
-            importlib.invalidate_caches()
-        if link and layout.omitted is not None:
-            extra = [name for name in copies.links(copy) if not archives.why_omitted(name, layout.omitted)[1]]
-            self.watcher.foreign = {os.path.join(copy, name) for name in extra}
-        self.watcher.shared_links |= {f"{copy}/{name}" for name, to in layout.links.items() if os.path.isabs(to)}
-        self.program.use_copy(root, copy)
-        missing.place = missing.Place(root, copy, layout.omitted)
-        if self._serves_driver or self._is_detached:
-            self.watcher.watch(copy, root, [name for name in layout.incomplete if name not in own])
+    def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None, layout: bytes | None) -> None:
+        """See `WorkerFiles.enter_program`."""
+        self.files.enter_program(package, fingerprint, layout, os.fsdecode(self._config.get("cwd", package[-1])))
 
     def launch_directory(self, digest: str, oid: bytes) -> str:
         """Return the copy of `working_dir` in which the `py_executable` command starts.
 
         All jobs use the same copy, so they share any packages that the command installs in that directory.
         """
-        package = self._unpacked(digest, oid)
+        package = self.files.unpacked(digest, oid)
         return self._cache.get(f"{WORK}{digest}-launcher", lambda path: copy_tree(package, path))
-
-    def _working_copy(self, package: str, links: dict[str, str]) -> str:
-        """Return this job's own copy of an unpacked package, so that jobs do not see each other's files."""
-        name = f"{WORK}{os.path.basename(package).removeprefix('files-')}-{self._job_id.hex()}"
-
-        def build(path: str) -> None:
-            copy_tree(package, path)
-            for link, target in links.items():
-                os.makedirs(os.path.dirname(f"{path}/{link}"), exist_ok=True)
-                os.symlink(target, f"{path}/{link}")
-
-        copy = self._cache.get(name, build)
-        self.watcher.shared_links |= {f"{copy}/{link}" for link in links}
-        return copy
-
-    def _revision(self, digest: str, contents: Any, encoded_layout: bytes | None) -> str:
-        """Return the unpacked files of the program. They stay until the next call. `contents` is an ID, or layers."""
-
-        def assemble(path: str) -> None:
-            from zmesh._runtime.files import revisions
-
-            (base, oid), *others = contents
-            layers = [self._unpacked(base, oid), *(self._unpacked(one, oid, PART) for one, oid in others)]
-            revisions.assemble(layers, layouts.decode(encoded_layout).modified_ns, path)
-
-        self._cache.release_parts()
-        if isinstance(contents, bytes):
-            return self._unpacked(digest, contents)
-        return self._cache.get(f"{PART}{digest}", assemble)
-
-    def _unpacked(self, digest: str, oid: bytes, prefix: str = "files-") -> str:
-        def unpack(path: str) -> None:
-            data = self._fetch(oid)
-            if archives.digest_of(data) != digest:
-                raise RuntimeEnvError(f"the package {digest} did not arrive as it was sent: please report this")
-            unzip(data, path)
-
-        return self._cache.get(f"{prefix}{digest}", unpack)
-
-
-def _has_own(root: str, name: str) -> bool:
-    """Return whether this host's directory at `root` has an entry with this name, or one that matches it."""
-    return os.path.exists(os.path.join(root, name)) or any(glob.iglob(name, root_dir=root))
 
 
 def _job_directory(description: Mapping[str, Any]) -> str:
@@ -440,21 +212,6 @@ def _set_variables(variables: dict[str, str]) -> None:
     tzset()
     if "TMPDIR" in variables and "tempfile" in sys.modules:
         sys.modules["tempfile"].__dict__["tempdir"] = None  # make tempfile read TMPDIR again
-
-
-def unzip(data: bytes, path: str) -> None:
-    """Unpack a package into a new directory.
-
-    The unpacked files are read-only, because they are cached under the digest of their contents and shared with other
-    jobs.
-    """
-    import zipfile  # imported lazily to keep startup fast
-
-    os.mkdir(path, 0o700)
-    with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        for info in archive.infolist():
-            extracted = archive.extract(info, path)
-            os.chmod(extracted, info.external_attr >> 16 & 0o777)
 
 
 def extend_path(directories: list[str], installed: list[str]) -> list[str]:

@@ -206,11 +206,9 @@ class Worker:
             self.reactor.pump(monotonic())
         self.work()
         exit_handlers.finish()
-        if self.environment.accesses is not None:
-            self.environment.accesses.check()
         # Closing the session waits for the last messages to be sent. Skip that if the job has ended, because no process
         # needs them any more, unless they are warnings or tell the driver whether there are files to fetch.
-        if self.environment.watcher.finish() or self.core.sent_warnings or not self.core.shutdown.job_ended:
+        if self.environment.files.finish() or self.core.sent_warnings or not self.core.shutdown.job_ended:
             self.session.close(linger_ms=1000)
         self.output.linger()
 
@@ -437,8 +435,8 @@ class Worker:
         if not (is_current or self.environment.program.has_own_interpreter):
             self._imports = ImportWatch(of_program, cache_root(), requirements, report)
             self._checks_host = True
-            if self.environment.accesses is not None:
-                self.environment.accesses.on_command = self._imports.add_command
+            if self.environment.files.accesses is not None:
+                self.environment.files.accesses.on_command = self._imports.add_command
 
     def _check_host(self) -> None:
         """Report the packages, variables and files that tasks have used, and that may differ from the program's."""
@@ -446,7 +444,7 @@ class Worker:
             self._imports.check()
         if self._modules is not None:
             self._modules.check()
-        if (accesses := self.environment.accesses) is not None and accesses.has_news:
+        if (accesses := self.environment.files.accesses) is not None and accesses.has_news:
             accesses.check()
 
     def _fetch_package(self, oid: bytes) -> bytes:
@@ -624,7 +622,7 @@ class Worker:
             if not self.has_terminal:
                 set_route(WorkerRoute(self.reactor, self.core.send_warning, lambda: self.session.job, config))
             self.environment.join(config, message.job)
-            self._checks_host |= self.environment.accesses is not None
+            self._checks_host |= self.environment.files.accesses is not None
             self.session.environments.job_config = config
         self.recorder.set_job(message.job)
         self.debugger.set_job(message.job)

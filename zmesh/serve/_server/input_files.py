@@ -4,13 +4,13 @@ import contextlib
 import os
 import stat
 import sys
-import sysconfig
 import time
 from collections.abc import Iterable, Iterator
 from types import FrameType
 
 from zmesh import _system
 from zmesh._base.observed_calls import notify, observe_open, observing_open
+from zmesh._base.user_modules import is_user_file
 
 FILES_MAX = 10_000
 
@@ -23,7 +23,6 @@ class InputFiles:
         self._versions: dict[str, tuple[int, ...] | None] = {}  # by path; None for outputs and missing files
         self._unopened: set[str] = set()  # the files among the arguments that the constructor has not opened
         self._is_recording = False
-        self._excluded = (*_system.KERNEL_DIRECTORIES, sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
 
     @contextlib.contextmanager
     def recording(self, arguments: Iterable[object]) -> Iterator[None]:
@@ -47,11 +46,8 @@ class InputFiles:
             if path in self._versions:
                 if is_output:
                     self._versions[path] = None
-            elif self._is_recording and len(self._versions) < FILES_MAX and self._is_user_file(path):
+            elif self._is_recording and len(self._versions) < FILES_MAX and _is_input(path):
                 self._versions[path] = None if is_output else _version(path)
-
-    def _is_user_file(self, path: str) -> bool:
-        return not path.startswith(self._excluded) and "__pycache__" not in path
 
     def have_changed(self) -> bool:
         """Return whether a file has been modified or replaced. A deleted one does not count."""
@@ -61,9 +57,13 @@ class InputFiles:
         for module in sys.modules.copy().values():
             with contextlib.suppress(Exception):  # the module has no file
                 path = vars(module)["__file__"]
-                if self._is_user_file(path) and os.stat(path).st_ctime_ns > self._started_ns:
+                if _is_input(path) and os.stat(path).st_ctime_ns > self._started_ns:
                     return True
         return False
+
+
+def _is_input(path: str) -> bool:
+    return is_user_file(path) and not (path.startswith(_system.KERNEL_DIRECTORIES) or "__pycache__" in path)
 
 
 def _version(path: str) -> tuple[int, ...] | None:

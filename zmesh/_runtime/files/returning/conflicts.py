@@ -8,9 +8,10 @@ from collections.abc import Mapping, Sequence
 
 from zmesh import _system
 from zmesh._base import record_locks
-from zmesh._runtime.files import copies, outputs, related
-from zmesh._runtime.files.downloads import Version
-from zmesh._runtime.files.originals import Originals
+from zmesh._runtime.files import copies, related
+from zmesh._runtime.files.returning import outputs
+from zmesh._runtime.files.returning.downloads import Version
+from zmesh._runtime.files.sending.originals import Originals
 from zmesh._runtime.program.files import is_below
 
 _SQLITE_HEADER = b"SQLite format 3\0"  # Source: https://www.sqlite.org/fileformat.html

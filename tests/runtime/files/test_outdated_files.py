@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from tests.until import until
-from zmesh._runtime.program.outdated_files import differing_files, files_to_compare, fingerprint
+from zmesh._runtime.files.sending.outdated_files import differing_files, files_to_compare, fingerprint
 
 NAMES = ["model.py", "results/log.txt"]
 

@@ -5,11 +5,11 @@ from collections.abc import Iterable, Sequence
 
 from zmesh._base.log import Log, warn
 from zmesh._options.limits import SHARE_ADVICE
-from zmesh._runtime.connect.written_files import some
 from zmesh._runtime.files import copies, related
-from zmesh._runtime.files.conflicts import is_database
 from zmesh._runtime.files.copies import Kind
-from zmesh._runtime.files.downloads import Version
+from zmesh._runtime.files.returning.conflicts import is_database
+from zmesh._runtime.files.returning.downloads import Version
+from zmesh._runtime.files.watching.written_files import some
 
 _log = Log("zmesh.files")
 

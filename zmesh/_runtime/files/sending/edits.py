@@ -17,7 +17,7 @@ from time import monotonic, time_ns
 from zmesh import _system
 from zmesh._options.archives import File
 from zmesh._runtime.files.copies import digest_of
-from zmesh._runtime.files.originals import Originals
+from zmesh._runtime.files.sending.originals import Originals
 
 TIME_FREE_S, TIME_SHARE_MAX = 0.01, 0.01  # checks may take the first, plus this share of the time that has passed
 _LOG_SUFFIXES = (".log", ".out")

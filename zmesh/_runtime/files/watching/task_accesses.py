@@ -2,7 +2,7 @@
 
 Wrappers see what tasks write, list, run and fail to find. A path counts only if the user's code has named it, so the
 caches of libraries do not. The worker cannot know what the program's host has, so it reports what it has found, and the
-driver compares (connect/host_differences.py). The wrappers are installed only on hosts other than the program's.
+driver compares (host_differences.py). The wrappers are installed only on hosts other than the program's.
 """
 
 import contextlib
@@ -22,17 +22,18 @@ from zmesh import _system
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._base.observed_calls import observe
+from zmesh._base.user_modules import package_of
 from zmesh._options.archives import SCRIPT_SUFFIXES
-from zmesh._runtime.files import callers, copies, listings, missing
+from zmesh._runtime.files import copies, missing
 from zmesh._runtime.files.cache import cache_root
-from zmesh._runtime.files.commands import Command
 from zmesh._runtime.files.copies import TICK_NS
-from zmesh._runtime.files.lookups import Lookups, is_named
-from zmesh._runtime.files.originals import with_ancestors
+from zmesh._runtime.files.sending.originals import with_ancestors
+from zmesh._runtime.files.watching import callers, listings, shell_variables
+from zmesh._runtime.files.watching.commands import Command
+from zmesh._runtime.files.watching.copy_watcher import CopyWatcher, written_file
+from zmesh._runtime.files.watching.lookups import Lookups, is_named
 from zmesh._runtime.program.files import is_below
 from zmesh._runtime.share import worker as shares
-from zmesh._runtime.worker import shell_variables
-from zmesh._runtime.worker.copy_watcher import CopyWatcher, written_file
 from zmesh._wire.messages import CopyEvent
 
 CHECKED_MAX = 32  # how many directories, listings and commands a worker checks of each
@@ -46,7 +47,7 @@ _TEMPORARY = ("/tmp", "/var/tmp", "/run", "/dev")  # what tasks write there is n
 announced: set[str] = set()  # the directories about whose files a library of zmesh warns itself
 
 
-class FileAccesses(Lookups):
+class TaskAccesses(Lookups):
     """Watches the tasks of one worker.
 
     Args:
@@ -285,7 +286,7 @@ class FileAccesses(Lookups):
         given = os.fsdecode(file)
         # Libraries also check whether a path is free before they overwrite it.
         frames = callers.library_frames(frame) if (copy := self._copy_of(path := os.path.abspath(given))) else None
-        if frames is not None and {*map(callers.module_of, frames)} <= {"pathlib"}:
+        if frames is not None and {*map(package_of, frames)} <= {"pathlib"}:
             self._use(CopyEvent.READ, copy, path)
         if copy:
             missing.looked_for(path)

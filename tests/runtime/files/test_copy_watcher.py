@@ -8,7 +8,7 @@ from tests.runtime.files.test_returning import Lab, write
 from tests.until import until
 from zmesh._base import stamps
 from zmesh._runtime.files import layout
-from zmesh._runtime.worker import copy_watcher
+from zmesh._runtime.files.watching import copy_watcher
 from zmesh._wire.messages import CopyEvent
 
 

@@ -2,21 +2,15 @@
 
 import itertools
 import os
-import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
 
-from zmesh._runtime.program.files import is_installed
+from zmesh._base.user_modules import is_user_frame, package_of
 
 _ITEMS_MAX = 100  # how much of a list, tuple or dict among the arguments is searched
 _HAS_VARARGS, _HAS_VARKEYWORDS = 0x04, 0x08  # flags of a code object; `inspect` is slow to import
 
 own_modules: set[str] = set()  # installed packages that count as the user's code; see `packages.own_modules`
-
-
-def module_of(frame: FrameType) -> str:
-    """Return the top-level module or package whose code a frame runs."""
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def library_frames(frame: FrameType | None) -> list[FrameType] | None:
@@ -25,8 +19,8 @@ def library_frames(frame: FrameType | None) -> list[FrameType] | None:
     Return None if zmesh has called them, or they are part of an import.
     """
     frames: list[FrameType] = []
-    while frame is not None and (module := module_of(frame)) not in ("zmesh", "zmesh_cli"):
-        if module in own_modules or not (module in sys.stdlib_module_names or is_installed(frame.f_code.co_filename)):
+    while frame is not None and (module := package_of(frame)) not in ("zmesh", "zmesh_cli"):
+        if module in own_modules or is_user_frame(frame):
             return frames
         if frame.f_code.co_filename.startswith("<frozen importlib."):
             return None

@@ -14,7 +14,7 @@ from typing import Any
 from zmesh._base.files import aws
 from zmesh._base.observed_calls import notify
 from zmesh._options.variables import describes_host
-from zmesh._runtime.files.callers import is_named_by_user
+from zmesh._runtime.files.watching.callers import is_named_by_user
 from zmesh._runtime.program.state import OF_INTERPRETER, checksum
 
 _Environ: Any = type(os.environ)
@@ -26,6 +26,8 @@ _reports: list[Callable[[str], None]] = []  # at most one
 
 class _WatchedEnviron(_Environ):  # type: ignore[misc]
     """The class of `os.environ` while a variable differs."""
+
+    __module__ = "zmesh._runtime.worker.shell_variables"  # where release 0.4 finds it, if a task returns `os.environ`
 
     def __getitem__(self, name: str) -> Any:
         # `dict(os.environ)` looks up each key that it has listed, which says nothing about its use.

@@ -8,12 +8,13 @@ from typing import NamedTuple
 
 from zmesh._base.dataclass import dataclass, field
 from zmesh._base.log import warn
-from zmesh._runtime.connect.pinned_tasks import PinnedTasks
-from zmesh._runtime.connect.written_files import Host, some, warn_read_too_early
-from zmesh._runtime.files import host_tasks, listings, program_accesses
+from zmesh._runtime.files import host_tasks
 from zmesh._runtime.files.copies import TICK_NS, Kind
-from zmesh._runtime.files.downloads import Version
-from zmesh._runtime.files.program_accesses import Moment
+from zmesh._runtime.files.returning.downloads import Version
+from zmesh._runtime.files.returning.tasks import Tasks
+from zmesh._runtime.files.watching import listings, program_accesses
+from zmesh._runtime.files.watching.program_accesses import Moment
+from zmesh._runtime.files.watching.written_files import Host, some, warn_read_too_early
 from zmesh._wire.ids import NodeID
 from zmesh.exceptions import MeshError
 
@@ -47,7 +48,7 @@ def reads_of(hosts: Iterable[Host]) -> listings.OtherReads:
     return listings.OtherReads([*program_accesses.of_process.reads(), *of_tasks])
 
 
-def order_against_program(tasks: PinnedTasks, copy: Copy, last_calls: str, reads: listings.OtherReads) -> list[Version]:
+def order_against_program(tasks: Tasks, copy: Copy, last_calls: str, reads: listings.OtherReads) -> list[Version]:
     """Order a copy's changes against the program's deletions, and return those that preceded a read of the program."""
     accesses, affected = program_accesses.of_process, []
     for version in copy.versions:
@@ -102,7 +103,7 @@ def _narrowed(changed: _Interval, reported_ns: int | None) -> _Interval:
     return _Interval(*(min(reported_ns, changed.latest_ns),) * 2)
 
 
-def _times(tasks: PinnedTasks, copy: Copy, names: Sequence[str]) -> list[tuple[_Interval, _Interval]]:
+def _times(tasks: Tasks, copy: Copy, names: Sequence[str]) -> list[tuple[_Interval, _Interval]]:
     """Return the ctime and atime of each name in a copy."""
     least_ns, most_ns = -math.inf, math.inf  # how far this clock is ahead
     function, times_ns = host_tasks.change_times(), list[tuple[int, int]]()
@@ -122,7 +123,7 @@ def _times(tasks: PinnedTasks, copy: Copy, names: Sequence[str]) -> list[tuple[_
     return [(here(changed_ns), here(accessed_ns)) for changed_ns, accessed_ns in times_ns]
 
 
-def missed_by_tasks(tasks: PinnedTasks, copies: Sequence[Copy], hosts: Iterable[Host]) -> list[Version]:
+def missed_by_tasks(tasks: Tasks, copies: Sequence[Copy], hosts: Iterable[Host]) -> list[Version]:
     """Return the changes that tasks on other hosts have missed."""
     writers: dict[str, set[str]] = {}  # the hosts that have each changed path, including those that share their cache
     for copy in copies:

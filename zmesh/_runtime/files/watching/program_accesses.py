@@ -13,10 +13,11 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from zmesh._base.observed_calls import observe
-from zmesh._runtime.files import callers, listings
-from zmesh._runtime.files.commands import Command
-from zmesh._runtime.files.lookups import Lookups, is_named
-from zmesh._runtime.files.originals import with_ancestors
+from zmesh._base.user_modules import package_of
+from zmesh._runtime.files.sending.originals import with_ancestors
+from zmesh._runtime.files.watching import callers, listings
+from zmesh._runtime.files.watching.commands import Command
+from zmesh._runtime.files.watching.lookups import Lookups, is_named
 
 PATHS_MAX = 100_000  # how many paths are remembered of each kind
 PATTERNS_MAX = 32  # of each directory
@@ -161,7 +162,7 @@ class ProgramAccesses(Lookups):
             self._note(self._deleted, frame, path)
 
     def _deleting_tree(self, frame: FrameType, path: Any, *, dir_fd: int | None = None) -> None:
-        if callers.module_of(frame) == "shutil":
+        if package_of(frame) == "shutil":
             self._deleting(frame, path, dir_fd=dir_fd)
 
     def _note(self, moments: dict[str, Moment], frame: FrameType, given: Any) -> str:

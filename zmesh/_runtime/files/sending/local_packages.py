@@ -5,9 +5,10 @@ import importlib.util
 import os
 import sys
 
+from zmesh._base.user_modules import is_installed
 from zmesh._options import archives
+from zmesh._runtime.files.sending import selection
 from zmesh._runtime.host import packages
-from zmesh._runtime.program.files import is_installed
 
 _NOT_PACKAGES = ("docs", "examples", "test", "tests")  # beside the packages, if a project has no `src` directory
 
@@ -21,7 +22,7 @@ def paths_to_send(names: list[str], root: str) -> list[str]:
     """
     installed = packages.installed()
     distributions = [installed[name] for name in names if name in installed]
-    copied = {file.path for file in archives.files_beside(root, (), as_ray=False)} if root and distributions else set()
+    copied = {file.path for file in selection.files_beside(root, (), as_ray=False)} if root and distributions else set()
 
     def is_in_copy(path: str) -> bool:
         is_importable = not is_installed(path) and os.path.dirname(path) in (root, *sys.path)

@@ -14,11 +14,15 @@ from zmesh._options import archives
 from zmesh._options.environments import Package
 from zmesh._options.ignore_files import IGNORE_FILES, RAYIGNORE
 from zmesh._options.limits import is_text
-from zmesh._runtime.files import layout, outputs, program_accesses, related
-from zmesh._runtime.files.edits import Edits
-from zmesh._runtime.files.originals import Originals
+from zmesh._runtime.files import layout, related
+from zmesh._runtime.files.returning import outputs
+from zmesh._runtime.files.sending import outdated_files
+from zmesh._runtime.files.sending import selection as selections
+from zmesh._runtime.files.sending.edits import Edits
+from zmesh._runtime.files.sending.originals import Originals
+from zmesh._runtime.files.watching import program_accesses
 from zmesh._runtime.host.processes import current_directory
-from zmesh._runtime.program import outdated_files, ray_mode
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import is_below
 from zmesh._runtime.share.settings import Share
 
@@ -38,7 +42,7 @@ class SentDirectories:
         self.originals = Originals()
         self.accesses = program_accesses.of_process
         self.edits = Edits(self.originals)
-        self._selections: dict[str, archives.Selection] = {}
+        self._selections: dict[str, selections.Selection] = {}
         self._links: dict[str, dict[str, str]] = {}
         self._revisions: dict[str, int] = {}
         self._stamps: dict[str, stamps.Stamp] = {}
@@ -81,9 +85,9 @@ class SentDirectories:
         modules = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         previous, cwd = self._selections.get(root), current_directory()
         shared = self._share.entries_in(root) if self._share else {}
-        selection, earlier = archives.Selection(), outputs.load(root)
+        selection, earlier = selections.Selection(), outputs.load(root)
         if not (self._share and self._share.contains(root)):
-            selection = archives.select_beside(
+            selection = selections.select_beside(
                 root, filter(None, modules), as_ray=ray_mode.has_semantics(), previous=previous, shared=[*shared]
             )
             _add_outputs(root, earlier, selection)
@@ -122,7 +126,7 @@ class SentDirectories:
         return {"program": (*package, root), "fingerprint": fingerprint, "layout": layout.encode(sent)}
 
 
-def _add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: archives.Selection) -> None:
+def _add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: selections.Selection) -> None:
     """Also select the untouched files that earlier runs have returned, so that tasks can add to them.
 
     The smallest groups of related files are selected first, for as long as they fit.
@@ -130,9 +134,9 @@ def _add_outputs(root: str, earlier: Mapping[str, outputs.Output], selection: ar
     selected = {file.name for file in selection.files}
     names = [name for name, output in earlier.items() if output.origin == name and name not in selected]
     sized = [(sum(earlier[name].size for name in group), group) for group in related.groups(dict.fromkeys(names))]
-    room_bytes = archives.BESIDE_BYTES_MAX - sum(file.nbytes for file in selection.files)
+    room_bytes = selections.BESIDE_BYTES_MAX - sum(file.nbytes for file in selection.files)
     for nbytes, group in sorted(sized):
-        if nbytes > room_bytes or len(selection.files) + len(group) > archives.BESIDE_FILES_MAX:
+        if nbytes > room_bytes or len(selection.files) + len(group) > selections.BESIDE_FILES_MAX:
             break
         files = [_output_file(root, name, earlier[name]) for name in group if os.path.lexists(os.path.join(root, name))]
         if all(files):
@@ -150,7 +154,7 @@ def _output_file(root: str, name: str, output: outputs.Output) -> archives.File 
     return None
 
 
-def links_of(root: str, selection: archives.Selection) -> dict[str, str]:
+def links_of(root: str, selection: selections.Selection) -> dict[str, str]:
     """Return the selected links that lead to a file or directory inside `root`, without passing through another."""
     real_root, links = os.path.realpath(root), {}
     folders = (os.path.relpath(path, root) for path in _folders_of(root, selection))
@@ -164,21 +168,21 @@ def links_of(root: str, selection: archives.Selection) -> dict[str, str]:
     return links
 
 
-def _folders_of(root: str, selection: archives.Selection) -> list[str]:
+def _folders_of(root: str, selection: selections.Selection) -> list[str]:
     """Return the directories in which another file may appear."""
     folders = {*selection.directories, *selection.emptied, *(os.path.dirname(file.name) for file in selection.files)}
     folders |= {str(parent) for folder in folders for parent in pathlib.PurePath(folder).parents}
     return [os.path.join(root, folder) for folder in sorted({os.curdir, *folders})]
 
 
-def _inputs_of(root: str, selection: archives.Selection) -> list[str]:
+def _inputs_of(root: str, selection: selections.Selection) -> list[str]:
     """Return the selected files, their directories, and the ignore files in those."""
     paths = _folders_of(root, selection)
     rules = (os.path.join(path, name) for path in paths for name in (*IGNORE_FILES, RAYIGNORE))
     return [*paths, *filter(os.path.exists, rules), *(file.path for file in selection.files)]
 
 
-def _may_grow(selection: archives.Selection) -> bool:
+def _may_grow(selection: selections.Selection) -> bool:
     """Return whether a file that was left out has become readable or smaller, or is gone."""
     try:
         has_shrunk = any(os.stat(file.path).st_size < file.nbytes for file in selection.oversized)

@@ -20,12 +20,13 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 
-from zmesh._runtime.files import copies, outputs, related
+from zmesh._runtime.files import copies, related
 from zmesh._runtime.files.cache import cache_root
-from zmesh._runtime.files.conflicts import Conflicts, is_from_scratch
 from zmesh._runtime.files.copies import RETURNED, Kind
-from zmesh._runtime.files.downloads import OutsideError, Version, noting_errors
-from zmesh._runtime.files.originals import Originals
+from zmesh._runtime.files.returning import outputs
+from zmesh._runtime.files.returning.conflicts import Conflicts, is_from_scratch
+from zmesh._runtime.files.returning.downloads import OutsideError, Version, noting_errors
+from zmesh._runtime.files.sending.originals import Originals
 from zmesh._runtime.program.files import is_below
 
 DELETED = ".zmesh-deleted"  # in the program's directory; has one subdirectory for each run

@@ -14,16 +14,15 @@ from typing import Any
 from zmesh._base.log import warn
 from zmesh._base.status_line import StatusLine
 from zmesh._options.limits import SHARE_ADVICE
-from zmesh._runtime.connect.pinned_tasks import DISCONNECTED, PinnedTasks
-from zmesh._runtime.connect.return_report import report_merge, report_replaced
-from zmesh._runtime.connect.write_order import Copy, missed_by_tasks, order_against_program, reads_of
-from zmesh._runtime.connect.written_files import Host, some, warn_read_too_early
-from zmesh._runtime.files import host_tasks, program_accesses, related
+from zmesh._runtime.files import host_tasks, related
 from zmesh._runtime.files.copies import Kind
-from zmesh._runtime.files.downloads import Downloads, Version
-from zmesh._runtime.files.merge import Merge
-from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh._runtime.session.session import Session
+from zmesh._runtime.files.returning.downloads import Downloads, Version
+from zmesh._runtime.files.returning.merge import Merge
+from zmesh._runtime.files.returning.report import report_merge, report_replaced
+from zmesh._runtime.files.returning.tasks import DISCONNECTED, Tasks
+from zmesh._runtime.files.returning.write_order import Copy, missed_by_tasks, order_against_program, reads_of
+from zmesh._runtime.files.watching import program_accesses
+from zmesh._runtime.files.watching.written_files import Host, some, warn_read_too_early
 from zmesh._wire.ids import NodeID
 from zmesh.exceptions import MeshError
 
@@ -37,7 +36,7 @@ Part = tuple[Version, int, int]  # (file, offset, length)
 
 
 def fetch(
-    tasks: PinnedTasks,
+    tasks: Tasks,
     hosts: Mapping[NodeID, Host],
     last_calls: str,
     *,
@@ -96,7 +95,7 @@ def _copies_of(hosts: Mapping[NodeID, Host]) -> list[Copy]:
 
 
 def _list(
-    tasks: PinnedTasks, hosts: Mapping[NodeID, Host], copies: Sequence[Copy], downloads: Downloads, runs_in_place: bool
+    tasks: Tasks, hosts: Mapping[NodeID, Host], copies: Sequence[Copy], downloads: Downloads, runs_in_place: bool
 ) -> None:
     began_s = monotonic()
     requests = {node: tasks.submit(node, host_tasks.list_changes, list(host.copies)) for node, host in hosts.items()}
@@ -149,7 +148,7 @@ def _list(
             copy.problem = ""
 
 
-def _ask_for_main_files(tasks: PinnedTasks, copy: Copy) -> None:
+def _ask_for_main_files(tasks: Tasks, copy: Copy) -> None:
     """Find out which version a host had of each file that has changed here, and beside which tasks wrote a sidecar."""
     root, originals = copy.host.copies[copy.path], tasks.originals
     paths = {main: os.path.join(root, main) for one in copy.versions for main in related.main_files(one.change.name)}
@@ -161,7 +160,7 @@ def _ask_for_main_files(tasks: PinnedTasks, copy: Copy) -> None:
                 version.main_digests = digests
 
 
-def _download_all(tasks: PinnedTasks, copies: Sequence[Copy]) -> None:
+def _download_all(tasks: Tasks, copies: Sequence[Copy]) -> None:
     sizes, line = [version.change.metadata.size for copy in copies for version in _to_download(copy)], StatusLine()
     if line.is_live and (sum(sizes) > ANNOUNCED_BYTES or len(sizes) > ANNOUNCED_FILES):
         line.show(f"Fetching {sum(sizes) / (1 << 20):,.1f} MiB that tasks wrote. Ctrl-C leaves the rest on their hosts")
@@ -194,8 +193,8 @@ def _batches(versions: Iterable[Version]) -> Iterator[list[Part]]:
         yield batch
 
 
-def _download(tasks: PinnedTasks, copy: Copy) -> None:
-    in_flight: deque[tuple[list[Part], ObjectRef[Any] | None]] = deque()
+def _download(tasks: Tasks, copy: Copy) -> None:
+    in_flight: deque[tuple[list[Part], Any]] = deque()
 
     def receive() -> None:
         batch, request = in_flight.popleft()
@@ -216,7 +215,7 @@ def _download(tasks: PinnedTasks, copy: Copy) -> None:
                 version.problem = str(error)
 
 
-def _release(tasks: PinnedTasks, copies: Sequence[Copy]) -> None:
+def _release(tasks: Tasks, copies: Sequence[Copy]) -> None:
     requests = [
         tasks.submit(copy.node, host_tasks.release, copy.path, returned)
         for copy in copies
@@ -242,12 +241,9 @@ def _report_what_stays(copies: Sequence[Copy]) -> None:
             )
 
 
-def report_old_hosts(session: Session, members: Sequence[Mapping[str, Any]]) -> None:
+def report_old_hosts(tasks: Tasks, job: bytes, digests: Iterable[str], members: Sequence[Mapping[str, Any]]) -> None:
     """Say where tasks left files on members whose release can neither report nor return them."""
-    sent = session.environments.sent
-    packages = [f"files-{package.digest}" for package in sent.packages.values()] if sent else []
-    tasks = PinnedTasks(session)
-    function = host_tasks.leftovers_on_old_host([f"work-*-{session.job.hex()}*", *packages])
+    function = host_tasks.leftovers_on_old_host([f"work-*-{job.hex()}*", *(f"files-{digest}" for digest in digests)])
     requests = [(member, tasks.submit(bytes.fromhex(member["node"]), function)) for member in members]
     deadline = monotonic() + BRIEF_TIMEOUT_S
     for member, request in requests:

@@ -12,7 +12,7 @@ from collections import deque
 from zmesh._base import stamps
 from zmesh._base.log import warn
 from zmesh._core import effects as fx
-from zmesh._runtime.connect.written_files import some
+from zmesh._runtime.files.watching.written_files import some
 from zmesh._runtime.program.package_versions import VersionWarnings
 from zmesh._wire.messages import CopyEvent
 
@@ -72,7 +72,8 @@ class HostDifferences:
     def _compare(self, event: int, host: str, path: str, detail: str) -> None:
         import json
 
-        from zmesh._runtime.files import copies, listings
+        from zmesh._runtime.files import copies
+        from zmesh._runtime.files.watching import listings
 
         if event == CopyEvent.VARIABLE_READ:
             warn(

@@ -14,8 +14,9 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from zmesh._base.observed_calls import Seen, notify, observe, observe_open
-from zmesh._runtime.files import callers
-from zmesh._runtime.files.commands import Command
+from zmesh._base.user_modules import package_of
+from zmesh._runtime.files.watching import callers
+from zmesh._runtime.files.watching.commands import Command
 from zmesh._runtime.program import wrapped_functions
 
 _RESOLVE, _PATHLIB = pathlib.Path.resolve.__code__, pathlib.Path.resolve.__globals__
@@ -143,4 +144,4 @@ def is_named(frame: FrameType, path: str) -> bool:
 
 
 def _is_globbing(frame: FrameType) -> bool:
-    return callers.module_of(frame) == "glob" or frame.f_code.co_name in ("glob", "rglob")
+    return package_of(frame) == "glob" or frame.f_code.co_name in ("glob", "rglob")

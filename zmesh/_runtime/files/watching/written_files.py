@@ -1,7 +1,7 @@
 """Tracks the hosts on which a driver's tasks run in a copy of its files, and what they do there.
 
 A worker reports when it opens a copy, when it first finds a write, and when it exits. If all workers of a host have
-exited without finding a write, the driver has nothing to fetch there. Otherwise returning_files.py asks that host.
+exited without finding a write, the driver has nothing to fetch there. Otherwise returning/fetching.py asks that host.
 """
 
 import math
