@@ -116,6 +116,10 @@ glob.glob('*.txt'), os.listdir(), list(pathlib.Path().rglob('*.txt')), list(os.w
         ("glob.glob(os.path.expanduser('~/inputs/*'))", "inputs/a"),
         ("glob.glob('../inputs/*')", "/tmp/inputs/a"),
         ("os.path.exists('.cache/a')", ".cache/a"),
+        (
+            "from os.path import isfile; isfile('inputs/a'); os.chdir(os.environ['HOME']); isfile('inputs/a')",
+            "inputs/a",
+        ),
         ("pathlib.Path('ignored.csv').is_file()", "ignored.csv"),
         ("import configparser; configparser.ConfigParser().read(os.path.expanduser('~/inputs/a'))", "inputs/a"),
     ],
@@ -172,6 +176,14 @@ for function in open, os.stat, os.listdir, os.replace, glob.iglob, pathlib.Path.
 assert io.open is open and os.scandir in os.supports_fd and "encoding" in inspect.signature(open).parameters
 assert Holder().lister(path="b") == ["c"] and Holder().opener(file="b/c").read() == "text"
 assert shutil.copy2('b/c', '/tmp/.copied') and os.stat in os.supports_follow_symlinks
+for _ in range(2):
+    assert not (os.path.exists("later") or os.path.exists("later"))
+    try:
+        os.path.getmtime("later")
+    except FileNotFoundError as error:
+        assert error.filename == "later"
+    assert not os.system("touch later") and os.path.isfile("later") and not os.path.isdir("later")
+    os.unlink("later")
 assert subprocess.Popen(args=(word for word in ["true"])).wait() == 0
 return open, os.listdir, os.environ["HOME"]
 """

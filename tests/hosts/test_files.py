@@ -384,6 +384,12 @@ def test_a_use_of_the_previous_runs_output_is_named(cluster, read):
     assert ("looked for scratch/a.txt" in project.run(SCRATCH + read)) == is_recorded
 
 
+@pytest.mark.expects_warnings("files.read_too_early")
+def test_a_test_for_a_file_counts_again_after_a_task_has_written_it(cluster):
+    code = SCRATCH + "os.path.exists('scratch/a.txt'); zmesh.get(on(1, lambda: 1).remote())"
+    assert "the program read or looked for scratch/a.txt" in Project(cluster).run(code)
+
+
 def test_a_file_that_only_the_program_uses_may_change_between_calls(cluster):
     code = "f = on(1, lambda: 1)\nfor text in 'abc': save('state', text); zmesh.get(f.remote())"
     assert Project(cluster).run(code) == ""
