@@ -79,7 +79,7 @@ def test_an_outdated_script_is_reported_even_if_not_all_checksums_fit(tmp_path):
     for number in range(900):
         (tmp_path / f"{number:080}.py").touch()
     (tmp_path / "run.sh").write_text("new")
-    (tmp_path / "huge.sql").write_bytes(bytes(outdated_scripts.BESIDE_BYTES_MAX + 1))
+    (tmp_path / "huge.sql").write_bytes(bytes(outdated_scripts.FILE_BYTES_MAX + 1))
     submitted = outdated_scripts.checksums(str(tmp_path), "sh run.sh <huge.sql")
     assert len(submitted) < outdated_scripts.TEXT_BYTES_MAX + 200
     assert "huge.sql" not in submitted
