@@ -86,7 +86,7 @@ def program_root() -> str:
     if "zmesh_cli.main" in sys.modules:
         return cwd if cwd in import_path() else ""
     main = sys.modules.get("__main__")
-    script = os.path.abspath(getattr(main, "__file__", None) or "")
+    script = os.path.normpath(os.path.join(cwd, getattr(main, "__file__", None) or ""))  # `abspath` needs a cwd
     started_by_path = getattr(main, "__spec__", None) is None and os.path.isfile(script)
     # Either there is no script, or it is an installed command such as pytest.
     if not started_by_path or is_below(script, sys.prefix):
