@@ -300,6 +300,8 @@ class TaskAccesses(Lookups):
         if path in self._looked_up or (shared and is_below(path, shared)):
             return
         is_in_copy = any(is_below(path, copy) for copy in self._watcher.roots)  # a library's own `.env` counts there
+        if not is_in_copy and os.path.dirname(path) in os.get_exec_path():  # a search such as `shutil.which` goes on
+            return
         if is_named(frame, path) or (is_in_copy and callers.library_frames(frame) is not None):
             self._looked_up.add(path)
             if path not in self._sent_paths(self._copy_of(path)) and (original := self._original_of(given)):
