@@ -7,13 +7,13 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from zmesh import _system
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.user_modules import is_user_file
 from zmesh._runs import network
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.interrupt import interrupt, is_clean_exit
@@ -227,13 +227,7 @@ class RankWorker:
     def _current_line(self) -> str:
         """Return the innermost line of user code that the training function is executing."""
         frame = sys._current_frames().get(self._thread.ident or 0)
-        entries = [entry for entry in traceback.extract_stack(frame) if "site-packages" not in entry.filename]
-        zmesh_dir = str(Path(__file__).parents[2])
-        user_entries = [
-            entry
-            for entry in entries
-            if not entry.filename.startswith((zmesh_dir, os.path.dirname(threading.__file__)))
-        ]
+        user_entries = [entry for entry in traceback.extract_stack(frame) if is_user_file(entry.filename)]
         return (
             f"{user_entries[-1].filename}:{user_entries[-1].lineno} ({user_entries[-1].line})"
             if user_entries

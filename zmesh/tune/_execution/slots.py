@@ -17,6 +17,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
+from zmesh._base.user_modules import is_user_frame, package_of
 from zmesh._runs.checkpoints import LENT_DIR
 from zmesh._runs.interrupt import has_deferred_interrupt, interrupt, is_clean_exit
 from zmesh._runs.settings import CheckpointConfig
@@ -322,13 +323,8 @@ def _may_report(frame: FrameType) -> bool:
 
     Idle threads left by libraries such as tqdm and thread pools do not justify replacing the process.
     """
-    stack = [
-        (str(caller.f_globals.get("__name__")).partition(".")[0], caller.f_code) for caller, _ in walk_stack(frame)
-    ]
-    return all(package == "threading" for package, _ in stack) or not all(
-        package == "zmesh" or package in sys.stdlib_module_names or f"-packages{os.sep}" in code.co_filename
-        for package, code in stack
-    )
+    stack = [caller for caller, _ in walk_stack(frame)]
+    return all(package_of(caller) == "threading" for caller in stack) or any(map(is_user_frame, stack))
 
 
 def last_started_trial(folder: str, where: dict[str, Any]) -> str:
