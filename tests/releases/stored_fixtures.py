@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 from pathlib import Path
 
 from tests.releases import stored_cases
@@ -19,17 +20,25 @@ from tests.releases.history import extract_release
 
 FIXTURES = Path(__file__).with_name("stored")
 JOBS = "job-records"  # a copy of the folder that nodes keep in their runtime directory
+# The record of a finished job expires after a week, so a fixture is opened as of the day when it was written.
+EARLIER_CLOCK = "import time\ntime.time = lambda now=time.time: now() - {seconds}\n"
 
 
 def run_case(mode, name, folder, release=None):
     """Run one half of a case in `folder`, with the release in the directory `release` or else with this checkout."""
     with tempfile.TemporaryDirectory(prefix="zt-") as home:
         records = Path(home, "zmesh", ".jobs")
+        python_path = [release] if release else []
         if (folder / JOBS).exists():
             records.parent.mkdir(0o700)
             shutil.copytree(folder / JOBS, records)
+            python_path.append(clock := Path(home, "clock"))
+            clock.mkdir()
+            age_s = time.time() - (folder / "id").stat().st_mtime
+            (clock / "sitecustomize.py").write_text(EARLIER_CLOCK.format(seconds=max(0.0, age_s - 60)))
         # Job records hold the environment, so it must contain nothing private.
-        environment = {"PATH": os.defpath, "HOME": home, "XDG_RUNTIME_DIR": home, "PYTHONPATH": str(release or "")}
+        environment = {"PATH": os.defpath, "HOME": home, "XDG_RUNTIME_DIR": home}
+        environment["PYTHONPATH"] = os.pathsep.join(map(str, python_path))
         Path(home, "bin").mkdir()
         script = shutil.copy(stored_cases.__file__, Path(home, "bin"))  # stored tracebacks hold its path
         command = [sys.executable, script, mode, name]
