@@ -214,6 +214,7 @@ def test_gauge_is_renamed_if_its_name_collides_with_a_histogram_series(caplog):
 
 @pytest.mark.slow
 @pytest.mark.skipif(PROMTOOL is None, reason="`.ci/run install` unpacks promtool")
+@pytest.mark.expects_warnings("metrics.different_boundaries", "metrics.renamed")
 def test_promtool_accepts_the_metrics(text):
     done = subprocess.run([PROMTOOL, "check", "metrics"], input=text, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout + done.stderr) == (0, "")

@@ -178,7 +178,9 @@ Saved.options(name="kept", placement_group=group).remote()
     assert get(zmesh.remote(lambda handle: zmesh.get(handle.add.remote())).options(num_cpus=0).remote(kept)) == 3
 
 
-def test_actor_handles_work_after_a_remote_client_was_suspended_and_considered_dead(nodes, programs):
+@pytest.mark.expects_warnings("connect.offline")
+def test_actor_handles_work_after_a_remote_client_was_suspended_and_considered_dead(nodes, programs, monkeypatch):
+    monkeypatch.setenv("ZMESH_OFFLINE_LIMIT", "0")
     server = nodes.start()
     code = "for n in 0, 1: Counter.options(name=str(n), lifetime='detached', max_restarts=n).remote()"
     programs.run(server, code)
