@@ -232,7 +232,8 @@ def test_a_stopped_job_returns_what_its_tasks_wrote_on_other_hosts():
             assert sorted(path.name for path in (project.here / folder).glob("out*")) == ["out0", "out1"]
 
 
-def test_a_second_fetch_gets_the_files_of_a_host_that_was_down():
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_second_fetch_gets_the_files_of_a_host_that_was_down(has_crashed):
     with Cluster(3) as cluster:
         cluster.up(HOST)
         project = Project(cluster, "down")
@@ -244,8 +245,13 @@ def test_a_second_fetch_gets_the_files_of_a_host_that_was_down():
         (project.there.parent / "go").touch()
         until(lambda: "ready" in project.zmesh("job", "logs", job))
         project.zmesh("job", "stop", job)
-        cluster.hosts.run(2, [ZMESH, "down"]).check_returncode()
-        project.zmesh("job", "fetch", job)
+        if has_crashed:
+            os.kill(cluster.pid(2), signal.SIGKILL)
+            cluster.await_members(HOST, 1)
+            assert "fetch again later" in project.zmesh("job", "fetch", job, status=1)
+        else:
+            cluster.hosts.run(2, [ZMESH, "down"]).check_returncode()
+            project.zmesh("job", "fetch", job)
         assert len([*project.here.glob("out*")]) == 1
         cluster.up(2, HOST)
         cluster.await_members(HOST, 2)

@@ -51,6 +51,13 @@ def _members() -> list[dict[str, Any]]:
     return members_of(require_running().status(brief=True))
 
 
+def _dead_members() -> list[dict[str, Any]]:
+    """Ask a remote client's relay, since the client knows only the deaths that it has seen itself."""
+    session = require_running()
+    report = session.status(node=session.information.get("relay") or "", brief=True)
+    return [member for member in members_of(report) if member["state"] == "dead"]
+
+
 def _is_old(member: dict[str, Any]) -> bool:
     return not versions.supports(member.get("version", ""), versions.JOB_COPIES)
 
@@ -271,7 +278,8 @@ def fetch(
         )
     # The programs of a job that has succeeded have brought the files of their tasks into its copy.
     answered = {host_name(one) for one, own in answers if own is not None}  # a host may have a new node
-    silent = {host_name(one) for one, _ in answers if one["state"] != "left"} - answered
+    expected = [*(one for one, _ in answers if one["state"] != "left"), *_dead_members()]
+    silent = set(map(host_name, expected)) - answered
     if may_lack := bool(silent) and not (path and has_succeeded):
         notes.append(f"{some(silent)} did not respond, and may have further files of the job; fetch again later")
     has_arrived = all(version.path for version in wanted) and not any(copy.problem for copy in merged)
