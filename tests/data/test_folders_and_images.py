@@ -24,7 +24,7 @@ def fill(folder, files):
         (folder / name).write_bytes(content)
 
 
-@pytest.mark.expects_warnings("data.skipped_files")
+@pytest.mark.expects_warnings("data.header", "data.skipped_files")
 def test_documentation_and_other_formats_beside_csv_files_are_skipped(tmp_path, caplog):
     tables = {"a.csv": b"n\n1\n", "b.txt": b"n\n2\n", "c.csv.xz": lzma.compress(b"n\n3\n"), "part-0": b"n\n4\n"}
     others = {"README.txt": b"Ask\nus\n", "LICENSE": b"Free\nto use\n", "todo.txt": b"Buy\nmilk\n"}
@@ -78,6 +78,7 @@ class FailingStore(LocalFileSystem):
 
 
 @pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_a_lost_connection_fails_the_run_even_if_errors_are_skipped(tmp_path, kind):
     getattr(data.range(4), f"write_{kind}")(tmp_path)
     read = getattr(data, f"read_{kind}")

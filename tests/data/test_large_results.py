@@ -86,6 +86,7 @@ IN_ANY_ORDER: dict[str, Callable[[], Any]] = {
 
 
 @pytest.mark.parametrize("name", [*IN_ORDER, *IN_ANY_ORDER])
+@pytest.mark.expects_warnings("data.block_size")
 def test_output_of_ten_times_the_store_streams_in_small_blocks_and_bounded_memory(name: str) -> None:
     ids = []
     with growth_below(GROWTH_BYTES):

@@ -405,6 +405,7 @@ def test_a_dataset_limits_the_threads_of_polars_only_in_its_own_tasks(monkeypatc
 
 
 @pytest.mark.usefixtures("mesh")
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_errors_that_cannot_be_subclassed_count_as_errored_blocks(monkeypatch):
     class FinalError(Exception):
         def __init_subclass__(cls):

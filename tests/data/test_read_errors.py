@@ -26,6 +26,7 @@ def test_invalid_lines_and_files_are_named(tmp_path: pathlib.Path, caplog: pytes
     assert (source.count(), len(source.errors())) == (0, 1)
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_only_the_undecodable_line_is_skipped(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.txt").write_bytes(b"a\n\xff\nb\n")
     lines = data.read_text(tmp_path, encoding="utf-8", on_error="skip")
@@ -34,6 +35,7 @@ def test_only_the_undecodable_line_is_skipped(tmp_path: pathlib.Path) -> None:
 
 
 @pytest.mark.parametrize("parts", [1, 4])
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_a_csv_value_of_the_wrong_type_skips_only_its_row(tmp_path: pathlib.Path, parts: int) -> None:
     from pyarrow.csv import ConvertOptions
 
@@ -46,11 +48,13 @@ def test_a_csv_value_of_the_wrong_type_skips_only_its_row(tmp_path: pathlib.Path
     assert [error["row"] for error in source.errors() if "oops" in error["text"]] == [5]
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_json_lines_that_are_not_objects_are_skipped(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"a":1}\n{bad\nnull\n7\n{"a":2}\n')
     assert data.read_json(tmp_path, lines=True, on_error="skip").take_all() == [{"a": 1}, {"a": 2}]
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_only_json_lines_with_a_minority_type_are_skipped(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"a": "n/a"}\n{"a": 1}\n{"a": null}\n{"a": 2.5}\n{"a": [1]}\n')
     rows = data.read_json(tmp_path, lines=True, on_error="skip")
@@ -68,6 +72,7 @@ def test_line_breaks_in_a_quoted_value_are_not_taken_for_bad_rows(tmp_path: path
     ("compress", "decompressor"),
     [(gzip.compress, lambda: zlib.decompressobj(31)), (lzma.compress, lzma.LZMADecompressor)],
 )
+@pytest.mark.expects_warnings("data.header", "data.skipped_rows")
 def test_the_rows_before_a_truncation_are_kept(save, compress, decompressor, rows):
     for read, line, header in (
         (data.read_csv, "%d,x\n", 1),
@@ -82,7 +87,7 @@ def test_the_rows_before_a_truncation_are_kept(save, compress, decompressor, row
             read(save(cut)).take_all()
 
 
-@pytest.mark.expects_warnings("data.number_range")
+@pytest.mark.expects_warnings("data.number_range", "data.skipped_rows")
 def test_truncated_arrays_empty_objects_and_overflowing_numbers_are_read(save, caplog):
     assert data.read_json(save('[{"a":1},{"a":2},{"a"'), on_error="skip").take_all() == [{"a": 1}, {"a": 2}]
     assert data.read_json(save("{}\n{}\n")).take_all() == [{}, {}]

@@ -74,6 +74,7 @@ def test_small_row_groups_are_merged_into_one_batch(tmp_path: pathlib.Path) -> N
     assert data.read_parquet(tmp_path).map_batches(describe_batch).take_all() == [{"rows": 1000, "first": 0}]
 
 
+@pytest.mark.expects_warnings("data.skipped_rows")
 def test_an_error_names_the_file_and_the_first_row_of_the_group(folder: pathlib.Path) -> None:
     def failing(batch: Any) -> Any:
         if describe_batch(batch)["first"] == 7 * ROWS + LENGTHS[0]:

@@ -18,6 +18,7 @@ pytest.importorskip("pyarrow")
 from tests.storage import faults
 from tests.storage.faults import CRASH, DISK, LOST_RESPONSE, ONCE, PERMANENT, STORE, Fault
 from tests.storage.workloads import WORKLOADS, TrainResume
+from zmesh._base.log import forget_warnings
 
 # {name: neighbours that it matches as a pattern or a prefix, or becomes when it is parsed as a URL}
 NAMES = {
@@ -59,6 +60,7 @@ class Sweep:
     def write(self, fault):
         """Write version 2 and read it back under a fault. Return whether the write reported success."""
         self.reset(self.initial)
+        forget_warnings()  # each fault stands for one program
         said, succeeded = io.StringIO(), False
         handler, log = logging.StreamHandler(said), logging.getLogger("zmesh")
         log.addHandler(handler)
