@@ -32,6 +32,7 @@ def test_silent_hosts_get_files_and_what_cannot_be_sent_is_named(monkeypatch, ca
     members, answers = [host], [(host, None)]
     monkeypatch.setattr(job_files, "_members", lambda: members)
     monkeypatch.setattr(job_files, "_ask_hosts", lambda *_: answers)
+    monkeypatch.setattr(job_files, "_dead_members", list)
     assert job_files.should_upload("/project", "true")
     members.append(host | {"version": "0.4.0"})
     answers[0] = host, True
@@ -67,6 +68,7 @@ def test_a_fetch_is_incomplete_while_a_member_does_not_respond(tmp_path, monkeyp
     host = {"node": "00", "host": "a", "name": "", "address": "a:1", "state": "alive", "version": "0.5.0"}
     answers = [(host, ([(0, "copy", str(tmp_path), {})], [])), (host | {"host": "b", "state": state}, None)]
     monkeypatch.setattr(job_files, "_ask_hosts", lambda *_: answers)
+    monkeypatch.setattr(job_files, "_dead_members", list)
     monkeypatch.setattr(job_files, "require_running", lambda: None)
     monkeypatch.setattr(job_files, "PinnedTasks", lambda session: mock.Mock())
     monkeypatch.setattr(job_files.fetching, "fetch", lambda *_, **__: [])

@@ -66,6 +66,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "code_names",
         "definitions",
         "foreign_classes",
+        "function_state",
         "identity_checks",
         "importability",
         "module_constants",
