@@ -145,6 +145,7 @@ def in_group(method, group):
 @pytest.mark.parametrize(("blocked", "other"), [("", "health"), ("io", "health"), ("io", "")])
 @pytest.mark.parametrize("in_get", [False, True])
 @with_processes
+@pytest.mark.expects_warnings("actors.blocked_loop")
 def test_a_blocked_concurrency_group_does_not_block_other_groups(any_mesh, blocked, other, in_get, tmp_path):
     actor, began, go = Grouped.remote(), tmp_path / "began", tmp_path / "go"
     if in_get:
