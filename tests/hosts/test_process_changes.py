@@ -17,9 +17,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_n
 
 PAGE = pathlib.Path(__file__).parents[2] / "docs/internals/process-changes.md"
 PROGRAM = """
-import json, sqlite3
+import json, signal, sqlite3
 import process_state
 from zmesh import serve
+
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # as in nodes, also if the tests run under nohup
 
 def observe():
     return process_state.modules_to_import(), process_state.describe()
