@@ -94,7 +94,7 @@ class SeaweedFS(Server):
 def serving():
     """Run a server, and point the AWS variables of this process at it."""
     pytest.importorskip("moto.server")
-    pytest.importorskip("s3fs")
+    pytest.importorskip("s3fs").S3FileSystem.clear_instance_cache()  # those have the endpoint of an earlier server
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
             patch.delenv(name)

@@ -238,7 +238,9 @@ def test_earlier_keys_are_computed_only_after_a_miss(cached, monkeypatch):
     assert replays
 
 
-@pytest.mark.parametrize(("module", "name"), [(released_plans, "rebuild_dataset"), (expression_keys, "_rebuild")])
+@pytest.mark.parametrize(
+    ("module", "name"), [(released_plans, "rebuild_dataset"), (expression_keys, "rebuild_expression")]
+)
 def test_an_error_in_a_replay_is_a_miss(cached, monkeypatch, module, name):
     call, _ = cached
     monkeypatch.setattr(module, name, lambda *args: 1 / 0)
