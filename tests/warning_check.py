@@ -17,14 +17,6 @@ from tests import warning_recorder
 from tests.warning_recorder import DIRECTORY
 from zmesh._base import log
 
-# Any test may get these on a busy machine. {name: how load causes it}
-CAUSED_BY_LOAD = {
-    "data.waiting_reader": "another reader takes seconds to start",
-    "rl.slow_start": "a learner takes half a minute to start",
-    "serve.blocked_loop": "a replica gets no CPU for a while",
-    "connect.still_waiting": "an actor or another program takes seconds to release its CPUs",
-}
-
 PTH_LINE = (
     f"import os; path = os.environ.get({DIRECTORY!r}, os.devnull) + '/recorder.py'; os.path.exists(path) "
     "and (file := open(path, 'rb'), exec(file.read(), {'__name__': 'at_startup'}), file.close())\n"
@@ -60,7 +52,7 @@ class WarningCheck:
         report = yield
         if report.when == "setup":  # its warnings count with the next phase
             return report
-        permitted = {name for mark in item.iter_markers("expects_warnings") for name in mark.args} | {*CAUSED_BY_LOAD}
+        permitted = {name for mark in item.iter_markers("expects_warnings") for name in mark.args}
         given = dict.fromkeys(ast.literal_eval(line.decode()) for line in self._records.read().splitlines())
         lines = [f"Unexpected warning {name} in {item.nodeid}: {text}" for name, text in given if name not in permitted]
         if lines and report.failed:

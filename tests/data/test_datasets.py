@@ -402,8 +402,7 @@ def test_streaming_split_divides_the_rows_even_if_one_reader_is_epochs_ahead() -
     assert zmesh.get([read.remote(part) for part in source.streaming_split(2, equal=True)]) == [[10] * 3] * 2
 
 
-@pytest.mark.expects_warnings("data.waiting_reader")
-def test_a_split_reader_waits_for_a_lagging_one_and_logs_a_warning(
+def test_a_split_reader_waits_for_a_lagging_one_and_says_so(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(_split, "STALL_WARNING_S", 0.01)

@@ -19,7 +19,6 @@ from zmesh._runtime.network.guest_sockets import NO_MEMBERS_S
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted"),
-    pytest.mark.expects_warnings("connect.still_waiting"),
 ]
 
 HOST, LAPTOP = 0, 1

@@ -356,15 +356,16 @@ def test_the_status_reports_a_constructor_error_when_scaling_up_from_zero() -> N
     waiting.cancel()
 
 
-def test_blocking_the_event_loop_warns_in_a_method_but_not_in_a_constructor() -> None:
+@pytest.mark.parametrize("calls", [1, pytest.param(5, marks=pytest.mark.expects_warnings("serve.blocked_loop"))])
+def test_blocking_the_event_loop_warns_only_if_a_method_keeps_doing_so(calls) -> None:
     program = (
         "import zmesh; from zmesh import serve; from tests.serve.apps import ReadsRef; zmesh.init('local')\n"
         "handle = serve.run(ReadsRef.bind([zmesh.put(7)]), route_prefix=None)\n"
-        "print(handle.remote().result()); handle.compute.remote().result(); serve.shutdown()"
+        f"print(handle.remote().result()); [handle.compute.remote().result() for _ in range({calls})]; serve.shutdown()"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "7\n"
-    assert "ReadsRef blocked the event loop for" in done.stderr
+    assert ("ReadsRef blocked the event loop for" in done.stderr) == (calls > 1)
     assert "zmesh.get()" not in done.stderr
 
 

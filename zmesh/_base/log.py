@@ -3,6 +3,7 @@
 `logging` takes 4 ms to import, so it is imported only when the first message is logged.
 """
 
+import sys
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
@@ -12,6 +13,8 @@ from zmesh._base.escaping import escape_unprintable
 KEYS_MAX = 4096  # a warning with more keys than this may be given again
 LENGTH_MAX = 10_000  # of a text or key, in characters
 REPEAT_S = 60.0  # how soon a process that outlives programs logs the same warning again
+# Status messages: zmesh cannot tell whether anything is wrong. A wait may end by itself, but a hang must not be silent.
+STATUSES = ("connect.still_waiting", "data.waiting_reader")
 
 Route = Callable[[str, str, str], None]  # takes a warning's name, text and key
 
@@ -56,9 +59,25 @@ def write_warning(name: str, text: str, key: str) -> None:
     """Log a warning in this process. This is the default route."""
     logger = f"zmesh.{escape_unprintable(name)}"
     try:
-        Log(logger).warning("zmesh: %s [%s]", text, logger)
+        if name in STATUSES:
+            _write_status(logger, f"zmesh: {text} [{logger}]")
+        else:
+            Log(logger).warning("zmesh: %s [%s]", text, logger)
     except Exception:  # the program's handler or filter has failed, or Python is shutting down
         return
+
+
+def _write_status(name: str, line: str) -> None:
+    """Log a line at the level INFO, but show and silence it like a warning."""
+    import logging
+
+    logger = logging.getLogger(name)
+    if logger.isEnabledFor(logging.WARNING):
+        record = logger.makeRecord(name, logging.INFO, __file__, 0, line, (), None)
+        if logger.hasHandlers():
+            logger.handle(record)
+        elif logger.filter(record):
+            sys.stderr.write(f"{line}\n")
 
 
 def set_route(route: Route) -> None:

@@ -12,9 +12,7 @@ from math import inf
 from typing import Any
 
 from zmesh._api import functions as api
-from zmesh._base.log import warn
 from zmesh._runs.network import LOOPBACK
-from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError, TrainingFailedError
 from zmesh.remote_function import remote
@@ -32,7 +30,6 @@ from zmesh.util.placement_group import (
 )
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-SLOW_START_S = 30.0  # warn if the learners have no resources after this long
 CLOSE_TIMEOUT_S = 5.0  # time for the first rank to remove its rendezvous file
 
 
@@ -74,7 +71,7 @@ class LearnerGroup:
             strategies = (PlacementGroupSchedulingStrategy(group, index) for index in range(self._count))
             classes = [actor.options(scheduling_strategy=strategy) for strategy in strategies]
         self._actors = [actor_class.remote((gpus,)) for actor_class in classes]
-        infos = _await_resources([actor.process_info.remote() for actor in self._actors])
+        infos = api.get([actor.process_info.remote() for actor in self._actors])
         order = rank_order(infos)
         self._actors = [self._actors[index] for index in order]
         self._connect([infos[index] for index in order])
@@ -88,7 +85,7 @@ class LearnerGroup:
         self._finalizer = weakref.finalize(self, release.start)
         self._finalizer.atexit = False
         try:
-            _await_resources([self._group.ready()])
+            api.get(self._group.ready())
         except PlacementGroupUnschedulableError as error:
             raise PlacementGroupUnschedulableError(
                 f"the cluster cannot fit num_learners={self._count} with {bundle} each: {error}"
@@ -169,13 +166,3 @@ class LearnerGroup:
 def _release(group: PlacementGroup) -> None:
     if api.is_initialized():
         remove_placement_group(group)
-
-
-def _await_resources(refs: list[ObjectRef[Any]]) -> list[Any]:
-    if pending := api.wait(refs, num_returns=len(refs), timeout=SLOW_START_S)[1]:
-        warn(
-            "rl.slow_start",
-            f"the learners have not started after {SLOW_START_S:.0f} s: {api.explain(pending[0])}",
-            key="",
-        )
-    return api.get(refs)

@@ -2,6 +2,8 @@
 
 import logging
 import os
+import subprocess
+import sys
 
 import pytest
 
@@ -117,3 +119,17 @@ def test_memory_is_bounded(monkeypatch):
     for number in range(20):
         warn("test.example", str(number))
         assert len(log._given["test.example"]) <= 5
+
+
+@pytest.mark.parametrize(
+    ("setup", "prefix"),
+    [
+        ("pass", ""),
+        ("logging.basicConfig(format='%(levelname)s %(message)s')", "INFO "),
+        ("logging.getLogger('zmesh').setLevel(logging.ERROR)", None),
+    ],
+)
+def test_a_status_message_is_shown_and_silenced_like_a_warning(setup, prefix):
+    code = f"import logging; from zmesh._base.log import warn; {setup}; warn('connect.still_waiting', '5%s')"
+    err = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stderr
+    assert err == ("" if prefix is None else f"{prefix}zmesh: 5%s [zmesh.connect.still_waiting]\n")

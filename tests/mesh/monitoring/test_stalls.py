@@ -48,7 +48,6 @@ def wait_until_warned(caplog: pytest.LogCaptureFixture, wait: Callable[[], Any])
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warnings("connect.still_waiting")
 def test_stalled_get_wait_and_await_all_report_which_actors_hold_the_cpus(caplog: pytest.LogCaptureFixture) -> None:
     holder = Holder.remote()
     zmesh.get(holder.there.remote())

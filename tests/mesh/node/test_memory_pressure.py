@@ -113,7 +113,6 @@ def test_nested_tasks_blocked_by_low_memory_are_reported(caplog, nodes, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["here", "another node", "a group on another node"])
-@pytest.mark.expects_warnings("connect.still_waiting")
 def test_a_task_that_low_memory_keeps_from_joining_a_running_one_is_reported(caplog, nodes, place):
     node = nodes.start(memory_limit=LIMIT, num_cpus=2)
     zmesh.init(node.name if place == "here" else nodes.start(num_cpus=0).name)

@@ -65,7 +65,6 @@ class Sleeper:
 
 
 @pytest.mark.parametrize("kind", ["task", "actor"])
-@pytest.mark.expects_warnings("connect.still_waiting")
 def test_waiting_for_a_suspended_worker_logs_its_pid(kind, tmp_path, caplog):
     file = tmp_path / "pid"
     with zmesh.init("local", num_cpus=1):

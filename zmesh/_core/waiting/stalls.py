@@ -103,7 +103,10 @@ class Stalls:
         elif now - started_at > REPEAT_FACTOR * longest_s:
             self._reported[reason.cause] = now, now - started_at
             key = f"{reason.text} {max(longest_s, 0):.0f}"  # a far longer wait is a new occurrence
-            self._effects.append(Warn("connect.still_waiting", f"still waiting: {reason.text}", key))
+            if reason.how == DEADLOCK:
+                self._effects.append(Warn("connect.deadlock", f"still waiting: {reason.text}", key))
+            else:
+                self._effects.append(Warn("connect.still_waiting", f"still waiting: {reason.text}", key))
 
     def _report_notice(self, text: str) -> None:
         self._effects.append(Warn("connect.still_waiting", f"still waiting: {text}"))

@@ -36,6 +36,7 @@ TRANSFERS_MAX = 16  # maximum number of requests that another host may forward a
 RECONFIGURE_WAIT_S = 5.0  # how long `reconfigure` waits for running requests; a stream may never end
 RECONFIGURE_PAUSE_S = 60.0  # how long requests wait for `reconfigure` at most before they are rejected
 RECONFIGURE_ID = "zmesh-reconfigure"  # the request ID of the handle calls that `reconfigure` makes
+LOOP_BLOCKS_MAX = 3  # how often the event loop may compute for long, as first calls do that import or load something
 _GENERATORS = (GeneratorType, AsyncGeneratorType)
 
 
@@ -70,6 +71,7 @@ class Replica:
         # {ID of a forwarded request: (the request, a timer that drops it if nobody fetches the rest)}
         self._unfinished: dict[int, tuple[forwarding.ForwardedRequest, asyncio.TimerHandle]] = {}
         self._retiring = False
+        self._loop_blocks = 0
         self._inputs = InputFiles()
 
     async def exists(self) -> None:
@@ -140,7 +142,10 @@ class Replica:
                 _log.error("%s", error)
 
     def _warn_blocked(self, seconds: float) -> None:
-        """Warn that user code blocked the event loop, and stop watching it."""
+        """Warn that user code keeps computing in the event loop, and stop watching it."""
+        self._loop_blocks += 1
+        if self._loop_blocks <= LOOP_BLOCKS_MAX:
+            return
         _on_blocked_loop(None)
         name = self._context.deployment
         warn(
